@@ -6,12 +6,14 @@
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
 //! few exist at a time.
 
+mod history;
+
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, ByteRange, LogIndex, Secret, causes, store::StoreError};
+use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
-use flotilla_runtime::{File, Host, Published};
+use flotilla_runtime::{ByteStream, File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::Keyring;
@@ -35,6 +37,7 @@ const BUSY_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Exports the state, the keys and the blobs for `flotilla backup`.
 pub struct Backups {
+    node: NodeId,
     host: Host,
     view: Published<View>,
     consensus: Arc<Consensus>,
@@ -83,6 +86,7 @@ pub enum BackupBlob<T> {
 impl Backups {
     pub(crate) fn new(parts: &Parts, audit: &Arc<Audit>) -> Arc<Self> {
         Arc::new(Self {
+            node: parts.node.node,
             host: parts.host.clone(),
             view: parts.view.clone(),
             consensus: parts.consensus.clone(),
@@ -167,15 +171,18 @@ impl Backups {
     ) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
         match self.open_blob(permit, digest, encrypts).await? {
-            BackupBlob::Stored { content, .. } => read_blob_part(content, range).await,
+            BackupBlob::Stored { content: Blob::Local(reader), .. } => read_blob_part(reader, range).await,
+            BackupBlob::Stored { content: Blob::PassThrough { len, body }, .. } => {
+                read_passing_part(digest, len, body, range).await
+            }
             BackupBlob::Absent => Ok(BackupBlob::Absent),
             BackupBlob::Unreadable => Ok(BackupBlob::Unreadable),
             BackupBlob::Gone => Ok(BackupBlob::Gone),
         }
     }
 
-    /// Opens a blob from any node that has it. This never contacts an upstream. Reading a local blob does not count as
-    /// a use, so it does not delay the blob's eviction.
+    /// Opens a blob from any node that has it, or from the bucket. This never contacts an upstream. Reading a local
+    /// blob does not count as a use, so it does not delay the blob's eviction.
     ///
     /// # Errors
     /// `Transfer` if the blob cannot be read at the moment. `Invalid` if it must be stored encrypted, and the caller
@@ -185,7 +192,7 @@ impl Backups {
         _: Permit<'_>,
         digest: &Digest,
         encrypts: bool,
-    ) -> Result<BackupBlob<Reader>, ServiceError> {
+    ) -> Result<BackupBlob<Blob>, ServiceError> {
         match self.view.load().protection(digest)? {
             Protection::Erased => return Ok(BackupBlob::Gone),
             Protection::Keys(_) if !encrypts => {
@@ -194,9 +201,9 @@ impl Backups {
             }
             _ => {}
         }
-        let stored = |reader: Reader| Ok(BackupBlob::Stored { len: reader.len(), content: reader });
+        let stored = |blob: Blob| Ok(BackupBlob::Stored { len: blob.len(), content: blob });
         match self.transfer.open_local(digest).await {
-            Ok(Some(reader)) => return stored(reader),
+            Ok(Some(reader)) => return stored(Blob::Local(reader)),
             Ok(None) => {}
             Err(error) => return unreadable(digest, error),
         }
@@ -211,11 +218,7 @@ impl Backups {
             is_for_agent: false,
         };
         match self.transfer.open(&wanted).await {
-            Ok(Blob::Local(reader)) => stored(reader),
-            Ok(Blob::PassThrough { .. }) => {
-                let text = "this node has no room to copy blobs from other nodes; run the backup through another node";
-                Err(ServiceError::NotNow(text.into()))
-            }
+            Ok(blob) => stored(blob),
             Err(TransferError::NotFound(_)) => Ok(BackupBlob::Absent),
             Err(error) => unreadable(digest, error),
         }
@@ -275,10 +278,35 @@ async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob<V
     Ok(BackupBlob::Stored { len: reader.len(), content: part })
 }
 
+/// Reads a part of a blob for which this node has no room. Its stream cannot seek, so the bytes before are skipped.
+async fn read_passing_part(
+    digest: &Digest,
+    len: ByteLen,
+    mut body: ByteStream,
+    range: ByteRange,
+) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
+    let (mut offset, mut part) = (0, Vec::new());
+    while offset < range.end
+        && let Some(bytes) = body.chunk().await
+    {
+        let bytes = match bytes.map_err(|error| error.0.downcast::<TransferError>()) {
+            Ok(bytes) => bytes,
+            Err(Ok(error)) => return unreadable(digest, *error),
+            Err(Err(_)) => return Ok(BackupBlob::Unreadable),
+        };
+        let within = |position: u64| position.saturating_sub(offset).min(bytes.len() as u64) as usize;
+        part.extend_from_slice(&bytes[within(range.start)..within(range.end)]);
+        offset += bytes.len() as u64;
+    }
+    Ok(BackupBlob::Stored { len, content: part })
+}
+
 /// Converts a read error to `BackupBlob::Unreadable`, so that the backup continues with the other blobs. Returns the
-/// error instead if this node is busy, stopping or out of disk space, because the other blobs would fail too.
+/// error instead if this node is busy, stopping or out of disk space, or if the bucket is down, because the other blobs
+/// would fail too.
 fn unreadable<T>(digest: &Digest, error: TransferError) -> Result<BackupBlob<T>, ServiceError> {
-    if matches!(error, TransferError::Busy | TransferError::Stopping) || error.is_disk_full() {
+    if matches!(error, TransferError::Busy | TransferError::Stopping | TransferError::Bucket(_)) || error.is_disk_full()
+    {
         return Err(ServiceError::Transfer(error));
     }
     tracing::warn!(%digest, error = causes(&error), "failed to read a blob for a backup");
@@ -296,5 +324,22 @@ fn export_error(error: SnapshotError) -> ServiceError {
         }
         SnapshotError::Io { operation, source, .. } => StoreError::Io { operation, source }.into(),
         _ => ServiceError::Unexpected("an export of the state"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_part_is_cut_from_a_stream_that_cannot_seek() {
+        let digest = Digest::Sha256([0; 32]);
+        for (start, end, part) in [(0, 4, "0123"), (3, 7, "3456"), (8, 20, "89"), (15, 20, "")] {
+            let body = Bytes::from("0123456789").into();
+            let read = read_passing_part(&digest, ByteLen(10), body, ByteRange { start, end }).await.unwrap();
+            assert_eq!(read, BackupBlob::Stored { len: ByteLen(10), content: part.into() });
+        }
     }
 }

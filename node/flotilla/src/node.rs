@@ -19,13 +19,14 @@ use flotilla_cli::{CheckStatus, DoctorOptions};
 use flotilla_consensus::Consensus;
 use flotilla_dev::{DevError, LocalNode};
 use flotilla_peer::{EnrolError, PeerRefusal};
-use flotilla_recovery::divergence_point;
+use flotilla_recovery::{Schedule, ScheduleParts, divergence_point};
 use flotilla_runtime::{
     Host,
     signals::{SignalRequest, Signals},
 };
 use flotilla_service::Services;
 use flotilla_storage::data_folder::{DataFolder, FolderError};
+use flotilla_upstream::EnvironmentProxies;
 use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
@@ -34,7 +35,7 @@ use self::shutdown::{StopOutcome, after_refusal, after_restart_request, close_li
 use crate::{
     Addresses, AssembledNode, Config, ConfigError, MemberError, PeerPort, ProcessContext, StartError, StartOptions,
     assemble,
-    config::{environment::EnvironmentProxies, reload::Reloader},
+    config::reload::Reloader,
     member,
     member::{MembershipOptions, maintenance},
     passphrase,
@@ -321,7 +322,7 @@ async fn run_node(
     };
     let start_options = StartOptions { credentials: &credentials, init, membership };
     let assembled = assemble(&config, host, folder, start_options, context).await?;
-    let AssembledNode { consensus, services, admin, port, registry, storage_max, .. } = assembled;
+    let AssembledNode { consensus, services, admin, port, registry, storage_max, backup_buckets, .. } = assembled;
     let mut refused = port.as_ref().map(PeerPort::refused);
     let state_received = async {
         if port.is_some() {
@@ -364,6 +365,15 @@ async fn run_node(
         %storage_max,
         "serving"
     );
+    let schedule = Schedule::start(ScheduleParts {
+        node: folder.record.node,
+        host: host.clone(),
+        consensus: consensus.clone(),
+        backups: admin.backups.clone(),
+        buckets: backup_buckets,
+        data: folder.path().to_owned(),
+        config: config.backup.clone(),
+    });
     let ready_node = ReadyNode {
         addresses: server.addresses(),
         mirror_addresses: server.mirror_addresses(),
@@ -423,7 +433,7 @@ async fn run_node(
                 maintenance::begin(host, &consensus, folder.record.node).await;
             }
         };
-        tokio::join!(close_listeners(&server, &mut outcome), notified);
+        tokio::join!(close_listeners(&server, &mut outcome), notified, schedule.stop());
         shut_down(host, &services, &consensus, port.as_ref()).await
     };
     tokio::select! {

@@ -1,9 +1,15 @@
 //! The commands that create, verify, restore and test backups: `flotilla backup`, `restore` and `dr drill`.
 //!
-//! Creating a backup is a client operation that reads from one node. The other commands need only the backup folder,
-//! and no running node.
+//! Creating a backup is a client operation that reads from one node, even if that node's `schedule` runs it. The other
+//! commands need only the backups, and no running node.
+//!
+//! Backups are in a folder or a bucket. `storage` reads from both, and each has its own `writer`.
 
 mod arguments;
+mod bucket;
+mod check;
+mod choice;
+mod config;
 mod contents;
 mod copy;
 mod create;
@@ -12,26 +18,53 @@ mod drill;
 mod encrypted;
 mod error;
 mod folder;
+mod holdings;
 mod images;
+mod index;
+mod location;
+mod objects;
 mod order;
 mod restore;
 mod retention;
+mod schedule;
+mod set;
+mod storage;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod verify;
+mod writer;
 
-use std::{future::Future, process::ExitCode};
+use std::{
+    env::temp_dir,
+    future::Future,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Duration,
+};
 
 use arguments::BackupCommand;
 pub use arguments::{BackupArguments, RestoreArguments};
+pub use config::BackupConfig;
 use drill::Scratch;
 use error::BackupError;
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, connect};
-use flotilla_runtime::signals::{SignalRequest, Signals, outlives_terminal};
-use folder::BackupFolder;
+use flotilla_runtime::{
+    Host,
+    signals::{SignalRequest, Signals, outlives_terminal},
+};
+use flotilla_upstream::command_line_buckets;
+use location::Location;
+use restore::{OpenBackup, RestoreTarget, SkippedRestore};
+pub use schedule::{Schedule, ScheduleParts};
 use serde::Serialize;
+use storage::Machine;
 
 use crate::StartNode;
+
+/// How long a failed command waits for the requests that abort its uploads.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a command, printable as text or as JSON.
 trait Report: Serialize {
@@ -47,36 +80,55 @@ trait Report: Serialize {
 pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     let json = client.json;
     if let Some(BackupCommand::Verify { dir }) = &arguments.command {
-        return run_and_report(json, async { with_progress(async |progress| verify::verify(dir, progress)).await });
+        return run_and_report(json, async {
+            let from = this_machine(temp_dir()).open(Location::of_argument("DIR|URL", dir)?)?;
+            let set = choice::choose(&from, None).await?;
+            with_progress(async |progress| verify::verify(&set, progress).await).await
+        });
     }
     run_and_report(json, async {
         let Some(to) = &arguments.to else { return Err(BackupError::Usage("no destination: give --to DIR")) };
+        let to = this_machine(temp_dir()).open(Location::of_argument("--to", to)?)?;
         let node = connect(client, arguments.data.as_deref())?;
         let options = create::BackupOptions {
             blobs: arguments.blobs,
             passphrase: arguments::new_passphrase(arguments.passphrase_file.as_deref())?,
             keep: arguments.keep,
+            ancestors: Vec::new(),
         };
-        with_progress(async |progress| create::create(&node, to, &options, progress).await).await
+        let made =
+            with_progress(async |progress| create::create_and_record(&node, &to, &options, progress).await).await;
+        to.machine.host.tasks.finish(ABORT_TIMEOUT).await;
+        made
     })
 }
 
 /// Runs `flotilla restore`. `max_level` is the highest level that this program supports.
 pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: u16) -> ExitCode {
-    run_and_report(client.json, async {
-        let folder = BackupFolder::open(&arguments.from)?;
-        let target = restore::RestoreTarget {
+    if let Some(skipped) = SkippedRestore::of(&arguments.data).filter(|_| arguments.if_empty) {
+        return run_and_report(client.json, async { Ok(skipped) });
+    }
+    let work = with_progress(async |progress| {
+        // The node's volume has room for the state, whereas a container may have no temporary folder at all.
+        let scratch = arguments.data.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."));
+        let machine = this_machine(scratch.to_owned());
+        let started = machine.host.clock.now();
+        let from = machine.open(Location::of_argument("--from", &arguments.from)?)?;
+        let set = choice::choose(&from, arguments.at).await?;
+        let target = RestoreTarget {
             data: &arguments.data,
             name: &arguments.name,
             region: arguments.region.as_deref(),
             zone: &arguments.zone,
             max_level,
+            credentials: arguments.credentials.as_deref(),
+            is_drill: false,
         };
         let passphrase = arguments::passphrase(arguments.passphrase_file.as_deref())?;
-        let entry = folder.find(arguments.at)?;
-        with_progress(async |progress| restore::restore(&folder, entry, passphrase.as_ref(), &target, progress).await)
-            .await
-    })
+        let backup = OpenBackup::open(&set, set.find(arguments.at)?, progress).await?;
+        restore::restore(&backup, started, passphrase.as_ref(), &target, progress).await
+    });
+    run_and_report(client.json, work)
 }
 
 /// Runs `flotilla dr drill`: restores a backup into a temporary folder, starts a node on it, and deletes the folder
@@ -87,8 +139,9 @@ pub fn drill(options: &DrillOptions, client: &ClientOptions, max_level: u16, sta
     let work = with_progress(async |progress| {
         // Also clean up on SIGHUP, unless the process was started to ignore it, as with `nohup`.
         let mut signals = Signals::listen(!outlives_terminal()).map_err(BackupError::Signals)?;
+        let machine = this_machine(options.scratch.clone().unwrap_or_else(temp_dir));
         let drilled = tokio::select! {
-            drilled = drill::drill(options, client, max_level, start_node, &mut scratch, progress) => drilled,
+            drilled = drill::drill(&machine, options, client, max_level, start_node, &mut scratch, progress) => drilled,
             request = signals.next() => Err(BackupError::Stopped(match request {
                 SignalRequest::Stop(signal) => signal,
                 SignalRequest::Reload => "SIGHUP",
@@ -102,6 +155,14 @@ pub fn drill(options: &DrillOptions, client: &ClientOptions, max_level: u16, sta
         drilled
     });
     run_and_report(client.json, work)
+}
+
+/// Returns what a command needs from its process. The variables for buckets are read only if one is opened, so that
+/// they cannot break a command on a folder.
+fn this_machine(scratch: PathBuf) -> Machine {
+    let host = Host::system();
+    let for_buckets = host.clone();
+    Machine { host, buckets: Arc::new(move |url| command_line_buckets(&for_buckets)?(url)), scratch }
 }
 
 /// Runs `work` with a progress line, and ends that line afterwards.

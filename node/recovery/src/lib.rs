@@ -3,7 +3,8 @@
 //!   as a [`StartNode`].
 //! - [`divergence`] implements `dr divergence`, which lists the changes that a disaster recovery lost.
 //!
-//! The binary also uses two modules when it starts a node:
+//! The binary also uses these when it starts a node:
+//! - [`Schedule`] makes the backups that the configuration asks for.
 //! - [`root_keys`] creates the root access key of a new or restored cluster.
 //! - [`divergence_point`] records where a rejoining node's old Raft log begins to differ from the cluster's log.
 
@@ -16,4 +17,5 @@ mod running_node;
 #[cfg(test)]
 mod test_node;
 
+pub use backup::{BackupConfig, Schedule, ScheduleParts};
 pub use running_node::{RunningNode, StartNode, StartNodeError, StartingNode};

@@ -8,11 +8,13 @@ use flotilla_registry::{
     policy::Tags,
 };
 use flotilla_service::{Permit, ServiceError, Services};
-use flotilla_transfer::Reader;
 use parking_lot::Mutex;
 
 use super::AwsError;
-use crate::{AppState, http::RequestContext};
+use crate::{
+    AppState,
+    http::{Body, RequestContext},
+};
 
 /// Maximum size of a request body, unless the operation sets its own limit. The largest request that must fit is a
 /// repository creation template with both a repository policy and a lifecycle policy.
@@ -62,8 +64,8 @@ pub(super) struct Call<'a> {
 }
 
 pub(super) struct StreamedBlob {
-    pub(super) reader: Box<Reader>,
-    /// The number of bytes that `reader` will return.
+    pub(super) body: Body,
+    /// The number of bytes that `body` will return.
     pub(super) len: u64,
 }
 

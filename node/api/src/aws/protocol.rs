@@ -89,7 +89,7 @@ impl Protocol {
 
     pub(super) fn success(self, reply: Reply) -> Response<Body> {
         let Some(blob) = reply.stream else { return self.respond(StatusCode::OK, reply.output) };
-        let mut response = Response::new(Body::Blob(blob.reader));
+        let mut response = Response::new(blob.body);
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(STREAM_MEDIA_TYPE));
         response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(blob.len));
         response

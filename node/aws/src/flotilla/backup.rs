@@ -16,6 +16,9 @@ use crate::{
 /// Minimum passphrase length. An attacker who has the backup can try passphrases offline without limit.
 const MIN_PASSPHRASE_LEN: usize = 12;
 const MAX_PASSPHRASE_LEN: usize = 1024;
+const MAX_DESTINATION_LEN: usize = 4096;
+/// Maximum length of a turn, and so of the wait for a holder that has died.
+pub const MAX_BACKUP_TURN_SECONDS: u64 = 120;
 
 /// The media type of a reply that holds the bytes of a blob in place of the operation's output.
 pub const STREAM_MEDIA_TYPE: &str = "application/octet-stream";
@@ -39,6 +42,17 @@ operation!(
 operation!(
     /// Reads a part of a blob from any repository, starting at `first_byte`. No upstream is contacted.
     Flotilla::ReadBackupBlob(ReadBackupBlobInput) -> ReadBackupBlobOutput, check = check_blob
+);
+operation!(
+    /// Takes or extends the turn to write a backup into a bucket. The cluster grants one turn at a time.
+    Flotilla::HoldBackupTurn(HoldBackupTurnInput) -> HoldBackupTurnOutput, check = check_turn
+);
+operation!(
+    /// Ends a turn, records a backup that lacks nothing, or both.
+    Flotilla::FinishBackup(FinishBackupInput) -> FinishBackupOutput, check = |input| match &input.destination {
+        Some(destination) => validate::length("destination", destination, 1, MAX_DESTINATION_LEN),
+        None => Ok(()),
+    }
 );
 
 /// Binary data, which is serialized as Base64.
@@ -118,6 +132,29 @@ shapes! {
         size_in_bytes: u64,
         part: Base64,
     }
+
+    HoldBackupTurnInput {
+        /// A random number, which stays the same for one backup.
+        turn_id: u64,
+        /// The time after which the turn may go to another backup.
+        seconds: u64,
+        /// Whether to succeed only if no other backup has had a turn since this one.
+        extends: bool,
+    }
+
+    HoldBackupTurnOutput {
+        is_held: bool,
+    }
+
+    FinishBackupInput {
+        /// The `takenAt` of the backup to record.
+        taken_at: f64,
+        + /// The URL or path of the backup to record. Without it, nothing is recorded.
+        destination: String,
+        + turn_id: u64,
+    }
+
+    FinishBackupOutput {}
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +166,13 @@ pub enum BackupBlobStatus {
     Absent,
     /// No repository contains the blob any more.
     Gone,
+}
+
+fn check_turn(input: &HoldBackupTurnInput) -> Checked {
+    match (1..=MAX_BACKUP_TURN_SECONDS).contains(&input.seconds) {
+        true => Ok(()),
+        false => Err(InvalidParameter::new("seconds", format!("must be 1 to {MAX_BACKUP_TURN_SECONDS}"))),
+    }
 }
 
 fn check_blob(input: &ReadBackupBlobInput) -> Checked {

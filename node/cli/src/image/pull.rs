@@ -30,14 +30,14 @@ impl Puller {
         Ok(Self(RegistryClient::with_login(Transport::new(endpoint, None)?, &login)?))
     }
 
-    /// Fetches the manifest and verifies its digest, then fetches the first byte of every blob.
+    /// Fetches the manifest and verifies its digest, then the first byte of every blob that is not `skipped`.
     ///
     /// # Errors
     /// Returns [`CliError::Copy`] if the node does not serve a part of the image. Any other error means that the node
     /// did not answer.
-    pub async fn pull(&self, repository: &str, digest: &str) -> Result<(), CliError> {
+    pub async fn pull(&self, repository: &str, digest: &str, skipped: impl Fn(&str) -> bool) -> Result<(), CliError> {
         let found = self.0.manifest(repository, digest).await?;
-        let blobs: Vec<_> = found.manifest.blobs().collect();
+        let blobs: Vec<_> = found.manifest.blobs().filter(|blob| !skipped(&blob.digest)).collect();
         for some in blobs.chunks(BLOBS_AT_ONCE) {
             try_join_all(some.iter().map(|blob| self.0.first_byte(repository, blob))).await?;
         }

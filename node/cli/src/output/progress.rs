@@ -14,6 +14,7 @@ pub struct Progress {
     /// `None` if standard error is not a terminal.
     terminal: Option<Terminal>,
     printed: String,
+    is_hidden: bool,
 }
 
 /// The current state of an operation, as shown by [`Progress`].
@@ -45,7 +46,12 @@ impl Default for Progress {
 
 impl Progress {
     pub fn new() -> Self {
-        Self { terminal: io::stderr().is_terminal().then(Terminal::start), printed: String::new() }
+        Self { terminal: io::stderr().is_terminal().then(Terminal::start), printed: String::new(), is_hidden: false }
+    }
+
+    /// Returns a display that shows nothing, for work that a node does by itself.
+    pub fn hidden() -> Self {
+        Self { terminal: None, printed: String::new(), is_hidden: true }
     }
 
     pub fn is_terminal(&self) -> bool {
@@ -69,7 +75,7 @@ impl Progress {
     /// Prints `step` as a new line if it has changed, unless standard error is a terminal.
     pub fn print(&mut self, step: &ProgressUpdate) {
         let line = line(step);
-        if self.terminal.is_none() && line != self.printed {
+        if self.terminal.is_none() && !self.is_hidden && line != self.printed {
             write(&format!("{line}\n"));
             self.printed = line;
         }

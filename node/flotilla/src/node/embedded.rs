@@ -9,12 +9,10 @@ use flotilla_api::{AppState, BoundListeners};
 use flotilla_recovery::{RunningNode, StartingNode};
 use flotilla_runtime::Host;
 use flotilla_storage::{Watermarks, data_folder::DataFolder};
+use flotilla_upstream::EnvironmentProxies;
 
 use super::{NodeError, shutdown::shut_down};
-use crate::{
-    Addresses, AssembledNode, Config, Membership, ProcessContext, StartOptions, assemble,
-    config::environment::EnvironmentProxies,
-};
+use crate::{Addresses, AssembledNode, Config, Membership, ProcessContext, StartOptions, assemble};
 
 /// Implements [`flotilla_recovery::StartNode`].
 pub(crate) fn start_for_drill(host: Host, folder: DataFolder, region: String, max_level: u16) -> StartingNode {

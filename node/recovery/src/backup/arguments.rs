@@ -1,10 +1,11 @@
 use std::{
+    ffi::OsString,
     fs::File,
     io::ErrorKind,
     path::{Path, PathBuf},
 };
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use flotilla_base::{ByteLen, Secret, text};
 use flotilla_state::BlobRecord;
 use flotilla_storage::Passphrase;
@@ -23,16 +24,20 @@ const PASSPHRASE_FILE_LIMIT: ByteLen = ByteLen::kib(64);
     after_long_help = "Examples:\n  \
     flotilla backup --to /mnt/backup --passphrase-file /etc/flotilla/backup-passphrase\n  \
     flotilla backup --to /mnt/backup --data /var/lib/flotilla --keep 14   # by a timer on the node's machine, without keys\n  \
+    flotilla backup --to s3://my-bucket/flotilla --passphrase-file /etc/flotilla/backup-passphrase\n  \
     flotilla backup verify /mnt/backup\n\n\
     Without a passphrase the backup does not contain the cluster's keys, and a restore lacks access keys, tokens and \
-    the values of secrets. Only blobs that are not in the folder yet are copied."
+    the values of secrets. Only blobs that are not in the destination yet are copied.\n\n\
+    A bucket is reached with the usual AWS variables, such as AWS_ENDPOINT_URL_S3. After `flotilla env` those belong \
+    to Flotilla: set FLOTILLA_BUCKET_ENDPOINT, FLOTILLA_BUCKET_REGION and FLOTILLA_BUCKET_CREDENTIALS_FILE then. For \
+    regular backups, set backup.to in the nodes' configuration."
 )]
 pub struct BackupArguments {
     #[command(subcommand)]
     pub(super) command: Option<BackupCommand>,
-    /// Folder for the backups of one cluster
-    #[arg(long, value_name = "DIR", required = true)]
-    pub(super) to: Option<PathBuf>,
+    /// Folder or bucket URL (s3://, az:// or gs://) for the backups of one cluster
+    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath, required = true)]
+    pub(super) to: Option<OsString>,
     /// Which blobs to back up: those that were pushed, all that the cluster holds, or none
     #[arg(long, value_enum, default_value = "pushed")]
     pub(super) blobs: BlobChoice,
@@ -50,10 +55,11 @@ pub struct BackupArguments {
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Check every byte of a folder of backups against its checksum, and say what a restore would lack
+    /// Check every byte of the backups in a folder or a bucket against its checksum, and say what a restore would lack
     Verify {
-        /// Folder of the backups
-        dir: PathBuf,
+        /// Folder or bucket URL of the backups
+        #[arg(value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
+        dir: OsString,
     },
 }
 
@@ -65,9 +71,9 @@ pub(crate) enum BackupCommand {
     No node has to be running. The new cluster has its own id and authority, so it does not accept nodes, certificates \
     and tokens of the old one. Other nodes join it as usual.")]
 pub struct RestoreArguments {
-    /// Folder of the backups
-    #[arg(long, value_name = "DIR")]
-    pub(super) from: PathBuf,
+    /// Folder or bucket URL of the backups, as in `backup --to` or backup.to
+    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
+    pub(super) from: OsString,
     /// Restore this backup, as `flotilla backup verify` lists it; default: the newest backup
     #[arg(long, value_name = "ENTRY")]
     pub(super) at: Option<EntryName>,
@@ -77,6 +83,14 @@ pub struct RestoreArguments {
     /// Empty folder that becomes the first node's data folder (node.data_dir)
     #[arg(long, value_name = "DIR")]
     pub(super) data: PathBuf,
+    /// Succeed without doing anything if the data folder already holds a node, so that the command can run before every
+    /// start
+    #[arg(long)]
+    pub(super) if_empty: bool,
+    /// File with access keys that root gets in addition to the restored ones; if it does not exist, new keys are
+    /// written to it
+    #[arg(long, value_name = "FILE")]
+    pub(super) credentials: Option<PathBuf>,
     /// The node's name, as in its configuration
     #[arg(long, default_value = "n1")]
     pub(super) name: String,

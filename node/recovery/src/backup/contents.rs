@@ -1,11 +1,13 @@
-//! Reads the state file of a backup, and determines which of its blobs the backup folder contains.
+//! Reads the state file of a backup, and determines which of its blobs the backup contains.
 
-use std::{collections::BTreeMap, fs::File};
+use std::{collections::BTreeMap, fs::File, iter};
 
-use flotilla_base::store::StoreError;
 use flotilla_consensus::{SnapshotError, StateRows};
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::Settings;
+use flotilla_registry::{
+    Settings,
+    document::{BucketUse, DocumentType},
+};
 use flotilla_state::{BackupRow, BlobRecord, Meta};
 use flotilla_storage::Checksum;
 use serde::Serialize;
@@ -13,18 +15,26 @@ use serde::Serialize;
 use super::{
     BackupError,
     encrypted::{BackupKeys, StoredForm},
-    folder::{BackupEntry, BackupFolder},
+    holdings::{Held, Holdings},
+    location::Location,
 };
 
 /// Maximum number of missing blobs that are listed by digest. The rest are only counted.
 const MAX_LISTED_BLOBS: usize = 100;
 
 /// An open state file of a backup, whose rows are read page by page.
-pub(super) struct BackupState<'a> {
-    folder: &'a BackupFolder,
-    entry: &'a BackupEntry,
+pub(super) struct BackupState {
+    at: Location,
     pub(super) file: File,
-    pub(super) keys: BackupKeys,
+    keys: BackupKeys,
+    pub(super) bucket: Option<BucketUse>,
+}
+
+/// A blob that a backup's state refers to.
+pub(super) struct StateBlob {
+    pub(super) digest: Digest,
+    pub(super) record: BlobRecord,
+    pub(super) form: StoredForm,
 }
 
 /// A summary of a backup's state, produced by reading and verifying the entire file.
@@ -39,9 +49,12 @@ pub(super) struct StateSummary {
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BlobCounts {
-    /// Number of blobs in the backup folder.
+    /// Number of blobs in the backup.
     pub(super) held: u64,
     pub(super) held_in_bytes: u64,
+    /// The part of `held` that the backup names in the cluster's bucket.
+    pub(super) in_bucket: u64,
+    pub(super) in_bucket_in_bytes: u64,
     /// Number of cached blobs that are not in the backup, but can be fetched from an upstream again.
     pub(super) upstream: u64,
     /// Number of blobs that are not in the backup although they must be kept permanently, such as pushed ones.
@@ -50,90 +63,95 @@ pub(super) struct BlobCounts {
     pub(super) missing_blobs: BTreeMap<String, String>,
 }
 
-impl<'a> BackupState<'a> {
-    /// Opens the state file of the backup `entry`, and reads how its blobs are encrypted.
+impl StateBlob {
+    /// Returns the blob's length, or 0 if the state does not know it.
+    pub(super) fn len(&self) -> u64 {
+        self.record.size.unwrap_or_default().0
+    }
+}
+
+impl BackupState {
+    /// Reads from `file` how its blobs are stored. That takes a pass of its own, because those rows come after the rows
+    /// of the blobs. `at` names the file in errors.
     ///
     /// # Errors
-    /// Fails if the file is missing, cannot be opened or is damaged.
-    pub(super) fn open(folder: &'a BackupFolder, entry: &'a BackupEntry) -> Result<Self, BackupError> {
-        let path = folder.state(entry);
-        let file = File::open(&path).map_err(BackupError::io("open", path))?;
-        let state = Self { folder, entry, file, keys: BackupKeys::default() };
-        Ok(Self { keys: state.read_keys()?, ..state })
-    }
-
-    /// Reads the rows about keys in a pass of their own, because they come after the rows of the blobs.
-    fn read_keys(&self) -> Result<BackupKeys, BackupError> {
-        let (mut keys, mut documents, mut rows) = (BackupKeys::default(), Vec::new(), self.rows()?);
-        while let Some(page) = self.page(&mut rows)? {
-            for row in page {
-                match row {
-                    BackupRow::Meta(meta) if !meta.encrypts() => return Ok(keys),
-                    BackupRow::Settings(settings) => keys.settings = settings,
-                    BackupRow::Key(record) => documents.push(*record),
-                    BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
-                    _ => {}
-                }
+    /// Fails if the file is damaged.
+    pub(super) fn open(file: File, at: Location) -> Result<Self, BackupError> {
+        let state = Self { at, file, keys: BackupKeys::default(), bucket: None };
+        let (mut keys, mut documents, mut bucket) = (BackupKeys::default(), Vec::new(), None);
+        for row in state.rows()? {
+            match row? {
+                BackupRow::Meta(meta) if !meta.encrypts() => break,
+                BackupRow::Settings(settings) => keys.settings = settings,
+                BackupRow::Key(record) => documents.push(*record),
+                BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
+                BackupRow::Bucket(record) => bucket = BucketUse::of(&record.document).cloned(),
+                _ => {}
             }
         }
-        Ok(BackupKeys { documents: documents.into_iter().collect(), ..keys })
+        Ok(Self { keys: BackupKeys { documents: documents.into_iter().collect(), ..keys }, bucket, ..state })
     }
 
-    /// Starts reading the rows from the beginning.
-    ///
-    /// # Errors
-    /// [`BackupError::State`] if the file does not start with a readable, valid header.
-    pub(super) fn rows(&self) -> Result<StateRows<'_>, BackupError> {
-        StateRows::over(&self.file).map_err(|error| self.state_error(error))
-    }
-
-    /// Returns the next page of rows, or `None` at the end of the file. Rows that backups do not need are left out.
-    ///
-    /// The file is fully verified only once this has returned `None`.
+    /// Reads the rows from the beginning. The file is fully verified only once they have ended.
     ///
     /// # Errors
     /// [`BackupError::State`] if the file is unreadable or damaged.
-    pub(super) fn page(&self, rows: &mut StateRows<'_>) -> Result<Option<Vec<BackupRow>>, BackupError> {
-        let Some(page) = rows.page().map_err(|error| self.state_error(error))? else { return Ok(None) };
-        let known = page.iter().map(|(table, key, row)| BackupRow::read(*table, key, row));
-        let known = known.filter(|row| !matches!(row, Ok(BackupRow::Other))).collect::<Result<_, StoreError>>();
-        known.map(Some).map_err(|error| self.state_error(error.into()))
+    pub(super) fn rows(&self) -> Result<impl Iterator<Item = Result<BackupRow, BackupError>>, BackupError> {
+        let mut rows = StateRows::over(&self.file).map_err(|error| self.state_error(error))?;
+        let pages = iter::from_fn(move || rows.page().transpose());
+        let decoded = pages.flat_map(|page| match page {
+            Ok(page) => page.iter().map(|(table, key, row)| Ok(BackupRow::read(*table, key, row)?)).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        Ok(decoded.map(|row| row.map_err(|error| self.state_error(error))))
+    }
+
+    /// Like [`BackupState::rows`], for the blobs. Those that only deleted keys protect are left out.
+    pub(super) fn blobs(&self) -> Result<impl Iterator<Item = Result<StateBlob, BackupError>>, BackupError> {
+        let blob = |row| if let BackupRow::Blob(digest, record) = row { self.blob(digest, record) } else { None };
+        Ok(self.rows()?.filter_map(move |row| row.map(blob).transpose()))
+    }
+
+    fn blob(&self, digest: Digest, record: BlobRecord) -> Option<StateBlob> {
+        Some(StateBlob { form: self.keys.form(&digest, &record)?, digest, record })
+    }
+
+    /// Returns the nonces of all objects in the state, for a keep list.
+    pub(super) fn object_nonces(&self) -> Result<Vec<u64>, BackupError> {
+        let nonce = |row| if let BackupRow::Blob(_, record) = row { Some(record.object()?.id.nonce) } else { None };
+        self.rows()?.filter_map(|row| row.map(nonce).transpose()).collect()
     }
 
     fn state_error(&self, source: SnapshotError) -> BackupError {
-        BackupError::State { path: self.folder.state(self.entry), source }
+        BackupError::State { at: self.at.clone(), source }
     }
 
-    /// Reads the backup's entire state, and checks which of its blobs exist in the backup folder. Does not read the
-    /// blobs.
+    /// Reads the backup's entire state, and checks which of its blobs `holdings` have. Does not read the blobs.
     ///
     /// # Errors
     /// [`BackupError::State`] if the state cannot be read or is damaged. That includes a manifest that does not match
     /// its digest.
-    pub(super) fn summarize(&self) -> Result<StateSummary, BackupError> {
+    pub(super) fn summarize(&self, holdings: Holdings<'_>) -> Result<StateSummary, BackupError> {
         let damaged = |what| self.state_error(SnapshotError::Damaged(what));
         let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, BlobCounts::default());
-        let mut rows = self.rows()?;
-        while let Some(page) = self.page(&mut rows)? {
-            for row in page {
-                match row {
-                    BackupRow::Meta(found) => meta = Some(found),
-                    BackupRow::Settings(found) => settings = found,
-                    BackupRow::Image => images += 1,
-                    BackupRow::Manifest(digest, bytes) => {
-                        let mut sum = Checksum::of(&digest);
-                        sum.update(&bytes);
-                        if !sum.matches(&digest) {
-                            return Err(damaged("a manifest does not match its digest"));
-                        }
+        for row in self.rows()? {
+            match row? {
+                BackupRow::Meta(found) => meta = Some(found),
+                BackupRow::Settings(found) => settings = found,
+                BackupRow::Image => images += 1,
+                BackupRow::Manifest(digest, bytes) => {
+                    let mut sum = Checksum::of(&digest);
+                    sum.update(&bytes);
+                    if !sum.matches(&digest) {
+                        return Err(damaged("a manifest does not match its digest"));
                     }
-                    BackupRow::Blob(digest, record) => {
-                        let Some(form) = self.keys.form(&digest, &record) else { continue };
-                        blobs.count(self.folder, &digest, &form, &record)?;
-                    }
-                    BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
-                    BackupRow::Key(_) | BackupRow::KeyShares(..) | BackupRow::Other => {}
                 }
+                BackupRow::Blob(digest, record) => {
+                    let Some(blob) = self.blob(digest, record) else { continue };
+                    blobs.count(&blob, holdings.find(&blob));
+                }
+                BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
+                BackupRow::Key(_) | BackupRow::KeyShares(..) | BackupRow::Bucket(_) | BackupRow::Other => {}
             }
         }
         match meta {
@@ -144,21 +162,16 @@ impl<'a> BackupState<'a> {
 }
 
 impl BlobCounts {
-    fn count(
-        &mut self,
-        folder: &BackupFolder,
-        digest: &Digest,
-        form: &StoredForm,
-        record: &BlobRecord,
-    ) -> Result<(), BackupError> {
-        match folder.blob_len(digest, form, record.size)? {
-            Some(len) => {
-                self.held += 1;
-                self.held_in_bytes = self.held_in_bytes.saturating_add(len);
-            }
-            None => self.count_absent(digest, record),
+    fn count(&mut self, blob: &StateBlob, held: Option<Held>) {
+        let Some(Held::Copy(_, len) | Held::Object(_, len)) = held else {
+            return self.count_absent(&blob.digest, &blob.record);
+        };
+        self.held += 1;
+        self.held_in_bytes = self.held_in_bytes.saturating_add(len);
+        if matches!(held, Some(Held::Object(..))) {
+            self.in_bucket += 1;
+            self.in_bucket_in_bytes = self.in_bucket_in_bytes.saturating_add(len);
         }
-        Ok(())
     }
 
     fn count_absent(&mut self, digest: &Digest, record: &BlobRecord) {
@@ -176,11 +189,21 @@ impl BlobCounts {
         }
     }
 
-    /// Reclassifies a blob that was counted as present but turned out to be damaged, or to lack its keys.
+    /// Reclassifies a blob that was counted as present but turned out to be damaged.
     pub(super) fn count_damaged(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
         self.held = self.held.saturating_sub(1);
         self.held_in_bytes = self.held_in_bytes.saturating_sub(len);
         self.count_absent(digest, record);
+    }
+
+    /// Reclassifies a blob that was counted as `held` but lacks its keys.
+    pub(super) fn count_unusable(&mut self, blob: &StateBlob, held: &Held) {
+        let (Held::Copy(_, len) | Held::Object(_, len)) = *held;
+        if matches!(held, Held::Object(..)) {
+            self.in_bucket = self.in_bucket.saturating_sub(1);
+            self.in_bucket_in_bytes = self.in_bucket_in_bytes.saturating_sub(len);
+        }
+        self.count_damaged(&blob.digest, &blob.record, len);
     }
 
     fn note_repository(&mut self, name: &Name, digest: &Digest) {

@@ -1,24 +1,31 @@
 //! Copies a backup's blobs into the blob store of the node being restored. The store verifies each plain one against
 //! its digest. An encrypted one is verified against the hash in its file.
 
-use std::{fs::File, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    sync::Arc,
+    time::Duration,
+};
 
-use flotilla_base::{ByteLen, ByteRange};
+use bytes::Bytes;
+use flotilla_base::ByteLen;
 use flotilla_cli::{Progress, ProgressUpdate};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
-use flotilla_state::BackupRow;
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, StorageError, Watermarks, data_folder::DataFolder};
+use futures_util::stream;
 use prometheus_client::registry::Registry;
+use tokio::sync::mpsc;
 
 use super::{
     BackupError,
-    contents::{BackupState, BlobCounts, StateSummary},
-    encrypted,
-    folder::BackupFolder,
+    contents::{BlobCounts, StateBlob, StateSummary},
+    encrypted::EncryptedContent,
+    holdings::{CopyName, Held},
+    restore::OpenBackup,
+    storage::Content,
 };
 
-const READ_BYTES: u64 = 1 << 20;
 /// A size limit larger than any disk, so that the limit never refuses a blob of the backup.
 const NO_LIMIT: ByteLen = ByteLen(1 << 60);
 
@@ -44,74 +51,102 @@ pub(super) async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, Ba
     Ok(BlobStore::open(host.clone(), config, Arc::new(NeverEvictable), &mut Registry::default()).await?)
 }
 
-/// Copies the blobs from the backup into the data folder. Only blobs that the backed-up state refers to are copied. A
-/// damaged blob is counted as absent, and so is one that needs the old cluster's keys, unless the restore `has_keys`.
+/// Copies the blobs from the backup into the data folder. Only blobs that the backed-up state refers to are copied, and
+/// objects stay in their bucket. A damaged blob is counted as absent, and so is one that needs the old cluster's keys,
+/// unless the restore `has_keys`.
 pub(super) async fn copy(
     host: &Host,
-    folder: &BackupFolder,
-    state: &BackupState<'_>,
+    backup: &OpenBackup<'_>,
     contents: &StateSummary,
     data: &DataFolder,
     has_keys: bool,
     progress: &mut Progress,
 ) -> Result<BlobCounts, BackupError> {
-    let store = open(host, data).await?;
-    let mut blob_counts = contents.blobs.clone();
-    let (count, total_bytes) = (blob_counts.held, blob_counts.held_in_bytes);
-    let text = format!("{count} blobs, {}", ByteLen(total_bytes));
-    let mut done = 0u64;
-    let mut rows = state.rows()?;
-    while let Some(page) = state.page(&mut rows)? {
-        for row in page {
-            let BackupRow::Blob(digest, record) = row else { continue };
-            let Some(form) = state.keys.form(&digest, &record) else { continue };
-            let Some(len) = folder.blob_len(&digest, &form, record.size)? else { continue };
-            if form.needs_cluster_keys && !has_keys {
-                blob_counts.count_damaged(&digest, &record, len);
-                continue;
-            }
-            let path = folder.blob(&digest, &form);
-            let source = File::open(&path).map_err(BackupError::io("open", path))?;
-            let stored = match form.is_encrypted() {
-                true => store.import_encrypted(&digest, move |copy| encrypted::verify(&source, Some(copy))).await,
-                false => put(&store, &digest, &source, len).await,
-            };
-            match stored {
-                // An earlier attempt may already have copied the blob.
-                Ok(()) | Err(StorageError::AlreadyComplete { .. }) => {}
-                Err(StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. }) => {
-                    blob_counts.count_damaged(&digest, &record, len);
-                }
-                Err(error) => return Err(error.into()),
-            }
-            done = done.saturating_add(len);
-            progress.show(&ProgressUpdate {
-                text: text.clone(),
-                fraction: Some((done, total_bytes)),
-                seconds_left: None,
-            });
+    let (store, storage, all) = (open(host, data).await?, &backup.set.storage, &contents.blobs);
+    let total_bytes = all.held_in_bytes.saturating_sub(all.in_bucket_in_bytes);
+    let text = format!("{} blobs, {}", all.held - all.in_bucket, ByteLen(total_bytes));
+    let (counts, done, progress) = (RefCell::new(all.clone()), Cell::new(0u64), RefCell::new(progress));
+    let to_copy = |blob: StateBlob| match backup.holdings().find(&blob)? {
+        held if blob.form.needs_cluster_keys && !has_keys => {
+            counts.borrow_mut().count_unusable(&blob, &held);
+            None
         }
-    }
-    Ok(blob_counts)
+        Held::Copy(copy, len) => Some(((blob, copy, len), len)),
+        Held::Object(..) => None,
+    };
+    let blobs = backup.state.blobs()?.filter_map(|blob| blob.map(to_copy).transpose());
+    let copy = async |(blob, copy, len): (StateBlob, CopyName, u64)| {
+        let stored = match storage.read(&copy.file()).await? {
+            Some(content) if blob.form.is_encrypted() => put_encrypted(&store, &blob.digest, content).await,
+            Some(content) => put(&store, &blob.digest, content).await,
+            None => Err(StorageError::Mismatch { digest: blob.digest }.into()),
+        };
+        match stored {
+            // An earlier attempt may already have copied the blob.
+            Ok(()) | Err(BackupError::Blobs(StorageError::AlreadyComplete { .. })) => {}
+            // The backup's file is damaged, or cannot be read at some offset.
+            Err(
+                BackupError::Blobs(
+                    StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. },
+                )
+                | BackupError::Io { .. },
+            ) => counts.borrow_mut().count_damaged(&blob.digest, &blob.record, len),
+            Err(error) => return Err(error),
+        }
+        done.set(done.get().saturating_add(len));
+        let fraction = Some((done.get(), total_bytes));
+        progress.borrow_mut().show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+        Ok(())
+    };
+    storage.for_each(stream::iter(blobs), copy).await?;
+    Ok(counts.into_inner())
 }
 
-async fn put(store: &BlobStore, digest: &Digest, source: &File, len: u64) -> Result<(), StorageError> {
-    let mut writer = store.begin(digest, ByteLen(len)).await?;
+async fn put(store: &BlobStore, digest: &Digest, mut content: Content) -> Result<(), BackupError> {
+    let mut writer = store.begin(digest, ByteLen(content.len)).await?;
+    // An earlier attempt may have written the beginning.
+    let mut to_skip = writer.resume_at();
     loop {
-        let from = writer.resume_at();
-        let part = ByteRange { start: from, end: from.saturating_add(READ_BYTES).min(len) };
-        if part.is_empty() {
-            return writer.publish().await.map(drop);
-        }
-        let mut bytes = vec![0; usize::try_from(part.len()).unwrap_or(0)];
-        match std::os::unix::fs::FileExt::read_exact_at(source, &mut bytes, from) {
-            Ok(()) => writer.write(bytes.into()).await?,
-            // The file is truncated or unreadable at this offset.
-            Err(_) => {
-                let (have, len) = (ByteLen(from), ByteLen(len));
+        match content.chunk().await {
+            Ok(Some(mut part)) => {
+                to_skip -= part.split_to(to_skip.min(part.len() as u64) as usize).len() as u64;
+                if !part.is_empty() {
+                    writer.write(part).await?;
+                }
+            }
+            Ok(None) => return Ok(writer.publish().await.map(drop)?),
+            Err(error) => {
                 writer.discard().await;
-                return Err(StorageError::Incomplete { digest: *digest, have, len });
+                return Err(error);
             }
         }
     }
+}
+
+async fn put_encrypted(store: &BlobStore, digest: &Digest, content: Content) -> Result<(), BackupError> {
+    // The parts are followed by `None` if they were intact.
+    let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(2);
+    let import = store.import_encrypted(digest, move |file| {
+        let mut offset = 0;
+        while let Some(part) = receiver.blocking_recv() {
+            let Some(part) = part else { return Ok(true) };
+            file.write_at(offset, &part)?;
+            offset += part.len() as u64;
+        }
+        Ok(false)
+    });
+    let read = async move {
+        let mut content = EncryptedContent::new(content);
+        while let Some(part) = content.chunk().await? {
+            if sender.send(Some(part)).await.is_err() {
+                return Ok(());
+            }
+        }
+        if content.is_intact() {
+            let _import_has_failed = sender.send(None).await;
+        }
+        Ok::<_, BackupError>(())
+    };
+    let (imported, read) = tokio::join!(import, read);
+    read.and(imported.map_err(Into::into))
 }

@@ -1,33 +1,45 @@
-//! `flotilla backup`, which works in three steps:
+//! `flotilla backup`, which works in four steps:
 //! 1. Download a snapshot of the state.
-//! 2. Download the blobs that the snapshot refers to, unless the backup folder already has them.
+//! 2. Download the blobs that the snapshot refers to, unless the destination already has them, as copies or objects.
 //! 3. Add the backup to `backup.json`.
+//! 4. Delete older backups.
 //!
 //! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads are written in
 //! parts, so memory use does not grow with their size.
 
-use std::path::Path;
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
 
 use flotilla_aws::{
-    flotilla::{CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupInput},
+    flotilla::{CreateBackup, CreateBackupInput, CreateBackupOutput, FinishBackup, FinishBackupInput},
     secretsmanager::Sensitive,
 };
 use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_cli::{ByteProgress, CliError, Client, Progress, ProgressUpdate, facts};
-use flotilla_runtime::Host;
-use flotilla_state::BackupRow;
+use futures_util::stream;
 use serde::Serialize;
+use tokio::time::timeout;
 
 use super::{
     BackupError, Report,
     arguments::BlobChoice,
-    contents::BackupState,
-    download::{FetchOutcome, fetch},
-    folder::{BackupEntry, BackupFolder, BackupWriter},
-    retention,
+    bucket::BucketWriter,
+    contents::{BackupState, StateBlob},
+    download::{Download, FetchOutcome, StateDownload},
+    folder::FolderWriter,
+    holdings::{Held, Holdings},
+    index::{BackupEntry, Descent},
+    location::Location,
+    storage::Storage,
+    turn::Turn,
+    writer::Writer,
 };
-use crate::retry::call_with_retry;
 
+/// The length of a command's turn. The next backup waits this long after a command was killed.
+const TURN_LENGTH: Duration = Duration::from_secs(30);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of missing blobs that are listed by digest.
 const MAX_LISTED_BLOBS: usize = 100;
 
@@ -35,9 +47,11 @@ pub(super) struct BackupOptions {
     pub(super) blobs: BlobChoice,
     pub(super) passphrase: Option<Secret>,
     pub(super) keep: Option<u32>,
+    /// The ids of the clusters from which this one was restored.
+    pub(super) ancestors: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BackupReport {
     log_index: u64,
@@ -46,8 +60,10 @@ pub(super) struct BackupReport {
     /// Number of blobs that this backup copied.
     blobs: u64,
     blobs_in_bytes: u64,
-    /// Number of blobs that were already in the folder.
+    /// Number of blobs that were already in the destination.
     blobs_held: u64,
+    /// Number of blobs that the backup names in the cluster's bucket.
+    blobs_in_bucket: u64,
     /// Number of blobs that were not copied because their images were deleted while the backup ran. They do not make
     /// the backup fail.
     blobs_gone: u64,
@@ -57,6 +73,42 @@ pub(super) struct BackupReport {
     /// Number of blobs that cannot be restored, because they are encrypted with keys that the backup does not include.
     pub(super) blobs_without_keys: u64,
     older_removed: u64,
+    /// The reason why older backups could not be removed. The new one is unharmed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removal_error: Option<String>,
+    /// Whether the cluster now counts this backup in `status` and its metrics.
+    is_recorded: bool,
+    #[serde(skip)]
+    pub(super) taken_at: Timestamp,
+    #[serde(skip)]
+    omits_blobs: bool,
+    #[serde(skip)]
+    may_lack_changes: bool,
+}
+
+impl BackupReport {
+    /// Returns whether the backup restores every pushed image.
+    pub(super) fn is_good(&self) -> bool {
+        self.blobs_missing == 0 && self.blobs_without_keys == 0 && !self.omits_blobs && !self.may_lack_changes
+    }
+
+    fn count(&mut self, blob: &StateBlob, outcome: FetchOutcome) {
+        match outcome {
+            FetchOutcome::Copied(len) => {
+                self.blobs += 1;
+                self.blobs_in_bytes = self.blobs_in_bytes.saturating_add(len);
+            }
+            FetchOutcome::Gone => self.blobs_gone += 1,
+            // A cached blob can be fetched from its upstream again, so it is not missing.
+            FetchOutcome::Absent if !blob.record.is_durable() => {}
+            FetchOutcome::Absent | FetchOutcome::Unreadable => {
+                self.blobs_missing += 1;
+                if self.missing_blobs.len() < MAX_LISTED_BLOBS {
+                    self.missing_blobs.push(blob.digest.to_string());
+                }
+            }
+        }
+    }
 }
 
 impl Report for BackupReport {
@@ -72,6 +124,7 @@ impl Report for BackupReport {
             ("backup", Some(format!("entry {}, {}", self.log_index, ByteLen(self.state_in_bytes)))),
             ("keys", Some(keys.to_owned())),
             ("blobs", Some(format!("{copied}; {} already present", self.blobs_held))),
+            ("named", or_none(self.blobs_in_bucket, "blobs that the cluster keeps in this bucket")),
             ("gone", or_none(self.blobs_gone, "blobs of images that were deleted meanwhile")),
             ("removed", or_none(self.older_removed, "older backups")),
         ]);
@@ -80,7 +133,9 @@ impl Report for BackupReport {
 
     fn problem(&self) -> Option<String> {
         match (self.blobs_missing, self.blobs_without_keys) {
-            (0, 0) => None,
+            (0, 0) => {
+                self.removal_error.as_ref().map(|why| format!("the backup was made, but older ones remain: {why}"))
+            }
             (0, locked) => Some(format!(
                 "{locked} blobs are encrypted with keys that this backup lacks, and cannot be restored: give \
                  --passphrase-file"
@@ -92,10 +147,41 @@ impl Report for BackupReport {
     }
 }
 
+/// Makes a backup for the command: takes the turn if it goes to a bucket, and records it in the cluster.
+pub(super) async fn create_and_record(
+    node: &Client,
+    to: &Storage,
+    options: &BackupOptions,
+    progress: &mut Progress,
+) -> Result<BackupReport, BackupError> {
+    let turn = to.is_bucket().then(|| Turn { node, id: to.machine.host.entropy.u64(), length: TURN_LENGTH });
+    let mut made = match &turn {
+        Some(turn) if !turn.take(progress).await? => return Err(BackupError::NoFreeTurn),
+        Some(turn) => turn.during(create(node, to, options, Some(turn), progress)).await,
+        None => create(node, to, options, None, progress).await,
+    };
+    let good = made.as_mut().ok().filter(|report| report.is_good());
+    let input = FinishBackupInput {
+        taken_at: good.as_ref().map_or(0.0, |report| report.taken_at.seconds()),
+        destination: good.as_ref().map(|_| to.location.absolute()),
+        turn_id: turn.map(|turn| turn.id),
+    };
+    if good.is_some() || input.turn_id.is_some() {
+        // The backup stands even if this fails, as it does on a node of an earlier release.
+        let finished = timeout(RECORD_TIMEOUT, node.call::<FinishBackup>(&input)).await;
+        if let Some(report) = good {
+            report.is_recorded = matches!(finished, Ok(Ok(_)));
+        }
+    }
+    made
+}
+
+/// Makes a backup. One that goes to a bucket needs a `turn`.
 pub(super) async fn create(
     node: &Client,
-    to: &Path,
+    to: &Storage,
     options: &BackupOptions,
+    turn: Option<&Turn<'_>>,
     progress: &mut Progress,
 ) -> Result<BackupReport, BackupError> {
     progress.show(&ProgressUpdate {
@@ -105,40 +191,26 @@ pub(super) async fn create(
     let passphrase = options.passphrase.as_ref().and_then(Secret::expose_str);
     let input = CreateBackupInput { passphrase: passphrase.map(|text| Sensitive(text.to_owned())) };
     let new = node.call::<CreateBackup>(&input).await.map_err(CliError::from)?;
-    let mut writer = BackupWriter::begin(&Host::system(), to, &new.cluster_id, &new.account_id)?;
-    let entry = state(node, &writer, &new, options.blobs, progress).await?;
-    let mut report = blobs(node, &writer, &entry, progress).await?;
-    writer.commit(entry)?;
-    if let Some(keep) = options.keep {
-        report.older_removed = retention::keep(&mut writer, keep)?;
+    match &to.location {
+        Location::Bucket(_) => {
+            let writer = BucketWriter::begin(to, &new, options.keep).await?;
+            Box::pin(write(writer, node, &new, options, turn, progress)).await
+        }
+        Location::Folder(path) => {
+            let writer = FolderWriter::begin(to, path, &new, options.keep).await?;
+            Box::pin(write(writer, node, &new, options, turn, progress)).await
+        }
     }
-    Ok(report)
 }
 
-/// Downloads the state and the keys, without listing the backup in `backup.json` yet.
-async fn state(
+async fn write(
+    mut writer: impl Writer,
     node: &Client,
-    writer: &BackupWriter,
     new: &CreateBackupOutput,
-    blobs: BlobChoice,
+    options: &BackupOptions,
+    turn: Option<&Turn<'_>>,
     progress: &mut Progress,
-) -> Result<BackupEntry, BackupError> {
-    let text = format!("the state, {}", ByteLen(new.size_in_bytes));
-    let shown = ByteProgress { label: "the state".into(), total: new.size_in_bytes, ..ByteProgress::default() };
-    progress.show_bytes(&shown);
-    let (mut file, mut hasher) = (writer.new_file()?, blake3::Hasher::new());
-    while file.len() < new.size_in_bytes {
-        let input = ReadBackupInput { backup_id: new.backup_id.clone(), first_byte: file.len() };
-        let part = call_with_retry::<ReadBackup>(node, &input).await?.part.0;
-        if part.is_empty() {
-            return Err(BackupError::Truncated);
-        }
-        file.write(&part)?;
-        hasher.update(&part);
-        let fraction = Some((file.len(), new.size_in_bytes));
-        progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
-        progress.show_bytes(&ByteProgress { done: file.len(), ..shown.clone() });
-    }
+) -> Result<BackupReport, BackupError> {
     let mut entry = BackupEntry {
         log_index: new.log_index,
         number: None,
@@ -146,103 +218,99 @@ async fn state(
         // The cast is safe: `taken_at` counts seconds since 1970, so it is never negative.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
-        blobs,
+        blobs: options.blobs,
         has_keys: new.keys.is_some(),
+        is_incomplete: false,
+        run: None,
+        objects: None,
     };
-    writer.put_state(&mut entry, file, hasher.finalize(), new.lacks_majority)?;
-    if let Some(keys) = &new.keys {
-        writer.put_keys(&entry, &keys.0)?;
+    let state = writer.receive_state(&mut entry, StateDownload { node, new, progress }).await?;
+    let (copies, objects) = writer.holdings(&mut entry, &state).await?;
+    let holdings = Holdings { copies: &copies, objects: objects.as_ref() };
+    let mut report = blobs(node, &mut writer, &entry, &state, holdings, progress).await?;
+    report.may_lack_changes = new.lacks_majority;
+    entry.is_incomplete = turn.is_some() && !report.is_good();
+    writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
+    if !options.ancestors.is_empty() {
+        let descent = Descent { ancestors: options.ancestors.clone(), since_ms: entry.taken_at_ms };
+        writer.set().index.descent.get_or_insert(descent);
     }
-    Ok(entry)
-}
-
-/// Downloads the blobs that the backup should include and that are not in the backup folder yet.
-async fn blobs(
-    node: &Client,
-    writer: &BackupWriter,
-    entry: &BackupEntry,
-    progress: &mut Progress,
-) -> Result<BackupReport, BackupError> {
-    let folder = &writer.folder;
-    let state = BackupState::open(folder, entry)?;
-    // This reads the entire state, which also verifies the download.
-    let (wanted, total_bytes) = to_copy(folder, &state, entry)?;
-    let text = format!("{wanted} blobs, {}", ByteLen(total_bytes));
-    let (mut shown, mut number) = (ByteProgress { total: total_bytes, ..ByteProgress::default() }, 0);
-    let mut report = BackupReport {
-        log_index: entry.log_index,
-        state_in_bytes: entry.state_in_bytes,
-        has_keys: entry.has_keys,
-        blobs: 0,
-        blobs_in_bytes: 0,
-        blobs_held: 0,
-        blobs_gone: 0,
-        blobs_missing: 0,
-        missing_blobs: Vec::new(),
-        blobs_without_keys: 0,
-        older_removed: 0,
+    let confirm = async || match turn {
+        Some(turn) => turn.confirm().await,
+        None => Ok(()),
     };
-    let mut rows = state.rows()?;
-    while let Some(page) = state.page(&mut rows)? {
-        for row in page {
-            let BackupRow::Blob(digest, record) = row else { continue };
-            let Some(form) = state.keys.form(&digest, &record).filter(|_| entry.blobs.includes(&record)) else {
-                continue;
-            };
-            report.blobs_without_keys += u64::from(form.needs_cluster_keys && !entry.has_keys);
-            if folder.blob_len(&digest, &form, record.size)?.is_some() {
-                report.blobs_held += 1;
-                continue;
-            }
-            let before = report.blobs_in_bytes;
-            number += 1;
-            (shown.label, shown.done) = (format!("blob {number} of {wanted}"), before);
-            progress.show_bytes(&shown);
-            let fetched = fetch(node, writer, &digest, &form, |bytes| {
-                shown.done = before.saturating_add(bytes);
-                progress.show_bytes(&shown);
-                let fraction = Some((shown.done, total_bytes));
-                progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
-            });
-            let outcome = fetched.await?;
-            if !matches!(outcome, FetchOutcome::Copied(_)) {
-                shown.total = shown.total.saturating_sub(record.size.unwrap_or_default().0);
-            }
-            match outcome {
-                FetchOutcome::Copied(len) => {
-                    report.blobs += 1;
-                    report.blobs_in_bytes = before.saturating_add(len);
-                }
-                FetchOutcome::Gone => report.blobs_gone += 1,
-                // A cached blob can be fetched from its upstream again, so it is not missing.
-                FetchOutcome::Absent if !record.is_durable() => {}
-                FetchOutcome::Absent | FetchOutcome::Unreadable => {
-                    report.blobs_missing += 1;
-                    if report.missing_blobs.len() < MAX_LISTED_BLOBS {
-                        report.missing_blobs.push(digest.to_string());
-                    }
-                }
-            }
-        }
+    confirm().await?;
+    writer.commit(entry).await?;
+    // If the turn was lost in between, the next run may not have seen this backup, and may have deleted it.
+    confirm().await?;
+    match writer.clean_up().await {
+        Ok(removed) => report.older_removed = removed,
+        Err(error) => report.removal_error = Some(error.chain()),
     }
     Ok(report)
 }
 
-/// Returns the number and total size of the blobs that have to be downloaded.
-fn to_copy(folder: &BackupFolder, state: &BackupState<'_>, entry: &BackupEntry) -> Result<(u64, u64), BackupError> {
-    let (mut blobs, mut bytes) = (0u64, 0u64);
-    let mut rows = state.rows()?;
-    while let Some(page) = state.page(&mut rows)? {
-        for row in page {
-            if let BackupRow::Blob(digest, record) = row
-                && entry.blobs.includes(&record)
-                && let Some(form) = state.keys.form(&digest, &record)
-                && folder.blob_len(&digest, &form, record.size)?.is_none()
-            {
-                blobs += 1;
-                bytes = bytes.saturating_add(record.size.unwrap_or_default().0);
-            }
+/// Copies the blobs that the backup should include and that `holdings` lack.
+async fn blobs(
+    node: &Client,
+    writer: &mut impl Writer,
+    entry: &BackupEntry,
+    state: &BackupState,
+    holdings: Holdings<'_>,
+    progress: &mut Progress,
+) -> Result<BackupReport, BackupError> {
+    let (storage, writer) = (writer.set().storage.clone(), &*writer);
+    let mut report = BackupReport {
+        log_index: entry.log_index,
+        state_in_bytes: entry.state_in_bytes,
+        has_keys: entry.has_keys,
+        taken_at: entry.taken_at_ms,
+        omits_blobs: entry.blobs == BlobChoice::None,
+        ..BackupReport::default()
+    };
+    let included = || {
+        let is_included =
+            |blob: &Result<StateBlob, _>| blob.as_ref().map_or(true, |it| entry.blobs.includes(&it.record));
+        state.blobs().map(|blobs| blobs.filter(is_included))
+    };
+    // This reads the entire state, which also verifies the download.
+    let (mut wanted, mut total_bytes) = (0u64, 0u64);
+    for blob in included()? {
+        let blob = blob?;
+        report.blobs_without_keys += u64::from(blob.form.needs_cluster_keys && !entry.has_keys);
+        match holdings.find(&blob) {
+            Some(Held::Copy(..)) => report.blobs_held += 1,
+            Some(Held::Object(..)) => report.blobs_in_bucket += 1,
+            None => (wanted, total_bytes) = (wanted + 1, total_bytes.saturating_add(blob.len())),
         }
     }
-    Ok((blobs, bytes))
+    let text = format!("{wanted} blobs, {}", ByteLen(total_bytes));
+    let shown = RefCell::new(ByteProgress { total: total_bytes, ..ByteProgress::default() });
+    let (report, progress, number) = (RefCell::new(report), RefCell::new(progress), Cell::new(0u64));
+    let copy = async |blob: StateBlob| {
+        number.set(number.get() + 1);
+        shown.borrow_mut().label = format!("blob {} of {wanted}", number.get());
+        progress.borrow_mut().show_bytes(&shown.borrow());
+        let mut counted = 0;
+        let on_progress = |bytes: u64| {
+            let (mut shown, mut progress) = (shown.borrow_mut(), progress.borrow_mut());
+            shown.done = shown.done.saturating_add(bytes - std::mem::replace(&mut counted, bytes));
+            progress.show_bytes(&shown);
+            let fraction = Some((shown.done, total_bytes));
+            progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+        };
+        let outcome = writer.put_blob(Download::new(node, &blob.digest), &blob, on_progress).await?;
+        if !outcome.is_copied() {
+            let mut shown = shown.borrow_mut();
+            (shown.done, shown.total) = (shown.done.saturating_sub(counted), shown.total.saturating_sub(blob.len()));
+        }
+        report.borrow_mut().count(&blob, outcome);
+        Ok(())
+    };
+    let lacking = |blob: StateBlob| {
+        let len = blob.len();
+        holdings.find(&blob).is_none().then_some((blob, len))
+    };
+    storage.for_each(stream::iter(included()?.filter_map(|blob| blob.map(lacking).transpose())), copy).await?;
+    Ok(report.into_inner())
 }

@@ -1,7 +1,6 @@
-//! Downloads one blob into the backup folder.
+//! Downloads a backup's state and blobs from the node, in parts.
 //!
-//! The node streams the blob, unless it runs an earlier release and sends parts as JSON. One thread receives and hashes
-//! a part while another encrypts and writes the part before it.
+//! The node streams a blob, unless it runs an earlier release and sends parts as JSON.
 
 #[cfg(test)]
 mod tests;
@@ -9,16 +8,18 @@ mod tests;
 use std::mem;
 
 use bytes::Bytes;
-use flotilla_aws::flotilla::{BackupBlobStatus, ReadBackupBlob, ReadBackupBlobInput};
-use flotilla_cli::{Answer, Client, ReplyStream};
+use flotilla_aws::flotilla::{
+    BackupBlobStatus, CreateBackupOutput, ReadBackup, ReadBackupBlob, ReadBackupBlobInput, ReadBackupInput,
+};
+use flotilla_base::ByteLen;
+use flotilla_cli::{Answer, ByteProgress, Client, Progress, ProgressUpdate, ReplyStream};
 use flotilla_oci::Digest;
-use flotilla_runtime::Blocking;
 use flotilla_storage::Checksum;
 
-use super::{BackupError, encrypted::StoredForm, folder::BackupWriter};
+use super::BackupError;
 use crate::retry::{call_with_retry, with_retry};
 
-/// Number of bytes in one write. Two such parts are in memory at a time.
+/// Number of bytes in one part of a blob. A download holds two or three at a time.
 const PART_BYTES: usize = 1 << 20;
 
 /// The result of downloading one blob.
@@ -31,40 +32,48 @@ pub(super) enum FetchOutcome {
     Gone,
 }
 
-/// Downloads and verifies one blob. Calls `on_progress` with the number of bytes written so far.
-pub(super) async fn fetch(
-    node: &Client,
-    writer: &BackupWriter,
-    digest: &Digest,
-    form: &StoredForm,
-    mut on_progress: impl FnMut(u64),
-) -> Result<FetchOutcome, BackupError> {
-    let mut file = writer.new_blob(form)?;
-    let mut download =
-        Download { node, digest, sum: Checksum::of(digest), received: 0, unread: Bytes::new(), next: Next::Request };
-    let (mut part, mut next_part) = (Vec::new(), Vec::new());
-    let mut ended = download.read_part(&mut part).await?;
-    while ended.is_none() {
-        let write = Blocking::Pool.run(move || file.write(&part).map(|()| (file, part)));
-        let (written, read) = tokio::join!(write, download.read_part(&mut next_part));
-        ((file, part), ended) = (written?, read?);
-        mem::swap(&mut part, &mut next_part);
-        on_progress(file.len());
+impl FetchOutcome {
+    pub(super) fn is_copied(self) -> bool {
+        matches!(self, Self::Copied(_))
     }
-    if let Some(outcome @ (FetchOutcome::Absent | FetchOutcome::Unreadable | FetchOutcome::Gone)) = ended {
-        return Ok(outcome);
-    }
-    file.write(&part)?;
-    on_progress(file.len());
-    // Verify the digest here too, because a node that runs an earlier release may send damaged bytes.
-    if !download.sum.matches(digest) {
-        return Ok(FetchOutcome::Unreadable);
-    }
-    file.finish(&writer.folder.blob(digest, form))?;
-    Ok(FetchOutcome::Copied(download.received))
 }
 
-struct Download<'a> {
+/// The download of the state that the node has exported as `new`.
+pub(super) struct StateDownload<'a> {
+    pub(super) node: &'a Client,
+    pub(super) new: &'a CreateBackupOutput,
+    pub(super) progress: &'a mut Progress,
+}
+
+impl StateDownload<'_> {
+    /// Passes each part to `write`, and returns the BLAKE3 hash of all.
+    pub(super) async fn run(
+        self,
+        mut write: impl FnMut(&[u8]) -> Result<(), BackupError>,
+    ) -> Result<blake3::Hash, BackupError> {
+        let Self { node, new, progress } = self;
+        let text = format!("the state, {}", ByteLen(new.size_in_bytes));
+        let shown = ByteProgress { label: "the state".into(), total: new.size_in_bytes, ..ByteProgress::default() };
+        progress.show_bytes(&shown);
+        let mut hasher = blake3::Hasher::new();
+        while hasher.count() < new.size_in_bytes {
+            let input = ReadBackupInput { backup_id: new.backup_id.clone(), first_byte: hasher.count() };
+            let part = call_with_retry::<ReadBackup>(node, &input).await?.part.0;
+            if part.is_empty() {
+                return Err(BackupError::Truncated);
+            }
+            write(&part)?;
+            let done = hasher.update(&part).count();
+            let fraction = Some((done, new.size_in_bytes));
+            progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+            progress.show_bytes(&ByteProgress { done, ..shown.clone() });
+        }
+        Ok(hasher.finalize())
+    }
+}
+
+/// The download of one blob.
+pub(super) struct Download<'a> {
     node: &'a Client,
     digest: &'a Digest,
     sum: Checksum,
@@ -84,9 +93,20 @@ enum Next {
     End(FetchOutcome),
 }
 
-impl Download<'_> {
-    /// Replaces `part` with the next bytes, and hashes them. Returns the outcome if no more bytes follow.
-    async fn read_part(&mut self, part: &mut Vec<u8>) -> Result<Option<FetchOutcome>, BackupError> {
+impl<'a> Download<'a> {
+    pub(super) fn new(node: &'a Client, digest: &'a Digest) -> Self {
+        Self { node, digest, sum: Checksum::of(digest), received: 0, unread: Bytes::new(), next: Next::Request }
+    }
+
+    /// Asks the node for the blob's length, which is 0 if it lacks the blob.
+    pub(super) async fn ask_len(&self) -> Result<u64, BackupError> {
+        let input = ReadBackupBlobInput { layer_digest: self.digest.to_string(), encrypts: true, ..Default::default() };
+        Ok(call_with_retry::<ReadBackupBlob>(self.node, &input).await?.size_in_bytes)
+    }
+
+    /// Replaces `part` with the next bytes. Returns the outcome if no more bytes follow, and must not be called again
+    /// then. `Copied` means that the blob matches its digest.
+    pub(super) async fn read_part(&mut self, part: &mut Vec<u8>) -> Result<Option<FetchOutcome>, BackupError> {
         part.clear();
         while part.len() < PART_BYTES {
             if !self.unread.is_empty() {
@@ -102,7 +122,12 @@ impl Download<'_> {
                     Ok(None) => self.next = Next::End(FetchOutcome::Copied(self.received)),
                     Err(_) => self.next = Next::RequestAfterBreak,
                 },
-                Next::End(outcome) => return Ok(Some(*outcome)),
+                Next::End(outcome) => {
+                    // Verify the digest here too, because a node that runs an earlier release may send damaged bytes.
+                    let sum = mem::replace(&mut self.sum, Checksum::of(self.digest));
+                    let is_damaged = outcome.is_copied() && !sum.matches(self.digest);
+                    return Ok(Some(if is_damaged { FetchOutcome::Unreadable } else { *outcome }));
+                }
             }
         }
         Ok(None)

@@ -5,6 +5,7 @@ use std::{
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use flotilla_base::{ByteLen, Timestamp};
@@ -16,12 +17,13 @@ use serde::Serialize;
 use super::{
     BackupError, Report,
     arguments::{BlobChoice, passphrase},
-    create,
-    folder::BackupFolder,
-    images,
+    check::Verdict,
+    choice, create, images,
     images::ImageCounts,
-    restore,
-    restore::{RestoreReport, RestoreTarget, seconds},
+    location::Location,
+    objects, restore,
+    restore::{OpenBackup, RestoreReport, RestoreTarget, seconds},
+    storage::Machine,
 };
 use crate::{RunningNode, StartNode, root_keys};
 
@@ -37,6 +39,10 @@ pub(super) struct DrillReport {
     /// Seconds from the start of the restore until the last image was pulled.
     rto_seconds: f64,
     blobs_in_bytes: u64,
+    /// Number of blobs that were read and checked in the cluster's bucket.
+    blobs_in_bucket: u64,
+    /// Number of those that are damaged.
+    damaged_in_bucket: u64,
     images: ImageCounts,
 }
 
@@ -83,6 +89,7 @@ impl Report for DrillReport {
             None => format!("{last} s, and no image was served"),
         };
         let withheld = (images.withheld > 0).then(|| format!("{} are archived, blocked or denied", images.withheld));
+        let in_bucket = || format!("{} blobs read there, {} damaged", self.blobs_in_bucket, self.damaged_in_bucket);
         let facts = facts([
             ("RPO", Some(format!("{} s, the age of the backup (entry {})", self.rpo_seconds, self.log_index))),
             ("RTO", Some(format!("{served}, with {} of blobs", ByteLen(self.blobs_in_bytes)))),
@@ -94,18 +101,23 @@ impl Report for DrillReport {
                 )),
             ),
             ("withheld", withheld),
+            ("bucket", (self.blobs_in_bucket > 0).then(in_bucket)),
         ]);
         let incomplete = images.incomplete_images.iter().map(|(image, why)| format!("incomplete  {image}: {why}\n"));
         incomplete.fold(facts, |text, line| text + &line)
     }
 
     fn problem(&self) -> Option<String> {
-        let incomplete = self.images.incomplete;
-        (incomplete > 0).then(|| format!("{incomplete} images could not be served"))
+        match (self.images.incomplete, self.damaged_in_bucket) {
+            (0, 0) => None,
+            (0, damaged) => Some(format!("{damaged} blobs in the bucket are damaged")),
+            (incomplete, _) => Some(format!("{incomplete} images could not be served")),
+        }
     }
 }
 
 pub(super) async fn drill(
+    machine: &Machine,
     options: &DrillOptions,
     client: &ClientOptions,
     max_level: u16,
@@ -113,52 +125,82 @@ pub(super) async fn drill(
     scratch: &mut Scratch,
     progress: &mut Progress,
 ) -> Result<DrillReport, BackupError> {
-    let host = Host::system();
-    let dir = scratch.make(&host, &options.scratch.clone().unwrap_or_else(std::env::temp_dir))?;
-    let (from, passphrase) = match &options.from {
-        Some(from) => (from.clone(), passphrase(options.passphrase_file.as_deref())?),
+    let host = &machine.host;
+    let from = options.from.as_ref().map(|from| Location::of_argument("--from", from)).transpose()?;
+    let dir = scratch.make(host, &machine.scratch)?;
+    let (from, passphrase) = match from {
+        Some(from) => (machine.open(from)?, passphrase(options.passphrase_file.as_deref())?),
         None => {
-            let (node, to) = (connect(client, options.data.as_deref())?, dir.join("backup"));
-            let mut backup_options = create::BackupOptions { blobs: BlobChoice::Pushed, passphrase: None, keep: None };
+            let (node, to) =
+                (connect(client, options.data.as_deref())?, machine.open(Location::Folder(dir.join("backup")))?);
+            let mut backup_options = create::BackupOptions {
+                blobs: BlobChoice::Pushed,
+                passphrase: None,
+                keep: None,
+                ancestors: Vec::new(),
+            };
             // The cluster's keys leave the node only if encrypted blobs need them. The second backup reuses the blobs.
             let mut passphrase = None;
-            if create::create(&node, &to, &backup_options, progress).await?.blobs_without_keys > 0 {
+            if create::create(&node, &to, &backup_options, None, progress).await?.blobs_without_keys > 0 {
                 let text = format!("{:032x}", host.entropy.u128());
                 (passphrase, backup_options.passphrase) = (Some(Passphrase::of(text.as_bytes())), Some(text.into()));
-                create::create(&node, &to, &backup_options, progress).await?;
+                create::create(&node, &to, &backup_options, None, progress).await?;
             }
             (to, passphrase)
         }
     };
     let started = host.clock.now();
-    let folder = BackupFolder::open(&from)?;
-    let entry = folder.find(None)?;
+    let set = choice::choose(&from, None).await?;
+    let backup = OpenBackup::open(&set, set.find(None)?, progress).await?;
     let data = dir.join("data");
-    let target = RestoreTarget { data: &data, name: "drill", region: None, zone: "a", max_level };
-    let restored = restore::restore(&folder, entry, passphrase.as_ref(), &target, progress).await?;
-    let images = serve(&data, &restored, max_level, start_node, scratch, progress).await?;
-    let took = |until: Timestamp| seconds(until.since(started));
+    let target = RestoreTarget {
+        data: &data,
+        name: "drill",
+        region: None,
+        zone: "a",
+        max_level,
+        credentials: None,
+        is_drill: true,
+    };
+    let restored = restore::restore(&backup, started, passphrase.as_ref(), &target, progress).await?;
+    let Served { images, damaged_in_bucket, reading_time } =
+        serve(&backup, &data, &restored, max_level, start_node, scratch, progress).await?;
+    // A real restore does not read the objects, so that time is no part of the recovery.
+    let took = |until: Timestamp| seconds(until.since(started).saturating_sub(reading_time));
     let (first, last) = images.served.unzip();
     Ok(DrillReport {
         log_index: restored.log_index,
-        rpo_seconds: seconds(started.since(entry.taken_at_ms)),
+        rpo_seconds: seconds(started.since(restored.taken_at_ms)),
         rto_first_image_seconds: first.map(took),
         rto_seconds: took(last.unwrap_or_else(|| host.clock.now())),
         blobs_in_bytes: restored.blobs.held_in_bytes,
+        blobs_in_bucket: restored.blobs.in_bucket,
+        damaged_in_bucket,
         images,
     })
 }
 
+/// The result of [`serve`].
+pub(super) struct Served {
+    pub(super) images: ImageCounts,
+    damaged_in_bucket: u64,
+    /// The time that it took to check the objects.
+    reading_time: Duration,
+}
+
 /// Starts a node on the restored folder `data`, and pulls every image from it. The node runs until
 /// [`Scratch::stop_node`] is called.
+///
+/// The node cannot reach the bucket, so it cannot change it. The objects are read and checked beside it instead.
 pub(super) async fn serve(
+    backup: &OpenBackup<'_>,
     data: &Path,
     restored: &RestoreReport,
     max_level: u16,
     start_node: StartNode,
     scratch: &mut Scratch,
     progress: &mut Progress,
-) -> Result<ImageCounts, BackupError> {
+) -> Result<Served, BackupError> {
     progress.show(&ProgressUpdate { text: "starting a node".into(), ..ProgressUpdate::default() });
     let host = Host { tasks: Tasks::default(), ..Host::system() };
     let folder = DataFolder::acquire(&host, data)?;
@@ -167,5 +209,10 @@ pub(super) async fn serve(
     let node = scratch.node.insert(node);
     let root = root_keys::from_state(node.consensus.view().load().tables(), &keyring)?;
     let puller = Puller::new(node.address, &root.id, &root.secret)?;
-    images::pull_all(node, &puller, restored.images, progress).await
+    let began = node.host.clock.now();
+    let objects = objects::check_all(backup, &node.blobs, restored.blobs.in_bucket_in_bytes, progress).await?;
+    let reading_time = node.host.clock.now().since(began);
+    let damaged_in_bucket = objects.values().filter(|verdict| **verdict == Verdict::Damaged).count() as u64;
+    let images = images::pull_all(node, &puller, &objects, restored.images, progress).await?;
+    Ok(Served { images, damaged_in_bucket, reading_time })
 }

@@ -5,21 +5,23 @@
 //! verified without a key. Its name has a *tag* that stands for its keys, because backups in one folder may need the
 //! same blob under different keys.
 
-use std::{collections::HashMap, fs, io, os::unix::fs::FileExt, sync::Arc};
+use std::{collections::HashMap, io, sync::Arc};
 
+use bytes::Bytes;
 use flotilla_oci::Digest;
 use flotilla_registry::{
     Settings,
     document::Documents,
     kms::{KeyManager, KmsKey, PublicKey},
 };
-use flotilla_runtime::File;
+use flotilla_runtime::{Entropy, File};
 use flotilla_state::{BlobRecord, KeyShare, Protection};
-use flotilla_storage::EncryptedFile;
+use flotilla_storage::{EncryptedFile, Encryptor};
 use parking_lot::Mutex;
 
+use super::{BackupError, storage::Content};
+
 const HASH_BYTES: u64 = 32;
-const READ_BYTES: u64 = 1 << 20;
 
 /// The rows of a backup's state that decide how its blobs are encrypted.
 #[derive(Default)]
@@ -44,19 +46,16 @@ impl BackupKeys {
     /// Returns how a blob is stored, or `None` if only deleted keys protect it.
     pub(super) fn form(&self, digest: &Digest, record: &BlobRecord) -> Option<StoredForm> {
         let shares = self.shares.get(digest).map_or(&[][..], Vec::as_slice);
-        let keys = match Protection::of(Some(record), shares, &self.documents, &self.settings) {
+        let protection = Protection::of(Some(record), shares, &self.documents, &self.settings);
+        let keys = match &protection {
             Protection::Plain => return Some(StoredForm::default()),
             Protection::Keys(keys) => keys,
             Protection::Erased => return None,
         };
-        // Backups share files. Every backup that knows a key knows its first version, so a rotation needs no new copy.
-        let mut first = Vec::from_iter(keys.iter().filter_map(|key| key.versions.first()).map(|it| it.public_key));
-        let recipients = first.clone();
-        first.sort_unstable();
         let is_external = |key: &&KmsKey| key.manager == KeyManager::External;
         Some(StoredForm {
-            recipients,
-            tag: blake3::hash(first.as_flattened()).to_hex()[..16].to_owned(),
+            recipients: protection.lasting_recipients(),
+            tag: format!("{:016x}", protection.tag()?),
             needs_cluster_keys: !keys.iter().any(is_external),
         })
     }
@@ -66,6 +65,21 @@ impl StoredForm {
     pub(super) fn is_encrypted(&self) -> bool {
         !self.recipients.is_empty()
     }
+
+    /// Returns the length of the blob in a file of this form.
+    pub(super) fn blob_len(&self, file_len: u64) -> u64 {
+        if self.is_encrypted() { blob_len(file_len) } else { file_len }
+    }
+
+    /// Returns the length of a blob's file in this form.
+    pub(super) fn file_len(&self, blob_len: u64) -> u64 {
+        if self.is_encrypted() { file_len(blob_len) } else { blob_len }
+    }
+}
+
+/// Returns the length of the encrypted file of a blob of `blob_len` bytes.
+pub(super) fn file_len(blob_len: u64) -> u64 {
+    EncryptedFile::stored_len(blob_len) + HASH_BYTES
 }
 
 /// Returns the length of the blob in an encrypted file of `file_len` bytes.
@@ -128,22 +142,64 @@ impl File for HashedFile {
     }
 }
 
-/// Returns whether a file matches its hash. Copies it without the hash to `copy`, if that is given.
-pub(super) fn verify(file: &fs::File, copy: Option<&dyn File>) -> io::Result<bool> {
-    verify_parts(file, |offset, part| copy.map_or(Ok(()), |copy| copy.write_at(offset, part)))
+/// Converts a blob's bytes, in order, into those of its file.
+pub(super) struct Encoder {
+    /// `None` for a plain blob.
+    encryptor: Option<Encryptor>,
+    /// The bytes that precede the first frame, until they are returned.
+    header: Vec<u8>,
+    hasher: blake3::Hasher,
 }
 
-/// Returns whether a file matches its hash. Passes each part before the hash to `each`, with its offset.
-pub(super) fn verify_parts(file: &fs::File, mut each: impl FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<bool> {
-    let Some(len) = file.metadata()?.len().checked_sub(HASH_BYTES) else { return Ok(false) };
-    let (mut hasher, mut buffer) = (blake3::Hasher::new(), vec![0; READ_BYTES.min(len) as usize]);
-    for offset in (0..len).step_by(READ_BYTES as usize) {
-        let part = &mut buffer[..(len - offset).min(READ_BYTES) as usize];
-        file.read_exact_at(part, offset)?;
-        each(offset, part)?;
-        hasher.update(part);
+impl Encoder {
+    pub(super) fn new(form: &StoredForm) -> io::Result<Self> {
+        let encrypted = form.is_encrypted().then(|| Encryptor::new(&form.recipients, Entropy::System));
+        let (encryptor, header) = encrypted.transpose()?.unzip();
+        Ok(Self { encryptor, header: header.unwrap_or_default(), hasher: blake3::Hasher::new() })
     }
-    let mut expected = [0; HASH_BYTES as usize];
-    file.read_exact_at(&mut expected, len)?;
-    Ok(hasher.finalize() == expected)
+
+    pub(super) fn update(&mut self, plain: Vec<u8>, is_last: bool) -> io::Result<Bytes> {
+        let Some(encryptor) = &mut self.encryptor else { return Ok(plain.into()) };
+        let mut stored = encryptor.update(&plain, is_last)?;
+        stored.splice(..0, self.header.drain(..));
+        self.hasher.update(&stored);
+        if is_last {
+            stored.extend_from_slice(self.hasher.finalize().as_bytes());
+        }
+        Ok(stored.into())
+    }
+}
+
+/// Reads an encrypted file without the hash at its end.
+pub(super) struct EncryptedContent {
+    content: Content,
+    hasher: blake3::Hasher,
+    /// The bytes after those that are hashed.
+    rest: Vec<u8>,
+}
+
+impl EncryptedContent {
+    pub(super) fn new(content: Content) -> Self {
+        Self { content, hasher: blake3::Hasher::new(), rest: Vec::new() }
+    }
+
+    /// Returns the next bytes, or `None` at the end.
+    pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, BackupError> {
+        while self.rest.len() as u64 <= HASH_BYTES
+            && let Some(mut part) = self.content.chunk().await?
+        {
+            let left = self.content.len.saturating_sub(HASH_BYTES) - self.hasher.count();
+            self.rest.extend_from_slice(&part.split_off(left.min(part.len() as u64) as usize));
+            if !part.is_empty() {
+                self.hasher.update(&part);
+                return Ok(Some(part));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the file, which was read to its end, matches its hash.
+    pub(super) fn is_intact(&self) -> bool {
+        self.hasher.finalize() == self.rest[..]
+    }
 }

@@ -3,9 +3,10 @@ use std::{io, path::PathBuf, process::ExitCode};
 use flotilla_base::{causes, store::StoreError};
 use flotilla_cli::CliError;
 use flotilla_consensus::{RefoundError, SnapshotError};
+use flotilla_runtime::BucketError;
 use flotilla_storage::{KeyringError, StorageError, data_folder::FolderError};
 
-use super::order::EntryName;
+use super::{location::Location, order::EntryName};
 use crate::{StartNodeError, root_keys::RootKeysError};
 
 /// An error from creating, verifying or restoring a backup.
@@ -17,14 +18,47 @@ pub(crate) enum BackupError {
     Usage(&'static str),
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} holds no backup", .0.display())]
-    NoBackup(PathBuf),
-    #[error("{} cannot be read: if a newer flotilla wrote it, run that one", path.display())]
-    Index { path: PathBuf, source: serde_json::Error },
-    #[error("{} is of format {found}, and this program knows {known}: run a newer flotilla", path.display())]
-    Format { path: PathBuf, found: u32, known: u32 },
-    #[error("{} holds backups of cluster {existing}, but this is cluster {requested}: use a separate folder", path.display())]
-    OtherCluster { path: PathBuf, existing: String, requested: String },
+    #[error("{argument}: {reason}")]
+    Argument { argument: &'static str, reason: String },
+    /// The settings for a bucket are invalid.
+    #[error("{0}")]
+    Settings(String),
+    #[error("cannot {operation} {at}")]
+    Bucket { operation: &'static str, at: Location, source: BucketError },
+    #[error("{0} is missing")]
+    Missing(Location),
+    #[error("{0} was deleted meanwhile, probably with an older backup: run the command again")]
+    Vanished(Location),
+    #[error("the keep list {0} is missing, so a running cluster may delete blobs that the backup names")]
+    Unprotected(Location),
+    #[error("{0} is too large to be a file of a backup")]
+    TooLarge(Location),
+    #[error("{0} holds no backup")]
+    NoBackup(Location),
+    #[error(
+        "{at} holds the backups of several clusters. Name one of these locations, or give its entry to \
+         `restore --at`:{choices}"
+    )]
+    Ambiguous { at: Location, choices: String },
+    #[error("{at} cannot be read: if a newer flotilla wrote it, run that one")]
+    Index { at: Location, source: serde_json::Error },
+    #[error("{at} is of format {found}, and this program knows {known}: run a newer flotilla")]
+    Format { at: Location, found: u32, known: u32 },
+    #[error("{at} holds backups of cluster {existing}, but this is cluster {requested}: use a separate folder")]
+    OtherCluster { at: Location, existing: String, requested: String },
+    #[error(
+        "{0} holds backups that were copied between a folder and a bucket, and can only be read: use a separate folder"
+    )]
+    OtherLayout(Location),
+    #[error(
+        "the cluster grants no turn for this backup. One into a bucket needs a majority of the nodes, and a \
+         cluster of a later release than 0.2.0; a command can back up to a folder without them"
+    )]
+    NoTurn(#[source] Box<CliError>),
+    #[error("the cluster is still making another backup, and makes one at a time: try again later")]
+    NoFreeTurn,
+    #[error("this backup was stopped, because it stalled and the cluster gave its turn to another")]
+    LostTurn,
     #[error("another backup is being made in {}", .0.display())]
     InUse(PathBuf),
     #[error("there is no backup of entry {0}; backup.json lists the available backups")]
@@ -39,8 +73,8 @@ pub(crate) enum BackupError {
          newest backup (entry {backup}). Back up another node, or use a separate folder"
     )]
     Behind { node: u64, backup: u64 },
-    #[error("{} cannot be used", path.display())]
-    State { path: PathBuf, source: SnapshotError },
+    #[error("{at} cannot be used")]
+    State { at: Location, source: SnapshotError },
     #[error("the node sent fewer bytes than it announced")]
     Truncated,
     #[error(
@@ -48,8 +82,8 @@ pub(crate) enum BackupError {
          new keys"
     )]
     NoKeys,
-    #[error("cannot decrypt {}: the passphrase is wrong, or the file is damaged", .0.display())]
-    Passphrase(PathBuf),
+    #[error("cannot decrypt {0}: the passphrase is wrong, or the file is damaged")]
+    Passphrase(Location),
     #[error("{} holds no valid passphrase: it must have 12 to 1,024 characters", .0.display())]
     InvalidPassphrase(PathBuf),
     #[error(transparent)]
@@ -93,7 +127,13 @@ impl BackupError {
     pub(super) fn exit_code(&self) -> ExitCode {
         match self {
             Self::Node(error) => error.exit_code(),
-            Self::Usage(_) | Self::InvalidPassphrase(_) | Self::NoBackup(_) | Self::NoEntry(_) => ExitCode::from(2),
+            Self::Usage(_)
+            | Self::Argument { .. }
+            | Self::Settings(_)
+            | Self::Ambiguous { .. }
+            | Self::InvalidPassphrase(_)
+            | Self::NoBackup(_)
+            | Self::NoEntry(_) => ExitCode::from(2),
             _ => ExitCode::FAILURE,
         }
     }

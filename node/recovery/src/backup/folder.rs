@@ -1,4 +1,4 @@
-//! The folder that holds the backups of one cluster:
+//! Writes the backups of one cluster into a folder:
 //!
 //! ```text
 //! backup.json              the list of backups, in the order in which they were made; written last
@@ -10,81 +10,43 @@
 //! ```
 //!
 //! Invariant: every backup listed in `backup.json`, and every file below `blobs`, is complete and durable. A crash can
-//! leave only the temporary file `unfinished`, or unlisted files. Reading never writes, so the folder may be mounted
-//! read-only.
+//! leave only the temporary file `unfinished`, or unlisted files.
 
 use std::{
     ffi::OsStr,
     fs::{self, File, TryLockError},
-    io,
+    io, mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use flotilla_base::{ByteLen, Timestamp};
-use flotilla_oci::{Algorithm, Digest};
-use flotilla_runtime::{Disk, Entropy, File as _, Host, write_file, write_private_file};
+use flotilla_aws::flotilla::CreateBackupOutput;
+use flotilla_runtime::{Blocking, Disk, Entropy, File as _, write_file, write_private_file};
 use flotilla_storage::EncryptedFile;
-use serde::{Deserialize, Serialize};
 
 use super::{
     BackupError,
-    arguments::BlobChoice,
-    encrypted::{self, HashedFile, StoredForm},
+    contents::{BackupState, StateBlob},
+    download::{Download, FetchOutcome, StateDownload},
+    encrypted::{HashedFile, StoredForm},
+    holdings::{Copies, CopyName, Holdings, Objects},
+    index::{BackupEntry, INDEX},
     order::{self, EntryName},
+    retention,
+    set::BackupSet,
+    storage::Storage,
+    writer::Writer,
 };
 
-const INDEX: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
-/// The format of a folder in which each backup's subfolder is named after its log index alone.
-const FIRST_FORMAT: u32 = 1;
-/// The format that also has numbered subfolders. It is written only while there is one, because releases up to 0.2.0
-/// refuse it.
-const FORMAT: u32 = 2;
 /// Number of bytes after which a new file starts another write-back.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
-pub(super) struct BackupFolder {
-    path: PathBuf,
-    index: Index,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Index {
-    format: u32,
-    cluster_id: String,
-    account_id: String,
-    backups: Vec<BackupEntry>,
-}
-
-/// One backup's entry in `backup.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct BackupEntry {
-    /// The index of the last log entry that the backup's state includes.
-    pub(super) log_index: u64,
-    /// Tells backups at the same log index apart. The first has no number, and the second has 2.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) number: Option<u32>,
-    #[serde(default)]
-    pub(super) cluster_epoch: Option<u64>,
-    /// The time of the backup's state, in milliseconds since the Unix epoch.
-    pub(super) taken_at_ms: Timestamp,
-    pub(super) state_in_bytes: u64,
-    pub(super) blobs: BlobChoice,
-    pub(super) has_keys: bool,
-}
-
-impl BackupEntry {
-    pub(super) fn number(&self) -> u32 {
-        self.number.unwrap_or(1)
-    }
-}
-
 /// A backup folder that is locked for writing.
-pub(super) struct BackupWriter {
-    pub(super) folder: BackupFolder,
+pub(super) struct FolderWriter {
+    set: BackupSet,
+    path: PathBuf,
+    keep: Option<u32>,
     disk: Arc<dyn Disk>,
     _lock: File,
 }
@@ -99,109 +61,6 @@ pub(super) struct NewFile {
     len: u64,
 }
 
-impl BackupFolder {
-    /// Opens an existing backup folder for reading.
-    ///
-    /// # Errors
-    /// Fails if the folder's index file is missing, cannot be read or parsed, or has a newer format than this program
-    /// knows.
-    pub(super) fn open(path: &Path) -> Result<Self, BackupError> {
-        Self::read(path)?.ok_or_else(|| BackupError::NoBackup(path.to_owned()))
-    }
-
-    fn read(path: &Path) -> Result<Option<Self>, BackupError> {
-        let file = path.join(INDEX);
-        let text = match fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(BackupError::io("read", &file))?,
-        };
-        let text = flotilla_base::text::decode(&text).map_err(BackupError::io("read", &file))?;
-        let unreadable = |source| BackupError::Index { path: file.clone(), source };
-        // Check the format version first, because a newer format may have a different structure.
-        let value: serde_json::Value = serde_json::from_str(&text).map_err(unreadable)?;
-        let found = value["format"].as_u64().and_then(|found| u32::try_from(found).ok()).unwrap_or_default();
-        if found > FORMAT {
-            return Err(BackupError::Format { path: file, found, known: FORMAT });
-        }
-        let index = serde_json::from_value(value).map_err(unreadable)?;
-        let mut folder = Self { path: path.to_owned(), index };
-        folder.index.backups = order::in_order(&folder);
-        Ok(Some(folder))
-    }
-
-    /// Returns the backups, oldest first.
-    pub(super) fn backups(&self) -> &[BackupEntry] {
-        &self.index.backups
-    }
-
-    /// Returns the newest backup that fits `at`, or the newest of all if `at` is `None`.
-    ///
-    /// # Errors
-    /// Fails if there is no such backup.
-    pub(super) fn find(&self, at: Option<EntryName>) -> Result<&BackupEntry, BackupError> {
-        match at {
-            Some(at) => self.index.backups.iter().rfind(|backup| at.fits(backup)).ok_or(BackupError::NoEntry(at)),
-            None => self.index.backups.last().ok_or_else(|| BackupError::NoBackup(self.path.clone())),
-        }
-    }
-
-    fn folder_of(&self, backup: &BackupEntry) -> PathBuf {
-        let number = backup.number.map(|number| format!("-{number}")).unwrap_or_default();
-        self.path.join(format!("{:012}{number}", backup.log_index))
-    }
-
-    pub(super) fn state(&self, backup: &BackupEntry) -> PathBuf {
-        self.folder_of(backup).join("state")
-    }
-
-    pub(super) fn keys(&self, backup: &BackupEntry) -> PathBuf {
-        self.folder_of(backup).join("keys")
-    }
-
-    /// Returns every possible blob folder with its algorithm. There is one per algorithm and pair of leading hex
-    /// digits.
-    pub(super) fn blob_folders(&self) -> impl Iterator<Item = (&'static str, PathBuf)> {
-        let blobs = self.path.join("blobs");
-        let all = [Algorithm::Sha256, Algorithm::Sha512].into_iter().map(name_of);
-        all.flat_map(move |algorithm| {
-            let blobs = blobs.join(algorithm);
-            (0..=u8::MAX).map(move |shard| (algorithm, blobs.join(format!("{shard:02x}"))))
-        })
-    }
-
-    pub(super) fn blob(&self, digest: &Digest, form: &StoredForm) -> PathBuf {
-        let hex = digest.hex();
-        let name = if form.is_encrypted() { format!("{hex}.{}.enc", form.tag) } else { hex.clone() };
-        self.path.join("blobs").join(name_of(digest.algorithm())).join(&hex[..2]).join(name)
-    }
-
-    /// Returns the length of a stored blob, or `None` if its file is missing or the length differs from `known`.
-    ///
-    /// # Errors
-    /// Fails on a disk error.
-    pub(super) fn blob_len(
-        &self,
-        digest: &Digest,
-        form: &StoredForm,
-        known: Option<ByteLen>,
-    ) -> Result<Option<u64>, BackupError> {
-        let (path, len) =
-            (self.blob(digest, form), |len| if form.is_encrypted() { encrypted::blob_len(len) } else { len });
-        match fs::metadata(&path) {
-            Ok(found) => Ok(Some(len(found.len())).filter(|len| known.is_none_or(|known| known.0 == *len))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(BackupError::io("examine", path)(error)),
-        }
-    }
-}
-
-fn name_of(algorithm: Algorithm) -> &'static str {
-    match algorithm {
-        Algorithm::Sha256 => "sha256",
-        Algorithm::Sha512 => "sha512",
-    }
-}
-
 /// Returns whether `folder` holds a backup: its name is a log index, and it contains only files that a backup writes.
 /// The check is strict because the operator may keep other folders beside the backups, and those must not be deleted.
 fn is_backup_folder(folder: &Path) -> bool {
@@ -212,12 +71,18 @@ fn is_backup_folder(folder: &Path) -> bool {
         && fs::read_dir(folder).is_ok_and(|mut files| files.all(|file| file.is_ok_and(is_known)))
 }
 
-impl BackupWriter {
-    /// Opens or creates the backup folder of the given cluster, and locks it.
+impl FolderWriter {
+    /// Opens or creates the backup folder `path` of `storage` for `new`, and locks it.
     ///
     /// # Errors
     /// Fails if the folder belongs to another cluster, is already locked, or cannot be read or written.
-    pub(super) fn begin(host: &Host, path: &Path, cluster_id: &str, account_id: &str) -> Result<Self, BackupError> {
+    pub(super) async fn begin(
+        storage: &Storage,
+        path: &Path,
+        new: &CreateBackupOutput,
+        keep: Option<u32>,
+    ) -> Result<Self, BackupError> {
+        let host = &storage.machine.host;
         host.disk.create_private_dir(path).map_err(BackupError::io("create", path))?;
         let lock_path = path.join("lock");
         let lock = File::options().write(true).create(true).truncate(false).open(&lock_path);
@@ -227,22 +92,8 @@ impl BackupWriter {
             Err(TryLockError::WouldBlock) => return Err(BackupError::InUse(path.to_owned())),
             Err(TryLockError::Error(source)) => return Err(BackupError::io("lock", lock_path)(source)),
         }
-        let new = || BackupFolder {
-            path: path.to_owned(),
-            index: Index {
-                format: FIRST_FORMAT,
-                cluster_id: cluster_id.to_owned(),
-                account_id: account_id.to_owned(),
-                backups: vec![],
-            },
-        };
-        let folder = BackupFolder::read(path)?.unwrap_or_else(new);
-        let existing = &folder.index.cluster_id;
-        if existing != cluster_id {
-            let (existing, requested) = (existing.clone(), cluster_id.to_owned());
-            return Err(BackupError::OtherCluster { path: path.to_owned(), existing, requested });
-        }
-        Ok(Self { folder, disk: host.disk.clone(), _lock: lock })
+        let set = BackupSet::for_writing(storage, new).await?;
+        Ok(Self { set, path: path.to_owned(), keep, disk: host.disk.clone(), _lock: lock })
     }
 
     /// Creates the temporary file `unfinished`, replacing any leftover one. The name is fixed, so only one `NewFile`
@@ -251,7 +102,7 @@ impl BackupWriter {
     /// # Errors
     /// Fails on a disk error.
     pub(super) fn new_file(&self) -> Result<NewFile, BackupError> {
-        let path = self.folder.path.join(UNFINISHED);
+        let path = self.path.join(UNFINISHED);
         match self.disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(BackupError::io("remove", path)(error));
@@ -262,11 +113,11 @@ impl BackupWriter {
         Ok(NewFile { disk: self.disk.clone(), path, file, ciphertext: None, len: 0 })
     }
 
-    /// Like [`BackupWriter::new_file`], for a blob that is stored in `form`.
+    /// Like [`FolderWriter::new_file`], for a blob that is stored in `form`.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn new_blob(&self, form: &StoredForm) -> Result<NewFile, BackupError> {
+    fn new_blob(&self, form: &StoredForm) -> Result<NewFile, BackupError> {
         let mut new = self.new_file()?;
         if form.is_encrypted() {
             let ciphertext = Arc::new(HashedFile::new(new.file.clone()));
@@ -289,23 +140,23 @@ impl BackupWriter {
         hash: blake3::Hash,
         lacks_majority: bool,
     ) -> Result<(), BackupError> {
-        backup.cluster_epoch = order::epoch_of(&file.path);
-        order::check_is_current(&self.folder, backup, lacks_majority)?;
-        let at_index = || self.folder.backups().iter().filter(|other| other.log_index == backup.log_index);
+        backup.cluster_epoch = File::open(&file.path).ok().as_ref().and_then(order::epoch_of);
+        order::check_is_current(&self.set, backup, lacks_majority)?;
+        let mut at_index = self.set.backups().iter().filter(|other| other.log_index == backup.log_index);
         let is_same = |other: &&BackupEntry| {
             let hash_of = |file| blake3::Hasher::new().update_reader(file).map(|hasher| hasher.finalize());
             (backup.has_keys || !other.has_keys)
-                && match File::open(self.folder.state(other)).and_then(hash_of) {
+                && match File::open(self.path.join(other.state())).and_then(hash_of) {
                     Ok(found) => found == hash,
                     // The operator has deleted a damaged file, so that the next backup replaces it.
                     Err(error) => error.kind() == io::ErrorKind::NotFound,
                 }
         };
-        backup.number = match at_index().rfind(is_same) {
+        backup.number = match at_index.rfind(is_same) {
             Some(same) => same.number,
-            None => at_index().map(|other| other.number().saturating_add(1)).max(),
+            None => self.set.index.next_number(backup.log_index),
         };
-        file.finish(&self.folder.state(backup))
+        file.finish(&self.path.join(backup.state()))
     }
 
     /// Writes a backup's encrypted keys.
@@ -313,27 +164,16 @@ impl BackupWriter {
     /// # Errors
     /// Fails on a disk error.
     pub(super) fn put_keys(&self, backup: &BackupEntry, keys: &[u8]) -> Result<(), BackupError> {
-        let path = self.folder.keys(backup);
+        let path = self.path.join(backup.keys());
         write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
-    }
-
-    /// Commits a backup by listing it in `backup.json` as the newest. Then removes the remains of failed backups.
-    ///
-    /// # Errors
-    /// Fails on a disk error.
-    pub(super) fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
-        self.folder.index.backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
-        self.folder.index.backups.push(backup);
-        self.write_index()?;
-        self.remove_unlisted()
     }
 
     /// Removes the folders left by interrupted backups or removals. Each holds a full copy of the state.
     fn remove_unlisted(&self) -> Result<(), BackupError> {
-        let root = &self.folder.path;
+        let root = &self.path;
         for entry in fs::read_dir(root).map_err(BackupError::io("list", root))? {
             let path = entry.map_err(BackupError::io("list", root))?.path();
-            let is_listed = self.folder.backups().iter().any(|backup| self.folder.folder_of(backup) == path);
+            let is_listed = self.set.backups().iter().any(|backup| root.join(backup.folder()) == path);
             if !is_listed && is_backup_folder(&path) {
                 fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
             }
@@ -341,40 +181,97 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Removes all but the newest `keep` backups, first from `backup.json` and then from the disk. Returns how many
-    /// were removed.
-    ///
-    /// # Errors
-    /// Fails on a disk error. The backups that are still listed remain complete.
-    pub(super) fn remove_older(&mut self, keep: usize) -> Result<usize, BackupError> {
-        let backups = &mut self.folder.index.backups;
-        let older: Vec<BackupEntry> = backups.drain(..backups.len().saturating_sub(keep)).collect();
+    fn write_index(&mut self) -> Result<(), BackupError> {
+        let path = self.path.join(INDEX);
+        write_file(&*self.disk, &path, &self.set.index.encode()).map_err(BackupError::io("write", path))
+    }
+}
+
+impl Writer for FolderWriter {
+    fn set(&mut self) -> &mut BackupSet {
+        &mut self.set
+    }
+
+    async fn receive_state(
+        &mut self,
+        backup: &mut BackupEntry,
+        download: StateDownload<'_>,
+    ) -> Result<BackupState, BackupError> {
+        let (mut file, lacks_majority) = (self.new_file()?, download.new.lacks_majority);
+        let hash = download.run(|part| file.write(part)).await?;
+        self.put_state(backup, file, hash, lacks_majority)?;
+        self.set.state(backup).await
+    }
+
+    async fn holdings(
+        &mut self,
+        _: &mut BackupEntry,
+        _: &BackupState,
+    ) -> Result<(Copies, Option<Objects>), BackupError> {
+        Ok((Copies::list(&self.set, |_| true).await?, None))
+    }
+
+    /// Receives and hashes a part on one thread, while another encrypts and writes the part before it.
+    async fn put_blob(
+        &self,
+        mut download: Download<'_>,
+        blob: &StateBlob,
+        mut on_progress: impl FnMut(u64),
+    ) -> Result<FetchOutcome, BackupError> {
+        let mut file = self.new_blob(&blob.form)?;
+        let (mut part, mut next_part) = (Vec::new(), Vec::new());
+        let mut ended = download.read_part(&mut part).await?;
+        while ended.is_none() {
+            let write = Blocking::Pool.run(move || file.write(&part).map(|()| (file, part)));
+            let (written, read) = tokio::join!(write, download.read_part(&mut next_part));
+            ((file, part), ended) = (written?, read?);
+            mem::swap(&mut part, &mut next_part);
+            on_progress(file.len);
+        }
+        if let Some(outcome) = ended.filter(|outcome| !outcome.is_copied()) {
+            return Ok(outcome);
+        }
+        file.write(&part)?;
+        let len = file.len;
+        on_progress(len);
+        file.finish(&self.path.join(CopyName::new(&blob.digest, &blob.form, 0).file()))?;
+        Ok(FetchOutcome::Copied(len))
+    }
+
+    async fn prepare(
+        &mut self,
+        backup: &mut BackupEntry,
+        _: &BackupState,
+        _: Holdings<'_>,
+        keys: Option<&[u8]>,
+    ) -> Result<(), BackupError> {
+        keys.map_or(Ok(()), |keys| self.put_keys(backup, keys))
+    }
+
+    async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
+        let backups = &mut self.set.index.backups;
+        backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
+        backups.push(backup);
+        self.write_index()
+    }
+
+    async fn clean_up(&mut self) -> Result<u64, BackupError> {
+        self.remove_unlisted()?;
+        let older = self.set.index.drop_older(self.keep.unwrap_or(u32::MAX));
         if older.is_empty() {
             return Ok(0);
         }
         self.write_index()?;
         for backup in &older {
-            let path = self.folder.folder_of(backup);
+            let path = self.path.join(backup.folder());
             fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
         }
-        Ok(older.len())
-    }
-
-    fn write_index(&mut self) -> Result<(), BackupError> {
-        let has_numbers = self.folder.backups().iter().any(|backup| backup.number.is_some());
-        self.folder.index.format = if has_numbers { FORMAT } else { FIRST_FORMAT };
-        let path = self.folder.path.join(INDEX);
-        let text = serde_json::to_vec_pretty(&self.folder.index)
-            .expect("the index has only string keys, so serialising cannot fail");
-        write_file(&*self.disk, &path, &text).map_err(BackupError::io("write", path))
+        retention::delete_unneeded_blobs(&self.set, &self.path).await?;
+        Ok(older.len() as u64)
     }
 }
 
 impl NewFile {
-    pub(super) fn len(&self) -> u64 {
-        self.len
-    }
-
     /// Appends `bytes` to the file.
     ///
     /// # Errors

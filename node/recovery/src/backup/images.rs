@@ -1,6 +1,6 @@
 //! Checks every image of a restored node: whether its blobs are present, and whether a client can pull it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use flotilla_base::Timestamp;
 use flotilla_cli::{CliError, CopyError, Progress, ProgressUpdate, Puller};
@@ -10,7 +10,7 @@ use flotilla_state::Tables;
 use flotilla_storage::BlobLookup;
 use serde::Serialize;
 
-use super::BackupError;
+use super::{BackupError, check::Verdict};
 use crate::RunningNode;
 
 /// Number of repositories or images read from the state per page.
@@ -52,6 +52,8 @@ struct ImageChecker<'a> {
     node: &'a RunningNode,
     tables: Tables<'a>,
     puller: &'a Puller,
+    /// The blobs that are in the bucket and not on the node.
+    objects: &'a HashMap<Digest, Verdict>,
     images: ImageCounts,
 }
 
@@ -59,11 +61,12 @@ struct ImageChecker<'a> {
 pub(super) async fn pull_all(
     node: &RunningNode,
     puller: &Puller,
+    objects: &HashMap<Digest, Verdict>,
     total: u64,
     progress: &mut Progress,
 ) -> Result<ImageCounts, BackupError> {
     let view = node.consensus.view().load();
-    let mut checker = ImageChecker { node, tables: view.tables(), puller, images: ImageCounts::default() };
+    let mut checker = ImageChecker { node, tables: view.tables(), puller, objects, images: ImageCounts::default() };
     let (mut done, mut repository) = (0u64, None);
     loop {
         let repositories = checker.tables.repositories(repository.as_ref(), PAGE)?;
@@ -112,9 +115,8 @@ impl ImageChecker<'_> {
         Ok(())
     }
 
-    /// Checks that the image can be served without an upstream. Each of its blobs must be in the store, and must have
-    /// the link record that lets the repository serve it. The digests are not checked again, because the store verified
-    /// them when the blobs were restored.
+    /// Checks that the image can be served without an upstream. Each of its blobs must be in the store or the bucket,
+    /// and must have the link record that lets the repository serve it. The digests were checked before.
     async fn check_blobs(&self, repository: &Name, image: &ImageRecord) -> Result<ImageStatus, BackupError> {
         if self.tables.archive(repository, &image.digest)?.is_some_and(|record| record.archived) {
             return Ok(ImageStatus::Withheld);
@@ -125,6 +127,14 @@ impl ImageChecker<'_> {
         };
         for blob in self.tables.blobs_of(repository, &manifest)? {
             let is_linked = self.tables.link(repository, &blob.digest)?.is_some();
+            match self.objects.get(&blob.digest).filter(|_| is_linked) {
+                Some(Verdict::Intact) => continue,
+                Some(Verdict::Locked) => return Ok(ImageStatus::Withheld),
+                Some(Verdict::Damaged) => {
+                    return Ok(ImageStatus::Incomplete(format!("{} is damaged in the bucket", blob.digest)));
+                }
+                None => {}
+            }
             if is_linked && matches!(self.node.blobs.peek(&blob.digest).await?, BlobLookup::Complete(_)) {
                 continue;
             }
@@ -141,7 +151,8 @@ impl ImageChecker<'_> {
     }
 
     async fn try_pull(&self, repository: &Name, image: &ImageRecord) -> Result<ImageStatus, BackupError> {
-        let why = match self.puller.pull(repository.as_str(), &image.digest.to_string()).await {
+        let is_object = |digest: &str| digest.parse().is_ok_and(|digest: Digest| self.objects.contains_key(&digest));
+        let why = match self.puller.pull(repository.as_str(), &image.digest.to_string(), is_object).await {
             Ok(()) => return Ok(ImageStatus::Complete),
             Err(CliError::Copy(CopyError::Refused { status, .. })) if status.as_u16() == FORBIDDEN => {
                 return Ok(ImageStatus::Withheld);

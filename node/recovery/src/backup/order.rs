@@ -1,21 +1,18 @@
-//! Names the backups of a folder, and decides which one is the newest.
+//! Names the backups of a set, and decides which one is the newest.
 //!
 //! The newest backup is the one that was added last. Neither the log index nor the time can tell: a promotion or a
 //! rolled-back volume takes the index back, and a clock may be wrong.
 
-use std::{fs::File, path::Path, str::FromStr};
+use std::{fs::File, str::FromStr};
 
 use flotilla_consensus::StateRows;
 use flotilla_state::BackupRow;
 
-use super::{
-    BackupError,
-    folder::{BackupEntry, BackupFolder},
-};
+use super::{BackupError, index::BackupEntry, set::BackupSet};
 
 /// The value of `--at`: a log index, and after a hyphen the number of one of several backups at that index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EntryName {
+pub(crate) struct EntryName {
     log_index: u64,
     number: Option<u32>,
 }
@@ -52,9 +49,8 @@ impl EntryName {
 }
 
 /// Reads the cluster epoch from a state file. Returns `None` if the file cannot be read.
-pub(super) fn epoch_of(state: &Path) -> Option<u64> {
-    let file = File::open(state).ok()?;
-    let mut rows = StateRows::over(&file).ok()?;
+pub(super) fn epoch_of(state: &File) -> Option<u64> {
+    let mut rows = StateRows::over(state).ok()?;
     loop {
         for (table, key, row) in &rows.page().ok()?? {
             if let Ok(BackupRow::Meta(meta)) = BackupRow::read(*table, key, row) {
@@ -64,18 +60,18 @@ pub(super) fn epoch_of(state: &Path) -> Option<u64> {
     }
 }
 
-/// Returns the folder's backups, oldest first and with their epochs.
+/// Returns the set's backups, oldest first and with their epochs.
 ///
 /// Releases up to 0.2.0 sorted the list by log index, and recorded no epochs. In their folders, the epoch and then the
 /// time are the best evidence of the order.
-pub(super) fn in_order(folder: &BackupFolder) -> Vec<BackupEntry> {
-    let mut backups = folder.backups().to_vec();
+pub(super) async fn in_order(set: &BackupSet) -> Vec<BackupEntry> {
+    let mut backups = set.backups().to_vec();
     if backups.iter().any(|backup| backup.cluster_epoch.is_none()) {
         backups.sort_by_key(|backup| (backup.taken_at_ms, backup.log_index));
         let mut epoch = 0;
         for backup in &mut backups {
             // A damaged backup keeps its place in time, so that a restore reports it and does not skip it.
-            epoch = epoch_of(&folder.state(backup)).unwrap_or(epoch);
+            epoch = set.storage.open_file(&backup.state()).await.ok().as_ref().and_then(epoch_of).unwrap_or(epoch);
             backup.cluster_epoch = Some(epoch);
         }
         backups.sort_by_key(|backup| backup.cluster_epoch);
@@ -87,12 +83,8 @@ pub(super) fn in_order(folder: &BackupFolder) -> Vec<BackupEntry> {
 ///
 /// # Errors
 /// Fails if the node has missed changes that the newest backup holds. Adding its state would make a restore lose them.
-pub(super) fn check_is_current(
-    folder: &BackupFolder,
-    new: &BackupEntry,
-    lacks_majority: bool,
-) -> Result<(), BackupError> {
-    let Some(newest) = folder.backups().last() else { return Ok(()) };
+pub(super) fn check_is_current(set: &BackupSet, new: &BackupEntry, lacks_majority: bool) -> Result<(), BackupError> {
+    let Some(newest) = set.backups().last() else { return Ok(()) };
     if let (Some(node), Some(backup)) = (new.cluster_epoch, newest.cluster_epoch)
         && node < backup
     {

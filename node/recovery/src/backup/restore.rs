@@ -2,20 +2,20 @@
 //!
 //! The steps are:
 //! 1. Verify the backup's state, so that nothing is written if it is damaged.
-//! 2. Copy the blobs. This takes longest, and a second attempt reuses them.
+//! 2. Copy the blobs. This takes longest, and a second attempt reuses them. Objects that the backup names stay in their
+//!    bucket, and get the new cluster's keep list instead.
 //! 3. Write the keys, then the state.
 //! 4. Start the node without listeners or network, to prove that it starts.
 //! 5. Build the outboards of the encrypted blobs, which needs the keys in the state.
 //! 6. Remove the `restoring` marker (see `data_folder`). Until then, only another restore can use the folder.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, ClusterId, Timestamp};
+use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp};
 use flotilla_cli::{Progress, ProgressUpdate, facts};
 use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts, RefoundError, SnapshotError, refound};
 use flotilla_registry::{
     NodeRecord, NodeState,
-    access::AccessKey,
     kms::{KeyId, KeyManager, KmsKey},
 };
 use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
@@ -27,11 +27,45 @@ use serde::Serialize;
 
 use super::{
     BackupError, Report,
-    contents::{BackupState, BlobCounts, StateSummary},
+    contents::{BackupState, BlobCounts},
     copy,
-    folder::{BackupEntry, BackupFolder},
+    holdings::{Copies, Holdings, Objects},
+    index::BackupEntry,
+    objects,
+    set::BackupSet,
 };
 use crate::root_keys;
+
+/// One backup, with its state and the listings of its blobs.
+pub(super) struct OpenBackup<'a> {
+    pub(super) set: &'a BackupSet,
+    pub(super) entry: &'a BackupEntry,
+    pub(super) state: BackupState,
+    copies: Copies,
+    pub(super) objects: Option<Objects>,
+}
+
+impl<'a> OpenBackup<'a> {
+    pub(super) async fn open(
+        set: &'a BackupSet,
+        entry: &'a BackupEntry,
+        progress: &mut Progress,
+    ) -> Result<Self, BackupError> {
+        progress.show(&ProgressUpdate { text: "reading the state".into(), ..ProgressUpdate::default() });
+        let state = set.state(entry).await?;
+        Ok(Self {
+            set,
+            entry,
+            state,
+            copies: Copies::list(set, |_| true).await?,
+            objects: Objects::of(set, entry).await?,
+        })
+    }
+
+    pub(super) fn holdings(&self) -> Holdings<'_> {
+        Holdings { copies: &self.copies, objects: self.objects.as_ref() }
+    }
+}
 
 /// The data folder and identity of the node to create.
 pub(super) struct RestoreTarget<'a> {
@@ -41,6 +75,32 @@ pub(super) struct RestoreTarget<'a> {
     pub(super) region: Option<&'a str>,
     pub(super) zone: &'a str,
     pub(super) max_level: u16,
+    /// The file with access keys to add for root.
+    pub(super) credentials: Option<&'a Path>,
+    /// Whether the cluster is temporary, so that it must leave no trace in the bucket.
+    pub(super) is_drill: bool,
+}
+
+/// The report of `--if-empty` for a folder that needs no restore.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct SkippedRestore {
+    data: String,
+    is_skipped: bool,
+}
+
+impl SkippedRestore {
+    /// Returns the report if `data` holds a node, and not an unfinished restore.
+    pub(super) fn of(data: &Path) -> Option<Self> {
+        let has_node = data.join("node").is_file() && !data.join("restoring").exists();
+        has_node.then(|| Self { data: data.display().to_string(), is_skipped: true })
+    }
+}
+
+impl Report for SkippedRestore {
+    fn text(&self) -> String {
+        format!("nothing was restored: {} already holds a node\n", self.data)
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -48,6 +108,8 @@ pub(super) struct RestoreTarget<'a> {
 pub(super) struct RestoreReport {
     pub(super) cluster_id: String,
     node_id: String,
+    /// The location of the backup, which may be a subfolder of the given one.
+    from: String,
     data: String,
     pub(super) region: String,
     pub(super) log_index: u64,
@@ -57,6 +119,11 @@ pub(super) struct RestoreReport {
     /// The path of the file with root's new keys, if the old keys could not be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     credentials: Option<String>,
+    /// The URL at which the new cluster's blobs stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     pub(super) seconds: f64,
 }
 
@@ -66,7 +133,10 @@ impl Report for RestoreReport {
         let from_upstream = format!("{} will be fetched from their upstreams again", blobs.upstream);
         let lost = "access keys, tokens, KMS keys and the values of secrets: \
             the backup has no keys, or no passphrase was given";
+        let in_bucket =
+            |url| format!("{} of the blobs stay in it, so the nodes need bucket.url = \"{url}\"", blobs.in_bucket);
         let facts = facts([
+            ("from", Some(self.from.clone())),
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
             (
                 "state",
@@ -78,6 +148,7 @@ impl Report for RestoreReport {
                 )),
             ),
             ("blobs", Some(format!("{}, {}; {from_upstream}", blobs.held, ByteLen(blobs.held_in_bytes)))),
+            ("bucket", self.bucket.as_ref().map(in_bucket)),
             ("lost", self.credentials.as_ref().map(|_| lost.to_owned())),
             ("root's keys", self.credentials.clone()),
             (
@@ -93,37 +164,45 @@ impl Report for RestoreReport {
 
     fn problem(&self) -> Option<String> {
         let missing = self.blobs.missing;
-        (missing > 0).then(|| format!("restored, but {missing} blobs of pushed images were not in the backup"))
+        let lack = (missing > 0).then(|| format!("{missing} blobs of pushed images were not in the backup"));
+        lack.or_else(|| self.warning.clone()).map(|problem| format!("restored, but {problem}"))
     }
 }
 
 pub(super) async fn restore(
-    folder: &BackupFolder,
-    entry: &BackupEntry,
+    backup: &OpenBackup<'_>,
+    started: Timestamp,
     passphrase: Option<&Passphrase>,
     target: &RestoreTarget<'_>,
     progress: &mut Progress,
 ) -> Result<RestoreReport, BackupError> {
     // Use a separate task set, which is shut down when the restore ends.
     let host = Host { tasks: Tasks::default(), ..Host::system() };
-    let started = host.clock.now();
-    progress.show(&ProgressUpdate { text: "reading the state".into(), ..ProgressUpdate::default() });
-    let state = BackupState::open(folder, entry)?;
-    let contents = state.summarize()?;
+    let (entry, state) = (backup.entry, &backup.state);
+    let contents = state.summarize(backup.holdings())?;
     let level = contents.meta.level;
     if level > target.max_level {
         return Err(RefoundError::State(SnapshotError::Newer { state: level, program: target.max_level }).into());
     }
-    let keys = decrypt_keys(folder, entry, passphrase)?;
+    let keys = decrypt_keys(backup.set, entry, passphrase).await?;
     let data = DataFolder::acquire_for_restore(&host, target.data)?;
-    let mut blobs = copy::copy(&host, folder, &state, &contents, &data, keys.is_some(), progress).await?;
+    // Without the old keyring, no restored access key can be decrypted, so root needs a new one.
+    let root_file = target.credentials.map(Path::to_owned).or_else(|| keys.is_none().then(|| data.join("credentials")));
+    let root = root_file.as_ref().map(|file| root_keys::load_or_generate(&host, file)).transpose()?;
+    let credentials = root_file.filter(|_| keys.is_none()).map(|file| file.display().to_string());
+    let cluster = cluster_id(data.record.node);
+    let warning = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
+    let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
-    let (root_key, cluster_key) = make_keyring(&host, &data, keys, &contents)?.unzip();
-    let credentials = root_key.is_some().then(|| data.join("credentials").display().to_string());
+    let (keyring, cluster_key) = make_keyring(&host, &data, keys)?;
+    let root_key = root.map(|root| root.into_record(&contents.settings.account_id, &keyring, host.clock.now()));
+    drop(keyring);
     let region = target.region.unwrap_or(&contents.settings.home_region).to_owned();
     let refounding = Refounding {
-        cluster: ClusterId(host.entropy.u64()),
+        bucket: backup.objects.as_ref().map(|objects| objects.storage.location.to_string()),
+        missing_objects: objects::missing(backup)?,
+        cluster,
         node: NodeRecord {
             id: data.record.node,
             name: target.name.to_owned(),
@@ -146,6 +225,7 @@ pub(super) async fn restore(
     data.finish_restore(&host)?;
     Ok(RestoreReport {
         cluster_id: refounding.cluster.to_string(),
+        from: backup.set.storage.location.to_string(),
         node_id: data.record.node.to_string(),
         data: data.path().display().to_string(),
         region,
@@ -154,8 +234,17 @@ pub(super) async fn restore(
         images: contents.images,
         blobs,
         credentials,
+        bucket: refounding.bucket,
+        warning,
         seconds: seconds(host.clock.now().since(started)),
     })
+}
+
+/// Derives the new cluster's id from its node's random one. Every attempt on a folder thus gets the same id, and an
+/// interrupted one leaves no keep list behind.
+fn cluster_id(node: NodeId) -> ClusterId {
+    let hash = blake3::hash(&node.0.to_be_bytes());
+    ClusterId(hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
 }
 
 /// Checks the encrypted blobs against their digests, and writes their outboards. The first pull of each would otherwise
@@ -200,8 +289,8 @@ pub(super) async fn start(host: &Host, data: &DataFolder, max_level: u16) -> Res
 }
 
 /// Decrypts the backup's keys. Returns `None` without a passphrase, in which case the restore generates new keys.
-pub(super) fn decrypt_keys(
-    folder: &BackupFolder,
+pub(super) async fn decrypt_keys(
+    set: &BackupSet,
     entry: &BackupEntry,
     passphrase: Option<&Passphrase>,
 ) -> Result<Option<ExportedKeys>, BackupError> {
@@ -209,29 +298,24 @@ pub(super) fn decrypt_keys(
     if !entry.has_keys {
         return Err(BackupError::NoKeys);
     }
-    let path = folder.keys(entry);
-    let wrapped = fs::read(&path).map_err(BackupError::io("read", &path))?;
+    let at = set.storage.location.join(&entry.keys());
+    let wrapped = set.storage.read_small(&entry.keys()).await?.ok_or_else(|| BackupError::Missing(at.clone()))?;
     let keys = passphrase.forms().find_map(|form| ExportedKeys::from_wrapped(&wrapped, form));
-    keys.map(Some).ok_or(BackupError::Passphrase(path))
+    keys.map(Some).ok_or(BackupError::Passphrase(at))
 }
 
-/// Creates the keyring of the restored cluster.
-///
-/// If `keys` from the backup are given, imports them and returns `None`. Otherwise generates a new keyring. The old
-/// access keys then cannot be decrypted, so this also returns a new access key for root, and a new key for blobs.
+/// Creates the keyring of the restored cluster from the backup's `keys`. Without them it generates one, and also
+/// returns a new key for blobs.
 fn make_keyring(
     host: &Host,
     data: &DataFolder,
     keys: Option<ExportedKeys>,
-    contents: &StateSummary,
-) -> Result<Option<(AccessKey, KmsKey)>, BackupError> {
+) -> Result<(Keyring, Option<KmsKey>), BackupError> {
     let dir = data.join("keyring");
     if let Some(keys) = keys {
-        Keyring::open_or_import(host, &dir, None, &keys)?;
-        return Ok(None);
+        return Ok((Keyring::open_or_import(host, &dir, None, &keys)?, None));
     }
     let keyring = Keyring::open_or_create(host, &dir)?;
-    let root = root_keys::load_or_generate(host, &data.join("credentials"))?;
-    let root_key = root.into_record(&contents.settings.account_id, &keyring, host.clock.now());
-    Ok(Some((root_key, new_local_key(host, &keyring, KeyId::CLUSTER, KeyManager::Cluster))))
+    let cluster_key = new_local_key(host, &keyring, KeyId::CLUSTER, KeyManager::Cluster);
+    Ok((keyring, Some(cluster_key)))
 }

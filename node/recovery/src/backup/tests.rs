@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, MediaType, Name};
@@ -18,16 +19,21 @@ use tempfile::TempDir;
 
 use super::{
     arguments::BlobChoice,
-    folder::{BackupEntry, BackupWriter},
+    folder::FolderWriter,
+    holdings::CopyName,
     images::ImageCounts,
+    index::BackupEntry,
     restore::{RestoreReport, RestoreTarget},
+    set::BackupSet,
+    storage::Storage,
+    writer::Writer,
     *,
 };
 use crate::test_node;
 
 const PASSPHRASE: &str = "correct horse battery staple";
 /// The digest and content of the test image's config and layer.
-const BLOBS: [(&str, &[u8]); 2] = [
+pub(super) const BLOBS: [(&str, &[u8]); 2] = [
     ("sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad", b"abc"),
     ("sha256:b94d27b9934d3e08a52e52d7da7dabfac484efe37a5380ee9088f7ace2efcde9", b"hello world"),
 ];
@@ -43,6 +49,15 @@ fn manifest() -> String {
 
 fn passphrase() -> Secret {
     Secret::from(PASSPHRASE.to_owned())
+}
+
+pub(super) fn target(data: &Path) -> RestoreTarget<'_> {
+    let (region, max_level) = (Some("eu-west-1"), MAX_LEVEL);
+    RestoreTarget { data, name: "n9", region, zone: "a", max_level, credentials: None, is_drill: false }
+}
+
+pub(super) fn folder_storage(path: &Path) -> Storage {
+    this_machine(PathBuf::new()).open(Location::Folder(path.to_owned())).unwrap()
 }
 
 /// A single-node cluster with one pushed image, and a folder for its backups.
@@ -107,8 +122,21 @@ impl Fixture {
         self.dir.path().join("backup")
     }
 
-    fn begin(&self, cluster: &str) -> Result<BackupWriter, BackupError> {
-        BackupWriter::begin(&self.host, &self.backups(), cluster, "000000000000")
+    fn blob(&self, digest: &Digest) -> PathBuf {
+        self.backups().join(CopyName::new(digest, &Default::default(), 0).file())
+    }
+
+    async fn set(&self) -> BackupSet {
+        choice::choose(&folder_storage(&self.backups()), None).await.unwrap()
+    }
+
+    async fn verify(&self) -> verify::VerifyReport {
+        verify::verify(&self.set().await, &mut Progress::hidden()).await.unwrap()
+    }
+
+    async fn begin(&self, cluster: &str, keep: Option<u32>) -> Result<FolderWriter, BackupError> {
+        let new = CreateBackupOutput { cluster_id: cluster.to_owned(), ..Default::default() };
+        FolderWriter::begin(&folder_storage(&self.backups()), &self.backups(), &new, keep).await
     }
 
     /// Writes a backup directly, with the content that a node's API would return.
@@ -125,7 +153,7 @@ impl Fixture {
     ) -> Result<BackupEntry, BackupError> {
         let state = self.consensus.export().await.unwrap();
         let cluster = state.meta.cluster.unwrap().to_string();
-        let mut writer = self.begin(&cluster).unwrap();
+        let mut writer = self.begin(&cluster, None).await.unwrap();
         let mut entry = BackupEntry {
             log_index: state.applied.0,
             number: None,
@@ -134,6 +162,9 @@ impl Fixture {
             state_in_bytes: state.len.0,
             blobs: BlobChoice::Pushed,
             has_keys,
+            is_incomplete: false,
+            run: None,
+            objects: None,
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];
         assert_eq!(state.file.read_at(0, &mut bytes).unwrap(), bytes.len());
@@ -142,18 +173,19 @@ impl Fixture {
         file.write(&bytes).unwrap();
         writer.put_state(&mut entry, file, blake3::hash(&bytes), lacks_majority)?;
         for (digest, bytes) in BLOBS {
-            put(&writer, bytes, &writer.folder.blob(&digest.parse().unwrap(), &Default::default()));
+            put(&writer, bytes, &self.blob(&digest.parse().unwrap()));
         }
         if has_keys {
             writer.put_keys(&entry, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
         }
-        writer.commit(entry.clone()).unwrap();
+        writer.commit(entry.clone()).await.unwrap();
+        writer.clean_up().await.unwrap();
         Ok(entry)
     }
 
     /// Returns the names of the backups, in the order in which `backup verify` lists them.
-    fn listed(&self) -> Vec<String> {
-        let report = serde_json::to_value(verify::verify(&self.backups(), &mut Progress::new()).unwrap()).unwrap();
+    async fn listed(&self) -> Vec<String> {
+        let report = serde_json::to_value(self.verify().await).unwrap();
         report["backups"].as_array().unwrap().iter().map(|it| it["entry"].as_str().unwrap().to_owned()).collect()
     }
 
@@ -165,22 +197,30 @@ impl Fixture {
     }
 
     async fn restore(&self, to: &str, passphrase: Option<Secret>) -> Result<RestoreReport, BackupError> {
-        let folder = BackupFolder::open(&self.backups())?;
-        let data = self.dir.path().join(to);
-        let place =
-            RestoreTarget { data: &data, name: "n9", region: Some("eu-west-1"), zone: "a", max_level: MAX_LEVEL };
+        self.restore_into(&target(&self.dir.path().join(to)), passphrase).await
+    }
+
+    async fn restore_into(
+        &self,
+        target: &RestoreTarget<'_>,
+        passphrase: Option<Secret>,
+    ) -> Result<RestoreReport, BackupError> {
+        let (set, progress) = (self.set().await, &mut Progress::hidden());
+        let backup = OpenBackup::open(&set, set.find(None)?, progress).await?;
         let passphrase = passphrase.map(|file| Passphrase::of(file.expose()));
-        let passphrase = passphrase.as_ref();
-        restore::restore(&folder, folder.find(None)?, passphrase, &place, &mut Progress::new()).await
+        restore::restore(&backup, Timestamp(0), passphrase.as_ref(), target, progress).await
     }
 
     /// Starts the restored node and checks its images, as a restore drill does.
     async fn serve(&self, to: &str, restored: &RestoreReport) -> ImageCounts {
         let (data, mut scratch) = (self.dir.path().join(to), Scratch::default());
-        let images =
-            drill::serve(&data, restored, MAX_LEVEL, test_node::start, &mut scratch, &mut Progress::new()).await;
+        let set = self.set().await;
+        let backup = OpenBackup::open(&set, set.find(None).unwrap(), &mut Progress::hidden()).await.unwrap();
+        let served =
+            drill::serve(&backup, &data, restored, MAX_LEVEL, test_node::start, &mut scratch, &mut Progress::hidden())
+                .await;
         scratch.stop_node().await;
-        images.unwrap()
+        served.unwrap().images
     }
 
     fn lock_folder(&self, to: &str) -> DataFolder {
@@ -188,7 +228,7 @@ impl Fixture {
     }
 }
 
-fn put(writer: &BackupWriter, bytes: &[u8], path: &Path) {
+fn put(writer: &FolderWriter, bytes: &[u8], path: &Path) {
     let mut file = writer.new_file().unwrap();
     file.write(bytes).unwrap();
     file.finish(path).unwrap();
@@ -230,7 +270,7 @@ async fn a_restored_node_starts_with_its_images_and_keys() {
 async fn a_backup_opens_if_its_passphrase_was_the_undecoded_file() {
     let fixture = Fixture::new().await;
     let entry = fixture.back_up(true).await;
-    let folder = BackupFolder::open(&fixture.backups()).unwrap();
+    let folder = fixture.set().await;
     let file = fixture.dir.path().join("passphrase");
     // Each case has the file's content and the passphrase that earlier versions derived from it.
     for (content, used) in [
@@ -239,10 +279,10 @@ async fn a_backup_opens_if_its_passphrase_was_the_undecoded_file() {
         ("\u{feff}\r\ntwo lines\r\nof text\r\n \r\n", "\u{feff}\r\ntwo lines\r\nof text\r\n "),
     ] {
         let wrapped = fixture.keyring.export().wrap(&fixture.host, &Secret::from(used.to_owned()));
-        fs::write(folder.keys(&entry), wrapped).unwrap();
+        fs::write(fixture.backups().join(entry.keys()), wrapped).unwrap();
         fs::write(&file, content).unwrap();
         let passphrase = arguments::passphrase(Some(&file)).unwrap();
-        let keys = restore::decrypt_keys(&folder, &entry, passphrase.as_ref()).unwrap();
+        let keys = restore::decrypt_keys(&folder, &entry, passphrase.as_ref()).await.unwrap();
         assert!(keys == Some(fixture.keyring.export()), "{content:?}");
     }
 }
@@ -277,16 +317,36 @@ async fn without_the_keys_root_gets_new_ones() {
 }
 
 #[tokio::test]
+async fn given_keys_are_added_for_root_and_only_a_finished_restore_is_skipped() {
+    let fixture = Fixture::new().await;
+    fixture.back_up(true).await;
+    let (data, file) = (fixture.dir.path().join("new"), fixture.dir.path().join("keys"));
+    let with_keys = RestoreTarget { credentials: Some(&file), ..target(&data) };
+    fs::write(&file, "[default]\naws_access_key_id = short\naws_secret_access_key = short\n").unwrap();
+    let invalid = fixture.restore_into(&with_keys, Some(passphrase())).await.unwrap_err();
+    assert!(matches!(invalid, BackupError::RootKeys(_)) && SkippedRestore::of(&data).is_none(), "{invalid}");
+
+    let (id, secret) = ("AKIAOFTHEOPERATOR", "s".repeat(40));
+    fs::write(&file, format!("[default]\naws_access_key_id = {id}\naws_secret_access_key = {secret}\n")).unwrap();
+    fixture.restore_into(&with_keys, Some(passphrase())).await.unwrap();
+    assert!(SkippedRestore::of(&data).is_some());
+    let consensus = restore::start(&fixture.host, &fixture.lock_folder("new"), MAX_LEVEL).await.unwrap();
+    let keys = consensus.view().load().tables().access_keys(None, 10).unwrap();
+    let given = keys.iter().find(|key| key.id == id).unwrap();
+    assert_eq!(fixture.keyring.decrypt(ACCESS_KEY_PURPOSE, &given.secret).unwrap().expose(), secret.as_bytes());
+    assert_eq!(keys.len(), 2, "the old key must stay valid");
+    consensus.stop().await;
+}
+
+#[tokio::test]
 async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
     let fixture = Fixture::new().await;
     let entry = fixture.back_up(false).await;
-    let folder = BackupFolder::open(&fixture.backups()).unwrap();
-    let verify = || verify::verify(&fixture.backups(), &mut Progress::new()).unwrap();
-    assert_eq!(verify().problem(), None);
+    assert_eq!(fixture.verify().await.problem(), None);
 
     let layer: Digest = BLOBS[1].0.parse().unwrap();
-    damage(&folder.blob(&layer, &Default::default()));
-    let found = verify();
+    damage(&fixture.blob(&layer));
+    let found = fixture.verify().await;
     assert!(found.problem().is_some() && found.text().contains(&layer.hex()), "{}", found.text());
     let restored = fixture.restore("without-a-layer", None).await.unwrap();
     assert_eq!((restored.blobs.held, restored.blobs.missing), (1, 1));
@@ -295,12 +355,12 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
     assert_eq!((images.whole, images.incomplete), (0, 1));
     assert!(images.incomplete_images.values().all(|why| why.contains(BLOBS[1].0)), "{images:?}");
 
-    fs::remove_file(folder.blob(&layer, &Default::default())).unwrap();
-    let found = verify();
+    fs::remove_file(fixture.blob(&layer)).unwrap();
+    let found = fixture.verify().await;
     assert!(found.problem().is_some() && found.text().contains("own/app"), "{}", found.text());
 
-    damage(&folder.state(&entry));
-    assert!(verify().text().contains("DAMAGED"));
+    damage(&fixture.backups().join(entry.state()));
+    assert!(fixture.verify().await.text().contains("DAMAGED"));
     let refused = fixture.restore("nothing", None).await.unwrap_err();
     assert!(matches!(refused, BackupError::State { .. }), "{refused}");
     assert!(!fixture.dir.path().join("nothing").exists());
@@ -310,7 +370,7 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
 async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     let fixture = Fixture::new().await;
     let first = fixture.back_up(false).await;
-    let other = fixture.begin("another").map(drop).unwrap_err();
+    let other = fixture.begin("another", None).await.map(drop).unwrap_err();
     assert!(matches!(other, BackupError::OtherCluster { .. }), "{other}");
     fixture.propose(Op::Tick).await;
     // Add a backup that was interrupted before it was listed, and an unrelated folder.
@@ -321,7 +381,7 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     }
     let second = fixture.back_up(false).await;
     assert!(!cut.exists() && foreign.exists());
-    let folder = BackupFolder::open(&fixture.backups()).unwrap();
+    let folder = fixture.set().await;
     assert_eq!(
         folder.backups().iter().map(|entry| entry.log_index).collect::<Vec<_>>(),
         [first.log_index, second.log_index]
@@ -330,16 +390,20 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     assert!(find(first.log_index).is_ok() && matches!(find(0), Err(BackupError::NoEntry(_))));
 
     let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
-    let mut writer = fixture.begin(&cluster).unwrap();
-    assert!(matches!(fixture.begin(&cluster).map(drop), Err(BackupError::InUse(_))));
-    let unreferenced = writer.folder.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap(), &Default::default());
+    let mut writer = fixture.begin(&cluster, Some(1)).await.unwrap();
+    assert!(matches!(fixture.begin(&cluster, None).await.map(drop), Err(BackupError::InUse(_))));
+    let unreferenced = fixture.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap());
     put(&writer, b"x", &unreferenced);
-    assert_eq!(retention::keep(&mut writer, 1).unwrap(), 1);
-    assert!(!unreferenced.exists() && !folder.state(&first).exists() && folder.state(&second).exists());
+    assert_eq!(writer.clean_up().await.unwrap(), 1);
+    assert!(
+        !unreferenced.exists()
+            && !fixture.backups().join(first.state()).exists()
+            && fixture.backups().join(second.state()).exists()
+    );
     for (digest, _) in BLOBS {
-        assert!(folder.blob(&digest.parse().unwrap(), &Default::default()).exists());
+        assert!(fixture.blob(&digest.parse().unwrap()).exists());
     }
-    assert_eq!(BackupFolder::open(&fixture.backups()).unwrap().backups().len(), 1);
+    assert_eq!(fixture.set().await.backups().len(), 1);
 }
 
 #[tokio::test]
@@ -350,19 +414,20 @@ async fn the_backup_made_last_is_the_newest_whatever_its_index_and_time() {
     fixture.back_up_with(false, false, at(40, 8_000)).await.unwrap();
     fixture.propose(Op::DeleteRepository { name: "own/app".parse().unwrap(), force: true }).await;
     let last = fixture.back_up_with(false, false, at(40, 1_000)).await.unwrap();
-    assert_eq!(fixture.listed(), ["90", "40-1", "40-2"]);
+    assert_eq!(fixture.listed().await, ["90", "40-1", "40-2"]);
     assert_eq!(fixture.restore("new", None).await.unwrap().images, 0);
-    let folder = BackupFolder::open(&fixture.backups()).unwrap();
-    let images = |name: &str| {
+    let folder = fixture.set().await;
+    let holdings = holdings::Holdings { copies: &Default::default(), objects: None };
+    let images = async |name: &str| {
         let entry = folder.find(Some(name.parse().unwrap())).unwrap();
-        contents::BackupState::open(&folder, entry).unwrap().summarize().unwrap().images
+        folder.state(entry).await.unwrap().summarize(holdings).unwrap().images
     };
-    assert_eq!(["40", "40-1", "40-2"].map(images), [0, 1, 0]);
+    assert_eq!([images("40").await, images("40-1").await, images("40-2").await], [0, 1, 0]);
     fixture.edit_index(|index| assert_eq!(index["format"], 2, "an earlier release would restore the wrong state"));
 
     let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
-    assert_eq!(retention::keep(&mut fixture.begin(&cluster).unwrap(), 1).unwrap(), 2);
-    assert!(fixture.listed() == ["40"] && folder.state(&last).exists());
+    assert_eq!(fixture.begin(&cluster, Some(1)).await.unwrap().clean_up().await.unwrap(), 2);
+    assert!(fixture.listed().await == ["40"] && fixture.backups().join(last.state()).exists());
 }
 
 #[tokio::test]
@@ -371,10 +436,10 @@ async fn a_backup_of_the_same_state_replaces_the_earlier_one_unless_that_would_l
     for has_keys in [false, true, true] {
         fixture.back_up_with(has_keys, false, |it| it.log_index = 7).await.unwrap();
     }
-    assert_eq!(fixture.listed(), ["7"]);
+    assert_eq!(fixture.listed().await, ["7"]);
     fixture.edit_index(|index| assert_eq!(index["format"], 1));
     fixture.back_up_with(false, false, |it| it.log_index = 7).await.unwrap();
-    assert_eq!(fixture.listed(), ["7-1", "7-2"]);
+    assert_eq!(fixture.listed().await, ["7-1", "7-2"]);
 }
 
 #[tokio::test]
@@ -387,7 +452,7 @@ async fn a_node_that_missed_changes_of_the_newest_backup_is_refused() {
     fixture.edit_index(|index| index["backups"][1]["clusterEpoch"] = 2.into());
     let void = fixture.back_up_with(false, false, |it| it.log_index = 99).await.unwrap_err();
     assert!(matches!(void, BackupError::EarlierEpoch { node: 1, backup: 2 }), "{void}");
-    assert_eq!(fixture.listed(), ["50", "51"]);
+    assert_eq!(fixture.listed().await, ["50", "51"]);
 }
 
 #[tokio::test]
@@ -402,7 +467,7 @@ async fn a_list_that_an_earlier_release_sorted_by_index_is_put_in_order() {
             backup.as_object_mut().unwrap().remove("clusterEpoch").unwrap();
         }
     });
-    assert_eq!(fixture.listed(), ["90", "40"]);
+    assert_eq!(fixture.listed().await, ["90", "40"]);
     fixture.back_up_with(false, false, |it| (it.log_index, it.taken_at_ms) = (60, Timestamp(1))).await.unwrap();
-    assert_eq!(fixture.listed(), ["90", "40", "60"]);
+    assert_eq!(fixture.listed().await, ["90", "40", "60"]);
 }

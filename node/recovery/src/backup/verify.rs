@@ -1,29 +1,31 @@
 //! `flotilla backup verify`: reads every state file, hashes every blob, and reports what a restore would lack.
 
-use std::{fs::File, io::Read, path::Path};
+use std::{cell::RefCell, collections::BTreeMap};
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_cli::{ByteProgress, Progress, ProgressUpdate, age, table};
 use flotilla_oci::Digest;
-use flotilla_runtime::Host;
-use flotilla_storage::Checksum;
+use futures_util::{Stream, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::{
     BackupError, Report,
     arguments::BlobChoice,
-    contents::{BackupState, BlobCounts},
+    check::check,
+    contents::{BlobCounts, StateSummary},
     encrypted,
-    folder::BackupFolder,
+    holdings::{Copies, CopyName, Held, Holdings, Objects},
+    index::BackupEntry,
     order::EntryName,
-    retention::digests,
+    set::BackupSet,
+    storage::Storage,
 };
-
-const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct VerifyReport {
+    /// The location of the backups, which may be a subfolder of the given one.
+    from: String,
     backups: Vec<VerifiedBackup>,
     blobs: u64,
     blobs_in_bytes: u64,
@@ -69,7 +71,7 @@ impl Report for VerifyReport {
         };
         let header = ["ENTRY", "AGE", "STATE", "KEYS", "IMAGES", "BLOBS", "UPSTREAM", "MISSING"];
         let mut text = table(header, self.backups.iter().map(row));
-        text += &format!("{} blobs hashed, {}\n", self.blobs, ByteLen(self.blobs_in_bytes));
+        text += &format!("{} blobs hashed, {}, in {}\n", self.blobs, ByteLen(self.blobs_in_bytes), self.from);
         for backup in &self.backups {
             text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
@@ -88,26 +90,39 @@ impl Report for VerifyReport {
     }
 }
 
-pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
-    let folder = BackupFolder::open(dir)?;
-    let mut verified = VerifyReport {
+pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
+    let mut report = VerifyReport {
+        from: set.storage.location.to_string(),
         backups: Vec::new(),
         blobs: 0,
         blobs_in_bytes: 0,
         damaged_blobs: Vec::new(),
-        now: Host::system().clock.now(),
+        now: set.storage.machine.host.clock.now(),
     };
-    for entry in folder.backups() {
+    let copies = Copies::list(set, |_| true).await?;
+    // Backups name mostly the same objects, so those of each path are listed and read once.
+    let mut named: BTreeMap<&str, (Objects, BTreeMap<u64, FileToCheck>)> = BTreeMap::new();
+    for entry in set.backups() {
         progress.show(&ProgressUpdate {
             text: format!("the state of entry {}", entry.log_index),
             ..ProgressUpdate::default()
         });
-        let (images, blobs, damage) = match BackupState::open(&folder, entry).and_then(|state| state.summarize()) {
+        let path = entry.objects.as_ref().map(|objects| objects.path.as_str());
+        if let Some(path) = path.filter(|path| !named.contains_key(path))
+            && let Some(objects) = Objects::of(set, entry).await?
+        {
+            named.insert(path, (objects, BTreeMap::new()));
+        }
+        let (objects, files) = path.and_then(|path| named.get_mut(path)).map(|(it, files)| (&*it, files)).unzip();
+        let holdings = Holdings { copies: &copies, objects };
+        let (images, blobs, damage) = match examine(set, entry, holdings, files).await {
             Ok(contents) => (Some(contents.images), contents.blobs, None),
+            // An outage says nothing about the backup.
+            Err(error @ BackupError::Bucket { .. }) => return Err(error),
             Err(error) => (None, BlobCounts::default(), Some(error.chain())),
         };
-        verified.backups.push(VerifiedBackup {
-            entry: EntryName::of(entry, folder.backups()).to_string(),
+        report.backups.push(VerifiedBackup {
+            entry: EntryName::of(entry, set.backups()).to_string(),
             log_index: entry.log_index,
             taken_at_ms: entry.taken_at_ms,
             state_in_bytes: entry.state_in_bytes,
@@ -118,59 +133,97 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
             blobs,
         });
     }
-    let folders: Vec<_> = folder.blob_folders().collect();
-    let mut shown = ByteProgress { label: "blobs".into(), ..ByteProgress::default() };
-    if progress.is_terminal() {
-        for (algorithm, path) in &folders {
-            let lens = digests(algorithm, path)?.into_iter().filter_map(|(.., file)| Some(file.metadata().ok()?.len()));
-            shown.total = lens.fold(shown.total, u64::saturating_add);
-        }
+    let object_bytes = named.values().flat_map(|(_, files)| files.values()).map(|file| file.len);
+    let total = object_bytes.fold(copies.bytes(), u64::saturating_add);
+    let shown = ByteProgress { label: "blobs".into(), total, ..ByteProgress::default() };
+    let checker = Checker { report: RefCell::new(report), shown: RefCell::new((shown, progress)) };
+    let of_copy = |(copy, len): (CopyName, u64)| FileToCheck {
+        name: copy.file(),
+        digest: copy.digest,
+        is_encrypted: !copy.tag.is_empty(),
+        len,
+    };
+    checker.check_all(&set.storage, CopyName::list(set).map_ok(of_copy)).await?;
+    for (objects, files) in named.into_values() {
+        checker.check_all(&objects.storage, stream::iter(files.into_values().map(Ok))).await?;
     }
-    for (number, (algorithm, path)) in folders.iter().enumerate() {
-        // Digests are spread evenly over the folders, so the folder number measures progress.
-        let fraction = Some((number as u64, folders.len() as u64));
-        progress.print(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
-        for (digest, tag, file) in digests(algorithm, path)? {
-            let on_read = |len: usize| {
-                shown.done = shown.done.saturating_add(len as u64);
-                progress.show_bytes(&shown);
-            };
-            let (is_intact, len) =
-                if tag.is_empty() { hash(&digest, &file, on_read)? } else { hash_encrypted(&file, on_read)? };
-            verified.blobs += 1;
-            verified.blobs_in_bytes = verified.blobs_in_bytes.saturating_add(len);
-            if !is_intact {
-                verified.damaged_blobs.push(file.display().to_string());
-            }
-        }
-    }
-    Ok(verified)
+    let mut report = checker.report.into_inner();
+    report.damaged_blobs.sort_unstable();
+    Ok(report)
 }
 
-/// Returns whether an encrypted file matches the hash at its end, and the length of its blob.
-fn hash_encrypted(path: &Path, mut on_read: impl FnMut(usize)) -> Result<(bool, u64), BackupError> {
-    let file = File::open(path).map_err(BackupError::io("open", path))?;
-    let checked = encrypted::verify_parts(&file, |_, part| {
-        on_read(part.len());
+/// Reads a backup's state, checks that its other files exist, and adds the objects that it names to `files`.
+async fn examine(
+    set: &BackupSet,
+    entry: &BackupEntry,
+    holdings: Holdings<'_>,
+    files: Option<&mut BTreeMap<u64, FileToCheck>>,
+) -> Result<StateSummary, BackupError> {
+    let state = set.state(entry).await?;
+    let summary = state.summarize(holdings)?;
+    if entry.has_keys && set.storage.read_small(&entry.keys()).await?.is_none() {
+        return Err(BackupError::Missing(set.storage.location.join(&entry.keys())));
+    }
+    let (Some(files), Some(objects), Some(named)) = (files, holdings.objects, &entry.objects) else {
+        return Ok(summary);
+    };
+    for blob in state.blobs()? {
+        let blob = blob?;
+        if let Some(Held::Object(id, len)) = holdings.find(&blob) {
+            let (digest, is_encrypted, len) = (blob.digest, blob.form.is_encrypted(), blob.form.file_len(len));
+            files.entry(id.nonce).or_insert_with(|| FileToCheck { name: id.name(&digest), digest, is_encrypted, len });
+        }
+    }
+    match objects.storage.read(&named.keep_list).await? {
+        Some(_) => Ok(summary),
+        None => Err(BackupError::Unprotected(objects.storage.location.join(&named.keep_list))),
+    }
+}
+
+struct FileToCheck {
+    name: String,
+    digest: Digest,
+    is_encrypted: bool,
+    len: u64,
+}
+
+/// The state that the checks of several files share.
+struct Checker<'a> {
+    report: RefCell<VerifyReport>,
+    shown: RefCell<(ByteProgress, &'a mut Progress)>,
+}
+
+impl Checker<'_> {
+    async fn check_all(
+        &self,
+        storage: &Storage,
+        files: impl Stream<Item = Result<FileToCheck, BackupError>>,
+    ) -> Result<(), BackupError> {
+        let with_len = |file: FileToCheck| {
+            let len = file.len;
+            (file, len)
+        };
+        storage.for_each(files.map_ok(with_len), async |file| self.check(storage, file).await).await
+    }
+
+    async fn check(&self, storage: &Storage, file: FileToCheck) -> Result<(), BackupError> {
+        let on_read = |len: usize| {
+            let (shown, progress) = &mut *self.shown.borrow_mut();
+            shown.done = shown.done.saturating_add(len as u64);
+            progress.show_bytes(shown);
+            let fraction = Some((shown.done, shown.total));
+            progress.print(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
+        };
+        let at = storage.location.join(&file.name);
+        let content = storage.read(&file.name).await?.ok_or_else(|| BackupError::Vanished(at.clone()))?;
+        let is_intact = check(content, &file.digest, file.is_encrypted, on_read).await?;
+        let len = if file.is_encrypted { encrypted::blob_len(file.len) } else { file.len };
+        let mut report = self.report.borrow_mut();
+        report.blobs += 1;
+        report.blobs_in_bytes = report.blobs_in_bytes.saturating_add(len);
+        if !is_intact {
+            report.damaged_blobs.push(at.to_string());
+        }
         Ok(())
-    });
-    let checked = checked.and_then(|is_intact| Ok((is_intact, file.metadata()?.len())));
-    checked.map(|(is_intact, len)| (is_intact, encrypted::blob_len(len))).map_err(BackupError::io("read", path))
-}
-
-/// Returns whether the file matches `digest`, and the file's length.
-fn hash(digest: &Digest, path: &Path, mut on_read: impl FnMut(usize)) -> Result<(bool, u64), BackupError> {
-    let mut file = File::open(path).map_err(BackupError::io("open", path))?;
-    let (mut sum, mut len) = (Checksum::of(digest), 0);
-    let mut buffer = vec![0; READ_BYTES];
-    loop {
-        match file.read(&mut buffer).map_err(BackupError::io("read", path))? {
-            0 => return Ok((sum.matches(digest), len)),
-            read => {
-                sum.update(&buffer[..read]);
-                on_read(read);
-                len += read as u64;
-            }
-        }
     }
 }

@@ -48,8 +48,8 @@ pub struct BackupSchedule {
     pub next_at: Timestamp,
 }
 
-/// The right to make a scheduled backup, or one into a bucket. The cluster grants one at a time, because a bucket has no
-/// locks.
+/// The right to make a scheduled backup, or one into a bucket. The cluster grants one at a time, because a bucket has
+/// no locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTurn {
     /// A random number that the holder has chosen.

@@ -1,6 +1,6 @@
 //! Tests of downloads from a node that sends scripted replies.
 
-use std::fs;
+use std::sync::Arc;
 
 use flotilla_aws::{
     flotilla::{Base64, ReadBackupBlobOutput, STREAM_MEDIA_TYPE},
@@ -8,14 +8,26 @@ use flotilla_aws::{
 };
 use flotilla_base::Secret;
 use flotilla_cli::Credentials;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Host, MemoryBucket};
+use flotilla_state::{BlobRecord, Placement};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
 };
 
 use super::*;
-use crate::backup::encrypted;
+use crate::backup::{
+    bucket::BucketWriter,
+    check::check,
+    contents::StateBlob,
+    encrypted::StoredForm,
+    folder::FolderWriter,
+    holdings::CopyName,
+    location::Location,
+    storage::{Content, Machine},
+    writer::Writer,
+};
+use futures_util::TryStreamExt;
 
 const LEN: usize = 2 * PART_BYTES + 1000;
 /// The digest of [`blob`].
@@ -45,10 +57,10 @@ struct Fetched {
     outcome: FetchOutcome,
     /// The offset of each request, and whether it accepted a stream.
     requests: Vec<(usize, bool)>,
-    file: Option<fs::File>,
+    file: Option<Content>,
 }
 
-async fn fetch_with(form: &StoredForm, replies: Vec<Vec<u8>>) -> Fetched {
+async fn fetch_with(to_bucket: bool, form: &StoredForm, replies: Vec<Vec<u8>>) -> Fetched {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
     let secret_access_key = Secret::from("secret".to_owned());
@@ -70,13 +82,45 @@ async fn fetch_with(form: &StoredForm, replies: Vec<Vec<u8>>) -> Fetched {
         std::future::pending::<()>().await;
     };
     let (dir, digest) = (tempfile::tempdir().unwrap(), DIGEST.parse().unwrap());
-    let writer = BackupWriter::begin(&Host::system(), dir.path(), "cluster", "account").unwrap();
-    let outcome = tokio::select! {
-        outcome = fetch(&node, &writer, &digest, form, |_| {}) => outcome.unwrap(),
+    let bucket = MemoryBucket::default();
+    let buckets = Arc::new(move |_: &str| Ok(Arc::new(bucket.clone()) as _));
+    let location = Location::parse(if to_bucket { "s3://images".as_ref() } else { dir.path().as_ref() }).unwrap();
+    let storage = Machine { host: Host::system(), buckets, scratch: dir.path().into() }.open(location).unwrap();
+    let record = BlobRecord {
+        size: Some(ByteLen(LEN as u64)),
+        links: 1,
+        cached_references: 0,
+        pushed_references: 0,
+        homes: Vec::new(),
+        unreferenced_since: None,
+        condemned: false,
+        placement: Placement::Placed,
+    };
+    let (blob, new) = (StateBlob { digest, record, form: form.clone() }, CreateBackupOutput::default());
+    let fetch = async {
+        let download = Download::new(&node, &digest);
+        if to_bucket {
+            let mut writer = BucketWriter::begin(&storage, &new, None).await.unwrap();
+            (writer.put_blob(download, &blob, |_| {}).await, CopyName::list(writer.set()))
+        } else {
+            let mut writer = FolderWriter::begin(&storage, dir.path(), &new, None).await.unwrap();
+            (writer.put_blob(download, &blob, |_| {}).await, CopyName::list(writer.set()))
+        }
+    };
+    let (outcome, mut copies) = tokio::select! {
+        fetched = Box::pin(fetch) => fetched,
         () = serve => unreachable!(),
     };
     assert!(!dir.path().join("unfinished").exists());
-    Fetched { outcome, requests, file: fs::File::open(writer.folder.blob(&digest, form)).ok() }
+    let file = match copies.try_next().await.unwrap() {
+        Some((copy, _)) => storage.read(&copy.file()).await.unwrap(),
+        None => None,
+    };
+    Fetched { outcome: outcome.unwrap(), requests, file }
+}
+
+async fn is_intact(file: Option<Content>, is_encrypted: bool) -> bool {
+    check(file.unwrap(), &DIGEST.parse().unwrap(), is_encrypted, |_| {}).await.unwrap()
 }
 
 #[tokio::test]
@@ -91,11 +135,11 @@ async fn a_blob_is_copied_from_streams_and_from_json() {
             vec![(0, true), (cut, false), (cut + 9, true)],
         ),
     ] {
-        let fetched = fetch_with(&StoredForm::default(), replies).await;
-        assert_eq!((fetched.outcome, fetched.requests), (FetchOutcome::Copied(LEN as u64), requests), "{case}");
-        let mut stored = Vec::new();
-        std::io::Read::read_to_end(&mut fetched.file.unwrap(), &mut stored).unwrap();
-        assert!(stored == blob(), "{case}");
+        for to_bucket in [false, true] {
+            let fetched = fetch_with(to_bucket, &StoredForm::default(), replies.clone()).await;
+            assert_eq!((fetched.outcome, &fetched.requests), (FetchOutcome::Copied(LEN as u64), &requests), "{case}");
+            assert!(is_intact(fetched.file, false).await, "{case}");
+        }
     }
 }
 
@@ -111,15 +155,19 @@ async fn a_blob_that_does_not_arrive_intact_is_not_stored() {
         ("a flipped bit", vec![flipped], FetchOutcome::Unreadable),
         ("too short", vec![reply(STREAM_MEDIA_TYPE, 5, &blob()[..5])], FetchOutcome::Unreadable),
     ] {
-        let fetched = fetch_with(&StoredForm::default(), replies).await;
-        assert_eq!((fetched.outcome, fetched.file.is_some()), (outcome, false), "{case}");
+        for to_bucket in [false, true] {
+            let fetched = fetch_with(to_bucket, &StoredForm::default(), replies.clone()).await;
+            assert_eq!((fetched.outcome, fetched.file.is_some()), (outcome, false), "{case}");
+        }
     }
 }
 
 #[tokio::test]
 async fn an_encrypted_file_ends_with_the_hash_of_its_bytes() {
     let form = StoredForm { recipients: vec![[9; 32]], tag: "00".into(), needs_cluster_keys: true };
-    let file = fetch_with(&form, vec![stream(0, LEN)]).await.file.unwrap();
-    assert!(encrypted::verify(&file, None).unwrap());
-    assert_eq!(encrypted::blob_len(file.metadata().unwrap().len()), LEN as u64);
+    for to_bucket in [false, true] {
+        let file = fetch_with(to_bucket, &form, vec![stream(0, LEN)]).await.file;
+        assert_eq!(form.blob_len(file.as_ref().unwrap().len), LEN as u64);
+        assert!(is_intact(file, true).await);
+    }
 }

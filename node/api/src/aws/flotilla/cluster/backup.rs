@@ -1,18 +1,28 @@
 //! Backup operations. A caller who is allowed to use them can read all content, regardless of repository policies.
 
+use std::time::Duration;
+
 use flotilla_admin::BackupBlob;
 use flotilla_aws::{
     flotilla::{
-        BackupBlobStatus, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
+        BackupBlobStatus, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput, FinishBackup, FinishBackupInput,
+        FinishBackupOutput, HoldBackupTurn, HoldBackupTurnInput, HoldBackupTurnOutput, ReadBackup, ReadBackupBlob,
         ReadBackupBlobInput, ReadBackupBlobOutput, ReadBackupInput, ReadBackupOutput,
     },
     validate::InvalidParameter,
 };
-use flotilla_base::{ByteRange, Secret};
+use flotilla_base::{ByteRange, Secret, Timestamp};
 use flotilla_oci::Digest;
-use flotilla_registry::access::{Action, Resource};
+use flotilla_registry::{
+    access::{Action, Resource},
+    document::GoodBackup,
+};
+use flotilla_transfer::Blob;
 
-use crate::aws::{Call, Failure, Handle, handle::StreamedBlob};
+use crate::{
+    aws::{Call, Failure, Handle, handle::StreamedBlob},
+    http::{Body, body::slice},
+};
 
 impl Handle for CreateBackup {
     const ACTION: Action = Action("flotilla:CreateBackup");
@@ -65,11 +75,45 @@ impl Handle for ReadBackupBlob {
             let part = backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await?;
             return Ok(blob_output(part, Base64));
         }
-        Ok(blob_output(backups.open_blob(call.permit, &digest, input.encrypts).await?, |reader| {
-            let rest = ByteRange { start: input.first_byte.min(reader.len().0), end: reader.len().0 };
-            *call.stream.lock() = Some(StreamedBlob { reader: Box::new(reader.range(rest)), len: rest.len() });
+        Ok(blob_output(backups.open_blob(call.permit, &digest, input.encrypts).await?, |blob| {
+            let rest = ByteRange { start: input.first_byte.min(blob.len().0), end: blob.len().0 };
+            let body = match blob {
+                Blob::Local(reader) => Body::Blob(Box::new(reader.range(rest))),
+                Blob::PassThrough { body, .. } => Body::Stream(slice(body, rest)),
+            };
+            *call.stream.lock() = Some(StreamedBlob { body, len: rest.len() });
             Base64::default()
         }))
+    }
+}
+
+impl Handle for HoldBackupTurn {
+    const ACTION: Action = CreateBackup::ACTION;
+
+    fn resource(_: &HoldBackupTurnInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: HoldBackupTurnInput) -> Result<HoldBackupTurnOutput, Failure> {
+        let length = Duration::from_secs(input.seconds);
+        let is_held = call.admin().backups.hold_turn(call.permit, input.turn_id, length, input.extends).await?;
+        Ok(HoldBackupTurnOutput { is_held })
+    }
+}
+
+impl Handle for FinishBackup {
+    const ACTION: Action = CreateBackup::ACTION;
+
+    fn resource(_: &FinishBackupInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: FinishBackupInput) -> Result<FinishBackupOutput, Failure> {
+        // The cast saturates, and the history accepts no time in the future.
+        let taken_at = Timestamp((input.taken_at * 1000.0).round() as u64);
+        let good = input.destination.map(|destination| GoodBackup { taken_at, destination });
+        call.admin().backups.finish(call.permit, input.turn_id, good).await?;
+        Ok(FinishBackupOutput {})
     }
 }
 

@@ -1,0 +1,215 @@
+//! The backups that a cluster makes by itself, as `[backup]` asks.
+//!
+//! Every node runs this loop, and the [`BackupHistory`] decides between them. One node makes all backups, because a
+//! folder may be local to it. Another one with the setting takes over when it has seen a backup overdue for a while. A
+//! backup reads from its own node through the admin socket, exactly as `flotilla backup --data` does.
+
+mod plan;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use flotilla_admin::Backups;
+use flotilla_base::{NodeId, Timestamp, causes};
+use flotilla_cli::{Client, Progress};
+use flotilla_consensus::Consensus;
+use flotilla_registry::document::{BackupHistory, FailedBackup, GoodBackup};
+use flotilla_runtime::{Backoff, Host, OpenBucket};
+use tokio::{
+    runtime::Handle,
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use self::plan::{Planner, Setting};
+use super::{
+    BackupConfig, BackupError, Report,
+    arguments::{BlobChoice, new_passphrase},
+    choice,
+    create::{self, BackupOptions, BackupReport},
+    location::Location,
+    storage::Machine,
+    turn::Turn,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The wait after a failed backup. It never exceeds the schedule's interval.
+const RETRY: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(900) };
+/// The least time between two backups, in which a command can get its turn.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum attempts to record a result. If all fail, the turn runs out and the backup is made again.
+const RECORD_ATTEMPTS: usize = 5;
+/// Maximum length of a recorded reason, in characters.
+const MAX_REASON_CHARS: usize = 1000;
+/// How long a stopping node waits to give its turn back.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct ScheduleParts {
+    pub node: NodeId,
+    pub host: Host,
+    pub consensus: Arc<Consensus>,
+    pub backups: Arc<Backups>,
+    pub buckets: OpenBucket,
+    /// The node's data folder, with its admin socket.
+    pub data: PathBuf,
+    pub config: BackupConfig,
+}
+
+/// This node's part in the cluster's schedule. It ends when this is stopped or dropped.
+pub struct Schedule(watch::Sender<()>);
+
+impl Schedule {
+    /// Starts following the schedule. The node's admin socket must be open.
+    pub fn start(parts: ScheduleParts) -> Self {
+        let (stop, stopped) = watch::channel(());
+        let tasks = parts.host.tasks.clone();
+        tasks.spawn("backup schedule", follow(Arc::new(parts), stopped));
+        Self(stop)
+    }
+
+    /// Cancels a running backup, and waits briefly until its turn is free for another node.
+    pub async fn stop(&self) {
+        self.0.send_replace(());
+        let _in_time = timeout(STOP_TIMEOUT, self.0.closed()).await;
+    }
+}
+
+async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
+    let config = &parts.config;
+    let to = config.to.as_ref().and_then(|to| Location::parse(to.as_ref()).ok());
+    let setting = to.map(|to| Setting { to, interval: Duration::from_secs(config.every_seconds) });
+    if setting.is_some() && !parts.consensus.view().load().meta.knows_buckets() {
+        tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
+    }
+    let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
+    loop {
+        planner.turn_id = parts.host.entropy.u64();
+        let setting = tokio::select! {
+            biased;
+            _ = stopped.changed() => return,
+            setting = wait_for_turn(&parts, &mut planner) => setting,
+        };
+        let (started, turn_id) = (parts.host.clock.now(), planner.turn_id);
+        let Some(outcome) = back_up(parts.clone(), setting.clone(), turn_id, stopped.clone()).await else {
+            let release = |history: &mut BackupHistory, _| history.turn.take_if(|turn| turn.id == turn_id);
+            let _best_effort = timeout(STOP_TIMEOUT, parts.backups.change_history(release)).await;
+            return;
+        };
+        planner.failures = if outcome.is_ok() { 0 } else { planner.failures.saturating_add(1) };
+        record(&parts, &planner, &setting, started, outcome).await;
+    }
+}
+
+/// Keeps the recorded schedule equal to this node's setting, until the node has the turn to make a backup.
+async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner) -> Setting {
+    let mut not_due_at = Instant::now();
+    loop {
+        let (view, now) = (parts.consensus.view().load(), parts.host.clock.now());
+        let known = view.documents.only::<BackupHistory>().cloned().unwrap_or_default();
+        let can_change = view.meta.knows_buckets() && !parts.consensus.is_isolated();
+        if !can_change || !plan::is_due(&known, now) {
+            not_due_at = Instant::now();
+        }
+        planner.overdue_for = not_due_at.elapsed();
+        let advance = |history: &mut BackupHistory, now| {
+            let members = Vec::from_iter(parts.consensus.view().load().cluster.present().map(|node| node.id()));
+            planner.advance(history, now, &members)
+        };
+        // Trying it on the local view first spares the leader a barrier for each check.
+        let mut planned = known.clone();
+        if can_change && (advance(&mut planned, now) || planned != known) {
+            match (parts.backups.change_history(advance).await, &planner.setting) {
+                (Ok(true), Some(setting)) => return setting.clone(),
+                (Err(error), _) => tracing::debug!(error = causes(&error), "failed to change the schedule of backups"),
+                _ => {}
+            }
+        }
+        drop(view);
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Makes one backup, and returns its report and location. Returns `None` if the node stops first.
+async fn back_up(
+    parts: Arc<ScheduleParts>,
+    setting: Setting,
+    turn_id: u64,
+    mut stopped: watch::Receiver<()>,
+) -> Option<Result<(BackupReport, Location), BackupError>> {
+    let (blocking, runtime) = (parts.host.blocking, Handle::current());
+    // A backup reads files and hashes on its own thread, which must not be one that serves requests.
+    let run = move || {
+        let work = Box::pin(async {
+            let view = parts.consensus.view().load();
+            let own = view.meta.cluster.unwrap_or_default();
+            let lineage = view.documents.only::<BackupHistory>().map(|history| history.lineage.clone());
+            drop(view);
+            let options = BackupOptions {
+                blobs: BlobChoice::Pushed,
+                passphrase: new_passphrase(parts.config.passphrase_file.as_deref())?,
+                keep: Some(parts.config.keep),
+                ancestors: lineage.iter().flatten().filter(|id| **id != own).map(ToString::to_string).collect(),
+            };
+            let machine =
+                Machine { host: parts.host.clone(), buckets: parts.buckets.clone(), scratch: parts.data.clone() };
+            let to = machine.open(setting.to.join(&choice::subfolder(&own.to_string())))?;
+            let node = Client::by_socket(&parts.data.join("admin.sock"), "us-east-1".to_owned());
+            let turn = Turn { node: &node, id: turn_id, length: setting.turn_length() };
+            let report =
+                turn.during(create::create(&node, &to, &options, Some(&turn), &mut Progress::hidden())).await?;
+            Ok((report, to.location))
+        });
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = stopped.changed() => None,
+                outcome = work => Some(outcome),
+            }
+        })
+    };
+    blocking.run(run).await
+}
+
+/// Records a backup's result, ends its turn, and sets the time of the next one.
+async fn record(
+    parts: &ScheduleParts,
+    planner: &Planner,
+    setting: &Setting,
+    started: Timestamp,
+    outcome: Result<(BackupReport, Location), BackupError>,
+) {
+    let now = parts.host.clock.now();
+    let (good, problem, next_at) = match outcome {
+        // An incomplete backup is not repeated early, because each repetition would push an older one out.
+        Ok((report, to)) => {
+            let good = GoodBackup { taken_at: report.taken_at, destination: to.to_string() };
+            let problem =
+                report.problem().map(|text| text.replace("give --passphrase-file", "set backup.passphrase_file"));
+            (report.is_good().then_some(good), problem, started.plus(setting.interval).max(now.plus(MIN_PAUSE)))
+        }
+        Err(error) => (None, Some(error.chain()), now.plus(RETRY.delay(planner.failures - 1).min(setting.interval))),
+    };
+    match &problem {
+        Some(problem) => tracing::error!(to = %setting.to, problem, "a scheduled backup failed"),
+        None => tracing::info!(to = %setting.to, seconds = now.since(started).as_secs(), "made a scheduled backup"),
+    }
+    let failure = problem.map(|text| FailedBackup { at: now, reason: text.chars().take(MAX_REASON_CHARS).collect() });
+    let finish = |history: &mut BackupHistory, now| {
+        if let Some(good) = good.clone() {
+            history.record_good(good, now);
+        }
+        if history.turn.take_if(|turn| turn.id == planner.turn_id).is_some() {
+            history.last_failure.clone_from(&failure);
+            if let Some(schedule) = &mut history.schedule {
+                schedule.next_at = next_at;
+            }
+        }
+    };
+    for _ in 0..RECORD_ATTEMPTS {
+        match parts.backups.change_history(&finish).await {
+            Ok(()) => return,
+            Err(_) if parts.host.tasks.drain().is_begun() => return,
+            Err(error) => tracing::warn!(error = causes(&error), "failed to record the result of a backup"),
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,94 @@
+//! Reads the backups of one cluster in one location. Reading never writes, so the location may be read-only.
+//!
+//! `folder` and `bucket` describe the two layouts. Either can be read from either medium, so backups may be copied
+//! between them with other tools.
+
+use std::future::ready;
+
+use flotilla_aws::flotilla::CreateBackupOutput;
+use futures_util::TryStreamExt;
+
+use super::{
+    BackupError,
+    contents::BackupState,
+    index::{BackupEntry, INDEX, Index, RUNS, Run},
+    order::{self, EntryName},
+    storage::Storage,
+};
+
+/// Maximum attempts to read a bucket's newest index, which a running backup may replace at that moment.
+const MAX_ATTEMPTS: usize = 3;
+
+pub(super) struct BackupSet {
+    pub(super) storage: Storage,
+    pub(super) index: Index,
+}
+
+impl BackupSet {
+    /// Reads the index. Returns `None` if the location has none.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read or parsed, or has a newer format than this program knows.
+    pub(super) async fn read(storage: &Storage) -> Result<Option<Self>, BackupError> {
+        let mut name = INDEX.to_owned();
+        for _ in 0..=MAX_ATTEMPTS {
+            if let Some(bytes) = storage.read_small(&name).await? {
+                let index = Index::decode(&bytes, &storage.location.join(&name))?;
+                let mut set = Self { storage: storage.clone(), index };
+                set.index.backups = order::in_order(&set).await;
+                return Ok(Some(set));
+            }
+            let newest = storage.list(RUNS).try_fold(None, |newest, file| {
+                let run = Run::of_file(&file.name).filter(|(_, file)| *file == INDEX).map(|(run, _)| run);
+                ready(Ok(run.max(newest)))
+            });
+            let Some(newest) = newest.await? else { return Ok(None) };
+            name = newest.file(INDEX);
+        }
+        Err(BackupError::Missing(storage.location.join(&name)))
+    }
+
+    /// Reads or begins the set to which `new` will be added.
+    ///
+    /// # Errors
+    /// Fails as [`BackupSet::read`], and if the location belongs to another cluster or has the other medium's layout.
+    pub(super) async fn for_writing(storage: &Storage, new: &CreateBackupOutput) -> Result<Self, BackupError> {
+        let Some(set) = Self::read(storage).await? else {
+            return Ok(Self { storage: storage.clone(), index: Index::new(&new.cluster_id, &new.account_id) });
+        };
+        let at = storage.location.clone();
+        if set.index.cluster_id != new.cluster_id {
+            let (existing, requested) = (set.index.cluster_id, new.cluster_id.clone());
+            return Err(BackupError::OtherCluster { at, existing, requested });
+        }
+        if set.index.has_bucket_format() != storage.is_bucket() {
+            return Err(BackupError::OtherLayout(at));
+        }
+        Ok(set)
+    }
+
+    /// Returns the backups, oldest first.
+    pub(super) fn backups(&self) -> &[BackupEntry] {
+        &self.index.backups
+    }
+
+    /// Returns the newest backup that fits `at`, or the newest of all if `at` is `None`.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup.
+    pub(super) fn find(&self, at: Option<EntryName>) -> Result<&BackupEntry, BackupError> {
+        match at {
+            Some(at) => self.backups().iter().rfind(|backup| at.fits(backup)).ok_or(BackupError::NoEntry(at)),
+            None => self.backups().last().ok_or_else(|| BackupError::NoBackup(self.storage.location.clone())),
+        }
+    }
+
+    /// Opens a backup's state.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, cannot be read or is damaged.
+    pub(super) async fn state(&self, backup: &BackupEntry) -> Result<BackupState, BackupError> {
+        let name = backup.state();
+        BackupState::open(self.storage.open_file(&name).await?, self.storage.location.join(&name))
+    }
+}
