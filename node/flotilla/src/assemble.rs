@@ -4,6 +4,7 @@
 pub(crate) mod external_keys;
 pub(crate) mod peer_port;
 pub(crate) mod root_recorder;
+pub(crate) mod storage_limit;
 pub(crate) mod upstream_budget;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -12,25 +13,25 @@ use flotilla_admin::{Admin, BacklogSource, CopyProgress, ReplicaBacklog};
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
-    Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter, Events, EventsParts,
-    Post, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction, spawn_key_rotation,
-    spawn_lifecycle_job, spawn_retention_job, spawn_scanning_jobs, spawn_warming_job, spawn_watermark_eviction,
+    BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
+    Events, EventsParts, Post, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction,
+    spawn_key_rotation, spawn_lifecycle_job, spawn_retention_job, spawn_scanning_jobs, spawn_warming_job,
+    spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn};
-use flotilla_runtime::{Host, Publisher};
+use flotilla_runtime::{Host, OpenBucket, Publisher};
 use flotilla_service::{DataKeys, LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
 use flotilla_transfer::{EvictionPolicy, Origins, Transfer};
-use flotilla_upstream::{UpstreamConfig, Upstreams};
+use flotilla_upstream::{EnvironmentProxies, UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use crate::{
     Config, StartError,
     assemble::{peer_port::PeerPort, root_recorder::RootRecorder},
-    config::environment::EnvironmentProxies,
     member::{Addresses, Membership, MembershipUpkeep, maintenance},
 };
 
@@ -48,6 +49,8 @@ pub struct AssembledNode {
     pub port: Option<PeerPort>,
     pub registry: Registry,
     pub storage_max: ByteLen,
+    /// Opens the bucket of `backup.to`.
+    pub backup_buckets: OpenBucket,
     /// Whether this start created the cluster.
     pub founded: bool,
 }
@@ -119,8 +122,14 @@ pub async fn assemble(
     let advertised = context.addresses.clone();
 
     let upstreams = Upstreams::new(host.clone(), upstream_config(config, cluster, context), &mut registry)?;
-    let external_keys = external_keys::connect(host, &config.kms, &upstreams).map_err(StartError::KeyService)?;
-    let storage_max = config.storage.max_bytes.unwrap_or(folder.record.storage_max);
+    let external_keys = external_keys::connect(&config.kms, &upstreams).map_err(StartError::KeyService)?;
+    let storage_max = match config.storage.max_bytes {
+        Some(limit) => limit,
+        None => {
+            let limit = storage_limit::default_limit(host, folder).await;
+            limit.map_err(|source| StartError::Disk { path: folder.path().to_owned(), source })?
+        }
+    };
     let blob_config = BlobConfig {
         dir: folder.join("blobs"),
         max_bytes: storage_max,
@@ -154,6 +163,9 @@ pub async fn assemble(
         records: RootRecorder::start(host, &consensus),
     };
     let transfer = Transfer::new(parts, &mut registry);
+    // A node without `bucket.url` needs this too: the state may name a bucket that still holds blobs.
+    transfer.use_buckets(upstreams.buckets(config.bucket.access()));
+    let backup_buckets = upstreams.buckets(config.backup_access());
     transfer.confirm_handovers(handovers);
     evict_once_caught_up(host, &consensus, &blobs);
     let limiter = Arc::new(CrossRegionLimiter::new(node, view.clone(), &config.replication));
@@ -256,6 +268,16 @@ pub async fn assemble(
     });
     admin.reports.set_conversion_source(Arc::new(move || conversion.report()));
     admin.reports.set_backlog_source(replica_progress_source(host, &replicas));
+    // A drill's node must leave the bucket of the running cluster alone.
+    if !config.upstream.is_drill {
+        let parts = BucketParts {
+            replicas: replicas.clone(),
+            group: consensus.clone(),
+            url: config.bucket.normal_url(),
+            collection: config.collection.clone(),
+        };
+        BucketJob::start(parts, &mut registry);
+    }
     admin.reports.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
@@ -270,7 +292,7 @@ pub async fn assemble(
         upkeep.maintain_credentials(port, admin.authorities.clone(), folder.path().to_owned());
         upkeep.notify_lost_nodes(port);
     }
-    Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
+    Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, backup_buckets, founded })
 }
 
 /// Spawns a task that waits until this node has caught up with the Raft log. It then makes eviction check the blobs

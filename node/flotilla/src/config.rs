@@ -2,7 +2,6 @@
 //! and this module combines them. Unknown keys in the file are errors.
 
 mod check;
-pub(crate) mod environment;
 mod load;
 mod paths;
 pub(crate) mod reload;
@@ -16,11 +15,12 @@ use flotilla_base::{ByteLen, readable_size};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
+use flotilla_recovery::BackupConfig;
 use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
 use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, RulesConfig};
 use flotilla_storage::Watermarks;
-use flotilla_upstream::{HostConfig, UpstreamConfig};
+use flotilla_upstream::{AwsConfig, BucketAccess, BucketUrl, HostConfig, UpstreamConfig};
 use serde::{Deserialize, Deserializer};
 
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
@@ -77,6 +77,12 @@ pub struct Config {
     pub scanning: ScanningConfig,
     #[serde(default)]
     pub kms: KmsConfig,
+    #[serde(default)]
+    pub bucket: BucketConfig,
+    #[serde(default)]
+    pub backup: BackupConfig,
+    #[serde(default)]
+    pub aws: AwsConfig,
     #[serde(default)]
     pub log: LogConfig,
     /// Environment variables that look like those of a key, but name none.
@@ -158,7 +164,8 @@ impl PeerSection {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StorageConfig {
-    /// Maximum total size of blobs. Defaults to 80 % of the space that was free at the node's first start.
+    /// Maximum total size of blobs. Defaults to 80 % of the space that was free at the node's first start,
+    /// and of what the disk has grown by since.
     #[serde(deserialize_with = "optional_size")]
     pub max_bytes: Option<ByteLen>,
     /// Free disk space that blobs must leave for metadata. Defaults to 5 % of the disk, but at least 4 GiB.
@@ -175,6 +182,20 @@ pub struct StorageConfig {
     pub high_watermark: u8,
     /// Usage, in percent of the capacity, at which background eviction stops.
     pub low_watermark: u8,
+}
+
+/// `[bucket]`: the object storage that holds durable blobs. Its other keys are valid without `url`, because `[backup]`
+/// and the commands use them too.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct BucketConfig {
+    /// `s3://bucket/path`, `az://container/path` or `gs://bucket/path`. Default: none, so that only disks hold blobs.
+    pub url: Option<String>,
+    /// The URL of the bucket's server, if it is not the cloud's own.
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    /// The file with the bucket's credentials. Default: the node's own.
+    pub credentials_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -251,6 +272,19 @@ impl Default for LogConfig {
     }
 }
 
+impl BucketConfig {
+    /// Returns `url` in normal form, so that nodes agree on it however they spell it. `Config::check` refuses an
+    /// invalid one.
+    pub(crate) fn normal_url(&self) -> Option<String> {
+        self.url.as_ref().map(|text| text.parse::<BucketUrl>().map_or_else(|_| text.clone(), |url| url.to_string()))
+    }
+
+    pub(crate) fn access(&self) -> BucketAccess {
+        let Self { endpoint, region, credentials_file, .. } = self.clone();
+        BucketAccess { endpoint, region, credentials_file }
+    }
+}
+
 impl StorageConfig {
     pub fn verify_interval(&self) -> Duration {
         Duration::from_secs(self.verify_interval_seconds)
@@ -298,6 +332,9 @@ impl Config {
             events: EventsConfig::default(),
             scanning: ScanningConfig::default(),
             kms: KmsConfig::default(),
+            bucket: BucketConfig::default(),
+            backup: BackupConfig::default(),
+            aws: AwsConfig::default(),
             log: LogConfig::default(),
             unknown_variables: vec![],
         }
@@ -307,13 +344,24 @@ impl Config {
         ListenersConfig { http: self.http.clone(), mirror: self.mirror.clone(), admin: self.admin.clone() }
     }
 
+    /// Returns how to reach the bucket of `backup.to`. Each key of `[backup]` defaults to the same one of `[bucket]`.
+    pub(crate) fn backup_access(&self) -> BucketAccess {
+        let (own, default) = (self.backup.clone(), self.bucket.access());
+        BucketAccess {
+            endpoint: own.endpoint.or(default.endpoint),
+            region: own.region.or(default.region),
+            credentials_file: own.credentials_file.or(default.credentials_file),
+        }
+    }
+
     pub(crate) fn tcp_addresses(&self) -> Vec<SocketAddr> {
         [&self.http.listen[..], &self.mirror.listen, &self.admin.listen].concat()
     }
 
-    /// Returns the `[upstream]` section, with an entry for each plain-HTTP host in `rules.allowed_upstreams`.
+    /// Returns the `[upstream]` section, with `[aws]` and an entry for each plain-HTTP host in
+    /// `rules.allowed_upstreams`.
     pub(crate) fn upstream_with_plain_hosts(&self) -> UpstreamConfig {
-        let mut upstream = self.upstream.clone();
+        let mut upstream = UpstreamConfig { aws: self.aws.clone(), ..self.upstream.clone() };
         let allowed = self.rules.allowed_upstreams.iter().filter_map(|entry| parse_url(entry).ok());
         for url in allowed.filter(|url| url.plain) {
             let base_url = url::Url::parse(&format!("http://{}", url.host)).ok();
@@ -395,6 +443,15 @@ mod tests {
     }
 
     #[test]
+    fn a_bucket_url_is_normalised_and_backups_inherit_its_access() {
+        let bucket = "[bucket]\nurl = 's3://images/a/'\nendpoint = 'http://minio:9000'\nregion = 'one'";
+        let config = parsed(&format!("[node]\ndata_dir = '/x'\n{bucket}\n[backup]\nregion = 'two'")).unwrap();
+        assert_eq!(config.bucket.normal_url().unwrap(), "s3://images/a");
+        let BucketAccess { endpoint, region, .. } = config.backup_access();
+        assert_eq!((endpoint.as_deref(), region.as_deref()), (Some("http://minio:9000"), Some("two")));
+    }
+
+    #[test]
     fn tls_is_off_internal_or_from_files() {
         let tls = |text: &str| parsed(&format!("[node]\ndata_dir = \"/x\"\n[http]\n{text}\n")).unwrap().http.tls;
         assert!(tls("").is_none());
@@ -435,6 +492,12 @@ mod tests {
             (&format!("{node}[mirror]\nupstream = \"a b\"\n"), "mirror.upstream"),
             (&format!("{node}[upstream]\nhttp_proxy = \"ftp://x\"\n"), "http_proxy"),
             (&format!("{node}[upstream]\nrealm_allow = [\"https://x/\"]\n"), "realm_allow"),
+            (&format!("{node}[bucket]\nurl = \"/mnt/bucket\"\n"), "bucket.url"),
+            (&format!("{node}[bucket]\nendpoint = \"minio\"\n"), "bucket: endpoint"),
+            (&format!("{node}[backup]\nregion = \"a b\"\n"), "backup: region"),
+            (&format!("{node}[backup]\nkeep = 0\n"), "backup.keep"),
+            (&format!("{node}[aws]\nallowed_roles = [\"*\"]\n"), "aws: allowed_roles"),
+            (&format!("{node}[kms]\nendpoint = \"https://kms.example\"\n"), "region"),
             (&format!("{node}[nonsense]\n"), "nonsense"),
             (&format!("{node}[cluster]\njoin = [\"n1\"]\n"), "'n1' is not a host and a port"),
             (&format!("{node}[cluster]\njoin = [\"n1:5100\"]\n"), "peer.listen"),

@@ -120,6 +120,8 @@ pub enum Resource {
     },
     /// The name of a KMS alias itself, and not the key behind it.
     KeyAlias(String),
+    /// The ARN of a role at AWS that a cache rule is about to use.
+    Role(String),
 }
 
 #[cfg(test)]

@@ -42,6 +42,16 @@ pub struct CacheRule {
     pub is_default: bool,
 }
 
+impl CacheRule {
+    /// Returns the role with which the rule signs in to its upstream. A role counts only for Amazon ECR, and only
+    /// without a secret. Nodes assume no role below level 13, where its content would not be marked as private.
+    pub fn role(&self) -> Option<&str> {
+        let applies =
+            |_: &&str| self.credential_arn.is_none() && upstream::EcrHost::parse(&self.upstream_host).is_some();
+        self.custom_role_arn.as_deref().filter(applies)
+    }
+}
+
 /// Flotilla's own options for a cache rule, which do not exist in AWS's API. They are stored next to the rule, and
 /// deleted with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,8 +17,54 @@ pub enum HostPattern {
     Exact(&'static str),
     /// Exactly one label followed by this suffix, such as `<name>.azurecr.io`.
     Below(&'static str),
-    /// `<account>.dkr.ecr.<region>.amazonaws.com`.
+    /// A private registry of Amazon ECR: see [`EcrHost`].
     Ecr,
+}
+
+/// The forms of ECR's hosts: the service label, the domain, and the same two parts of the API's host.
+const ECR_FORMS: [[&str; 4]; 7] = [
+    ["dkr.ecr", "amazonaws.com", "api.ecr", "amazonaws.com"],
+    ["dkr.ecr-fips", "amazonaws.com", "api.ecr-fips", "amazonaws.com"],
+    ["dkr-ecr", "on.aws", "ecr", "api.aws"],
+    ["dkr-ecr-fips", "on.aws", "ecr-fips", "api.aws"],
+    ["dkr.ecr", "amazonaws.com.cn", "api.ecr", "amazonaws.com.cn"],
+    ["dkr-ecr", "on.amazonwebservices.com.cn", "ecr", "api.amazonwebservices.com.cn"],
+    ["dkr.ecr", "amazonaws.eu", "api.ecr", "amazonaws.eu"],
+];
+
+/// The host of a private ECR registry, such as `<account>.dkr.ecr.<region>.amazonaws.com`, or its dual-stack, FIPS,
+/// China or European Sovereign Cloud form.
+///
+/// Applying a command depends on which hosts parse, so a further form needs a new level.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EcrHost<'a> {
+    pub region: &'a str,
+    /// The host of the API that issues the registry's passwords.
+    pub api_host: String,
+}
+
+impl<'a> EcrHost<'a> {
+    pub fn parse(host: &'a str) -> Option<Self> {
+        let (_, rest) = host.split_once('.').filter(|(account, _)| is_account(account))?;
+        ECR_FORMS.into_iter().find_map(|[service, domain, api_service, api_domain]| {
+            let region = rest.strip_prefix(service)?.strip_suffix(domain)?.strip_prefix('.')?.strip_suffix('.')?;
+            is_region(region).then(|| Self { region, api_host: format!("{api_service}.{region}.{api_domain}") })
+        })
+    }
+}
+
+fn is_account(text: &str) -> bool {
+    text.len() == 12 && text.bytes().all(|c| c.is_ascii_digit())
+}
+
+/// Returns whether `text` looks like `eu-west-1`. A label such as `s3` or `s3-eu-west-1` does not, and must not:
+/// anybody can create names below those.
+fn is_region(text: &str) -> bool {
+    let consists_of = |part: &str, fits: fn(&u8) -> bool| !part.is_empty() && part.as_bytes().iter().all(fits);
+    text.rsplit_once('-').is_some_and(|(name, number)| {
+        let is_name = name.contains('-') && name.split('-').all(|word| consists_of(word, u8::is_ascii_lowercase));
+        is_name && consists_of(number, u8::is_ascii_digit)
+    })
 }
 
 pub const DOCKER_HUB: &str = "registry-1.docker.io";
@@ -133,11 +179,23 @@ pub fn known(host: &str) -> Option<KnownRegistry> {
 }
 
 /// Returns whether `host` is a well-known registry, which may be used as an upstream without configuration.
-///
-/// Unlike an operator-added host, such a registry can prove a blob by answering a HEAD request
-/// (`docs/protocols.md#fills`).
-pub fn is_built_in(host: &str) -> bool {
+pub fn is_allowed_by_default(host: &str) -> bool {
     known(host).is_some() || ALSO_ALLOWED.contains(&host)
+}
+
+/// Returns whether `host`, unlike an operator-added one, can prove a blob by answering a HEAD request
+/// (`docs/protocols.md#fills`).
+///
+/// Applying a command depends on the answer, so all releases must agree on it. That leaves out ECR's other forms.
+pub fn is_built_in(host: &str) -> bool {
+    is_allowed_by_default(host) && (is_classic_ecr(host) || !HostPattern::Ecr.matches(host))
+}
+
+fn is_classic_ecr(host: &str) -> bool {
+    match host.split('.').collect::<Vec<_>>()[..] {
+        [account, "dkr", "ecr", region, "amazonaws", "com"] => is_account(account) && !region.is_empty(),
+        _ => false,
+    }
 }
 
 impl HostPattern {
@@ -147,17 +205,7 @@ impl HostPattern {
             Self::Below(suffix) => {
                 host.strip_suffix(suffix).is_some_and(|name| !name.is_empty() && !name.contains('.'))
             }
-            Self::Ecr => {
-                let Some(rest) = host.strip_suffix(".amazonaws.com") else { return false };
-                let mut labels = rest.split('.');
-                let account = labels.next().unwrap_or_default();
-                let twelve_digits = account.len() == 12 && account.bytes().all(|c| c.is_ascii_digit());
-                twelve_digits
-                    && labels.next() == Some("dkr")
-                    && labels.next() == Some("ecr")
-                    && labels.next().is_some_and(|region| !region.is_empty())
-                    && labels.next().is_none()
-            }
+            Self::Ecr => is_classic_ecr(host) || EcrHost::parse(host).is_some(),
         }
     }
 }
@@ -210,6 +258,7 @@ mod tests {
             ("team.azurecr.io", Some("azure-container-registry")),
             ("a.b.azurecr.io", None),
             ("123456789012.dkr.ecr.eu-west-1.amazonaws.com", Some("ecr")),
+            ("123456789012.dkr-ecr.eu-west-1.on.aws", Some("ecr")),
             ("1.dkr.ecr.eu-west-1.amazonaws.com", None),
             ("mcr.microsoft.com", None),
             ("evil.quay.io", None),
@@ -217,5 +266,38 @@ mod tests {
             assert_eq!(known(host).map(|registry| registry.id), id, "{host}");
         }
         assert!(is_built_in("mcr.microsoft.com") && !is_built_in("example.com"));
+    }
+
+    #[test]
+    fn every_form_of_an_ecr_host_names_its_region_and_its_api() {
+        for (form, region, api_host) in [
+            ("dkr.ecr.eu-west-1.amazonaws.com", "eu-west-1", "api.ecr.eu-west-1.amazonaws.com"),
+            ("dkr.ecr-fips.us-gov-west-1.amazonaws.com", "us-gov-west-1", "api.ecr-fips.us-gov-west-1.amazonaws.com"),
+            ("dkr-ecr.eu-west-1.on.aws", "eu-west-1", "ecr.eu-west-1.api.aws"),
+            ("dkr-ecr-fips.us-east-1.on.aws", "us-east-1", "ecr-fips.us-east-1.api.aws"),
+            ("dkr.ecr.cn-north-1.amazonaws.com.cn", "cn-north-1", "api.ecr.cn-north-1.amazonaws.com.cn"),
+            (
+                "dkr-ecr.cn-north-1.on.amazonwebservices.com.cn",
+                "cn-north-1",
+                "ecr.cn-north-1.api.amazonwebservices.com.cn",
+            ),
+            ("dkr.ecr.eusc-de-east-1.amazonaws.eu", "eusc-de-east-1", "api.ecr.eusc-de-east-1.amazonaws.eu"),
+        ] {
+            let host = format!("123456789012.{form}");
+            assert_eq!(EcrHost::parse(&host), Some(EcrHost { region, api_host: api_host.to_owned() }));
+            assert!(is_allowed_by_default(&host), "{host}");
+            assert_eq!(is_built_in(&host), form == "dkr.ecr.eu-west-1.amazonaws.com", "releases must agree on {host}");
+        }
+        for form in [
+            "dkr.ecr.s3.amazonaws.com",
+            "dkr.ecr.s3-eu-west-1.amazonaws.com",
+            "dkr-ecr.lambda-url.eu-west-1.on.aws",
+            "dkr-ecr.eu-west-1.on.aws.example",
+            "dkr-ecr.eu-west-1.on.aws:8443",
+            "dkr-ecr.eu-west-1.xon.aws",
+            "dkr.ecr.amazonaws.com",
+        ] {
+            assert_eq!(EcrHost::parse(&format!("123456789012.{form}")), None, "{form}");
+        }
     }
 }

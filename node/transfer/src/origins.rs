@@ -82,6 +82,11 @@ impl Origins {
         self.credentials.decrypt(secret).map(|_| ())
     }
 
+    /// Returns whether this node would assume the role `arn` for a cache rule.
+    pub fn allows_role(&self, arn: &str) -> bool {
+        self.upstreams.aws_role(arn).is_some()
+    }
+
     /// Checks that the credential of `rule` is usable, without contacting the upstream.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, de};
 use url::Url;
 
 use crate::{
-    Resolver,
+    AwsConfig, Resolver,
     net::{
         destinations::Destinations,
         origin::{UrlOrigin, authority},
@@ -81,6 +81,9 @@ pub struct UpstreamConfig {
     pub is_drill: bool,
     #[serde(skip)]
     pub resolver: Resolver,
+    /// The `[aws]` section, and the variables that go with it.
+    #[serde(skip)]
+    pub aws: AwsConfig,
 }
 
 /// Settings for one upstream host.
@@ -93,7 +96,7 @@ pub struct HostConfig {
     pub base_url: Option<Url>,
     /// PEM file with certificate authorities that are trusted for this upstream, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// The API endpoint that issues Amazon ECR passwords, instead of `https://api.ecr.REGION.amazonaws.com`. If it is
+    /// The API endpoint that issues Amazon ECR passwords, instead of the one that follows from the host. If it is
     /// set, AWS keys work as this upstream's credential even if its host name is not an ECR one.
     #[serde(deserialize_with = "url")]
     pub ecr_endpoint: Option<Url>,
@@ -153,6 +156,7 @@ impl Default for UpstreamConfig {
             own_addresses: Vec::new(),
             is_drill: false,
             resolver: Resolver::System,
+            aws: AwsConfig::default(),
         }
     }
 }

@@ -114,6 +114,10 @@ pub enum AuthFailure {
     AwsDenied,
     #[error("the session token of the AWS keys has expired")]
     AwsExpired,
+    #[error("AWS STS does not let this node assume the rule's role; the node's log has the answer")]
+    RoleDenied,
+    #[error("this node has no working AWS credentials with which to assume the rule's role; its log has the cause")]
+    NoAwsIdentity,
 }
 
 /// A failure at the connection or HTTP level.
@@ -165,6 +169,8 @@ pub enum HttpError {
     Url { target: Arc<str> },
     #[error("{target} answered with status {status}")]
     Status { target: Arc<str>, status: u16 },
+    #[error("the rule's role cannot be assumed now; the node's log has the cause")]
+    AwsRole,
 }
 
 impl UpstreamError {
@@ -240,7 +246,7 @@ impl HttpError {
             Self::Blocked { .. } | Self::Url { .. } => "refused",
             Self::HeadTimeout { .. } | Self::Stalled { .. } => "timeout",
             Self::Cut { .. } | Self::Short { .. } => "cut",
-            Self::Status { .. } => "status",
+            Self::Status { .. } | Self::AwsRole => "status",
         }
     }
 }

@@ -11,6 +11,8 @@ use http::{Method, Request, StatusCode, header};
 use url::Url;
 
 use crate::{
+    AwsError, AwsIdentity,
+    aws::{quote, rejects_keys},
     net::{
         destinations::NamedBy,
         http_client::{ClientProfile, OutgoingRequest},
@@ -23,8 +25,6 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a reply. An encrypted data key has at most 6 KiB.
 const REPLY_LIMIT_BYTES: usize = 16 << 10;
-/// Maximum length of the service's own text in an error.
-const MAX_MESSAGE_CHARS: usize = 300;
 
 /// The error codes that say that the key must not be used. Any other failure says nothing about the key.
 const REFUSALS: [&str; 7] = [
@@ -44,6 +44,7 @@ pub struct KeyService {
     url: Url,
     origin: UrlOrigin,
     region: String,
+    identity: AwsIdentity,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +52,9 @@ pub enum KeyServiceError {
     /// The key is disabled, deleted or forbidden.
     #[error("the key service refuses it: {0}")]
     Refused(String),
+    /// The node has no AWS credentials, or they are rejected. This says nothing about the key.
+    #[error("the node cannot sign in to the key service: {0}")]
+    Credentials(String),
     #[error("the key service is unreachable: {0}")]
     Unreachable(String),
 }
@@ -61,20 +65,25 @@ impl KeyService {
         profile: ClientProfile,
         endpoint: &str,
         region: &str,
+        identity: AwsIdentity,
     ) -> Result<Self, &'static str> {
         let url = Url::parse(endpoint).map_err(|_| "is not a URL")?;
         let origin = UrlOrigin::of(&url).ok_or("must begin with https://")?;
         if !origin.https && !shared.http.lists(&origin) {
             return Err("may use http:// only for a host in upstream.allow_hosts, because the replies contain keys");
         }
-        Ok(Self { shared, profile, url, origin, region: region.to_owned() })
+        Ok(Self { shared, profile, url, origin, region: region.to_owned(), identity })
     }
 
     /// Makes one call. Cancel safe.
     ///
     /// # Errors
     /// Fails if the service refuses the call, or does not answer it properly in time.
-    pub async fn call<O: Operation>(&self, keys: &Credentials, input: &O::Input) -> Result<O::Output, KeyServiceError> {
+    pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, KeyServiceError> {
+        let keys = &self.identity.keys().await.map_err(|error| match error {
+            AwsError::Unavailable(_) => KeyServiceError::Unreachable(error.to_string()),
+            AwsError::Unusable(_) | AwsError::Rejected(_) => KeyServiceError::Credentials(error.to_string()),
+        })?;
         let unreachable = |why: String| KeyServiceError::Unreachable(format!("{}: {why}", self.origin.authority()));
         let sent = tokio::time::timeout(CALL_TIMEOUT, self.send(keys, O::target(), json::encode(input))).await;
         let timed_out = |_| Err(format!("no answer within {} s", CALL_TIMEOUT.as_secs()));
@@ -88,12 +97,15 @@ impl KeyService {
         let member = |name: &str| body[name].as_str().map(str::to_owned);
         let (code, message) = (member("__type"), member("message").or_else(|| member("Message")));
         let error = ErrorBody { code: code.unwrap_or_default(), message: message.unwrap_or_default() };
-        let text = format!("{} {}", error.bare_code(), error.message);
-        let text: String = text.trim().chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect();
-        match status.is_client_error() && REFUSALS.contains(&error.bare_code()) {
-            true => Err(KeyServiceError::Refused(text)),
-            false => Err(unreachable(format!("it answered {} {text}", status.as_u16()))),
-        }
+        let text = quote(error.bare_code(), &error.message, keys.session_token.as_ref());
+        Err(match (status.is_client_error(), error.bare_code()) {
+            (true, code) if REFUSALS.contains(&code) => KeyServiceError::Refused(text),
+            (true, code) if rejects_keys(code) => {
+                self.identity.renew_soon();
+                KeyServiceError::Credentials(AwsError::Rejected(text).to_string())
+            }
+            _ => unreachable(format!("it answered {} {text}", status.as_u16())),
+        })
     }
 
     async fn send(&self, keys: &Credentials, target: String, body: Vec<u8>) -> Result<(StatusCode, Secret), String> {

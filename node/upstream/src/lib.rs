@@ -1,5 +1,5 @@
-//! All outgoing HTTP traffic of the node: requests to upstream registries, webhook receivers and a key service. Start
-//! reading at [`Upstreams`] and [`Upstream`].
+//! All outgoing HTTP traffic of the node: requests to upstream registries, webhook receivers, a key service, buckets
+//! and the issuers of AWS keys. Start reading at [`Upstreams`] and [`Upstream`].
 //!
 //! The caller chooses the upstream, the credentials and the repository. This crate handles tokens, redirects, resumed
 //! downloads, concurrency limits and the circuit breaker.
@@ -11,6 +11,8 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod auth;
+mod aws;
+mod bucket;
 mod config;
 mod error;
 mod key_service;
@@ -31,6 +33,12 @@ pub use auth::{
     account::{Account, Credential},
     challenge::Challenge,
 };
+pub use aws::{
+    AwsError,
+    config::{AwsConfig, AwsVariables},
+    identity::{AwsIdentity, AwsRole},
+};
+pub use bucket::{BUCKET_KEY_VARIABLES, BucketAccess, BucketUrl, command_line_buckets};
 pub use config::{HostConfig, UpstreamConfig, UpstreamConfigError};
 pub use error::{AuthFailure, HttpError, UpstreamError};
 pub use flotilla_aws::sigv4::Credentials as AwsKeys;
@@ -41,6 +49,7 @@ pub use limits::{
 };
 pub use net::{
     blocked::{AddressKind, BlockReason},
+    environment::EnvironmentProxies,
     resolver::Resolver,
 };
 pub use upstream::{BlobHead, Download, FetchedManifest, ManifestHead, Probe, Upstream};

@@ -6,6 +6,7 @@ pub(crate) mod blocked;
 pub(crate) mod confinement;
 pub(crate) mod connector;
 pub(crate) mod destinations;
+pub(crate) mod environment;
 pub(crate) mod http_client;
 pub(crate) mod origin;
 pub(crate) mod pool;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use url::Url;
 
 use crate::{
-    BlockReason, Credential, HttpError, UpstreamConfig, UpstreamConfigError, UpstreamError,
+    AwsIdentity, BlockReason, Credential, HttpError, UpstreamConfig, UpstreamConfigError, UpstreamError,
     auth::{
         challenge::Challenge,
         ecr::EcrEndpoint,
@@ -360,18 +360,18 @@ impl UpstreamSession {
         Ok(if all.is_empty() { first } else { all.freeze() })
     }
 
-    /// Returns the account's credential as Basic authorization. For AWS keys, this fetches an ECR password.
+    /// Returns the account's credential as Basic authorization. For AWS keys or a role, this fetches an ECR password.
     pub(crate) async fn basic(&self) -> Result<Option<Authorization>, UpstreamError> {
-        match &self.credential {
-            None => Ok(None),
+        let identity = match &self.credential {
+            None => return Ok(None),
             Some(Credential::Password { username, secret }) => {
-                Ok(basic_header(username, secret).map(Authorization::Basic))
+                return Ok(basic_header(username, secret).map(Authorization::Basic));
             }
-            Some(Credential::Aws(keys)) => {
-                let (key, granted) = Box::pin(self.ecr_password(keys)).await?;
-                Ok(Some(Authorization::Token(key, granted)))
-            }
-        }
+            Some(Credential::Aws(keys)) => AwsIdentity::fixed(keys.clone()),
+            Some(Credential::Role(role)) => role.identity.clone(),
+        };
+        let (key, granted) = Box::pin(self.ecr_password(&identity)).await?;
+        Ok(Some(Authorization::Token(key, granted)))
     }
 
     pub(crate) fn challenges(&self) -> MutexGuard<'_, Challenges> {

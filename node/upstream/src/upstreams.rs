@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
@@ -9,8 +9,10 @@ use rustls::ClientConfig;
 use url::Url;
 
 use crate::{
-    Account, HostConfig, KeyService, Upstream, UpstreamConfig, UpstreamConfigError, Webhooks,
+    Account, AwsConfig, AwsIdentity, AwsRole, HostConfig, KeyService, Upstream, UpstreamConfig, UpstreamConfigError,
+    Webhooks,
     auth::ecr::EcrEndpoint,
+    aws::fetch::Fetcher,
     config::canonical,
     limits::{
         breaker::{Breaker, Reachability},
@@ -48,6 +50,9 @@ struct Inner {
     system_tls: Arc<ClientConfig>,
     metrics: Metrics,
     clients: Mutex<Clients>,
+    fetcher: Arc<Fetcher>,
+    /// The identity that the chain of AWS credentials yields.
+    own_identity: AwsIdentity,
 }
 
 struct Clients {
@@ -123,7 +128,14 @@ impl Upstreams {
             }
         }
         let listed = config.hosts.iter().filter_map(|(name, host)| base(name, Some(host))).map(|(_, origin)| origin);
-        let shared = SharedState::new(&host, &config, trust.system.clone(), listed.collect())?;
+        let shared = Arc::new(SharedState::new(&host, &config, trust.system.clone(), listed.collect())?);
+        let fetcher = Arc::new(Fetcher {
+            shared: shared.clone(),
+            profile: unmetered_profile(&shared, trust.system.clone()),
+            blocking: host.blocking,
+            config: config.aws.clone(),
+            session_name: format!("flotilla-{}", config.hop_header_id).trim_end_matches('-').to_owned(),
+        });
         let clients = Clients {
             sites: LruMap::new(MAX_ACCOUNTS),
             accounts: LruMap::new(MAX_ACCOUNTS),
@@ -131,12 +143,14 @@ impl Upstreams {
             nodes: 1,
         };
         Ok(Self(Arc::new(Inner {
-            shared: Arc::new(shared),
+            shared,
             tls,
             system_tls: trust.system,
             metrics: Metrics::register(registry),
             clients: Mutex::new(clients),
             config,
+            own_identity: AwsIdentity::own(fetcher.clone(), None),
+            fetcher,
         })))
     }
 
@@ -163,12 +177,37 @@ impl Upstreams {
         Webhooks::new(self.0.shared.clone(), self.profile(WEBHOOKS))
     }
 
-    /// Returns a client for the key service at `endpoint`.
+    /// Returns a client for the key service at `endpoint`, whose calls `identity` signs.
     ///
     /// # Errors
     /// Returns what is wrong with `endpoint`.
-    pub fn key_service(&self, endpoint: &str, region: &str) -> Result<KeyService, &'static str> {
-        KeyService::new(self.0.shared.clone(), self.profile(KEY_SERVICE), endpoint, region)
+    pub fn key_service(&self, endpoint: &str, region: &str, identity: AwsIdentity) -> Result<KeyService, &'static str> {
+        KeyService::new(self.0.shared.clone(), self.profile(KEY_SERVICE), endpoint, region, identity)
+    }
+
+    /// Returns the node's AWS identity, or that of the profile `default` in `credentials_file`. Keep the result,
+    /// because it caches the keys.
+    pub fn aws_identity(&self, credentials_file: Option<&Path>) -> AwsIdentity {
+        match credentials_file {
+            None => self.0.own_identity.clone(),
+            file => AwsIdentity::own(self.0.fetcher.clone(), file),
+        }
+    }
+
+    /// Returns the role `arn` for a cache rule, or `None` if `aws.allowed_roles` does not allow it.
+    pub fn aws_role(&self, arn: &str) -> Option<AwsRole> {
+        let Inner { config, fetcher, own_identity, .. } = &*self.0;
+        config.aws.allows_role(arn).then(|| AwsIdentity::role(fetcher.clone(), own_identity.clone(), arn))
+    }
+
+    /// Returns what a client of buckets needs. A bucket is no upstream, so its requests appear in no exported metric.
+    pub(crate) fn unmetered(&self) -> (Arc<SharedState>, ClientProfile) {
+        let shared = &self.0.shared;
+        (shared.clone(), unmetered_profile(shared, self.0.system_tls.clone()))
+    }
+
+    pub(crate) fn aws_config(&self) -> &AwsConfig {
+        &self.0.config.aws
     }
 
     fn profile(&self, label: &str) -> ClientProfile {
@@ -280,6 +319,11 @@ impl Upstreams {
         clients.sites.insert(host.to_owned(), site.clone());
         site
     }
+}
+
+fn unmetered_profile(shared: &SharedState, tls: Arc<ClientConfig>) -> ClientProfile {
+    let metrics = Metrics::register(&mut Registry::default()).host(&"".into());
+    ClientProfile { number: shared.next_number(), tls, metrics }
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -1,6 +1,8 @@
 //! Tests upstreams that require authentication by password, token or Amazon ECR login. Also covers secrets that are
 //! rotated, rejected or deleted while content is cached.
 
+mod roles;
+
 use std::{
     fs,
     sync::atomic::{AtomicBool, AtomicU32, Ordering},

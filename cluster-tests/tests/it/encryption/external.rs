@@ -82,6 +82,29 @@ fn a_key_in_moto_encrypts_a_repository_across_a_restart() {
 }
 
 #[test]
+fn a_credential_process_signs_the_calls_and_rejected_keys_are_no_outage() {
+    let (service, keys, profiles) = (KeyService::start(), NamedTempFile::new().unwrap(), NamedTempFile::new().unwrap());
+    // Keys that have expired are fetched again a second later.
+    let issue = |id: &str| {
+        let issued =
+            json!({"Version": 1, "AccessKeyId": id, "SecretAccessKey": "s", "Expiration": "2020-01-01T00:00:00Z"});
+        fs::write(&keys, issued.to_string()).unwrap();
+    };
+    issue("AKIADELETED");
+    fs::write(&profiles, format!("[profile kms]\ncredential_process = cat {:?}", keys.path())).unwrap();
+    let host = service.address;
+    let config =
+        format!("[upstream]\nallow_hosts = ['{host}']\n[kms]\nendpoint = 'http://{host}'\nregion = '{REGION}'");
+    let builder = Builder::new(crate::FLOTILLA, 1).env("AWS_CONFIG_FILE", profiles.path().to_str().unwrap());
+    let cluster = builder.config(&format!("{config}\n[aws]\nprofile = 'kms'")).start();
+    let input = json!({"repositoryName": OWN, "encryptionConfiguration": encrypted_with(&service.create_key())});
+    let refused = cluster.aws(0).try_ecr("CreateRepository", &input).unwrap_err();
+    assert!(refused.code() == "KmsException" && refused.to_string().contains("were rejected"), "{refused}");
+    issue(ACCESS_KEY_ID);
+    wait_for("the new keys to be used", WAIT_TIMEOUT, || cluster.aws(0).try_ecr("CreateRepository", &input).is_ok());
+}
+
+#[test]
 fn a_disabled_key_closes_only_its_own_repository_and_loses_nothing() {
     let (service, cache) = (KeyService::start(), Duration::from_secs(3));
     let (cluster, _credentials) = start(3, &service.address.to_string(), cache);

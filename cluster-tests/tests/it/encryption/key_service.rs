@@ -69,7 +69,7 @@ impl State {
     fn call(&mut self, headers: &BTreeMap<String, String>, input: &Value) -> Result<Value, &'static str> {
         let signature = &headers["authorization"];
         if !signature.contains(ACCESS_KEY_ID) || !signature.contains(&format!("/{REGION}/kms/aws4_request")) {
-            return Err("AccessDeniedException");
+            return Err("UnrecognizedClientException");
         }
         let arn = input["KeyId"].as_str().unwrap_or_default();
         if !*self.keys.get(arn).ok_or("NotFoundException")? {

@@ -326,7 +326,9 @@ fn list(rules: &RuleListing, now: Timestamp) -> String {
                 rule.ecr_repository_prefix.clone(),
                 rule.upstream_registry_url.clone(),
                 rule.upstream_repository_prefix.clone().unwrap_or_else(|| "-".into()),
-                secret_name(rule.credential_arn.as_deref()).unwrap_or("-").to_owned(),
+                secret_name(rule.credential_arn.as_deref().or(rule.custom_role_arn.as_deref()))
+                    .unwrap_or("-")
+                    .to_owned(),
                 rules.options_summary(&rule.ecr_repository_prefix),
                 age(rule.created_at, now),
             ]
@@ -334,7 +336,7 @@ fn list(rules: &RuleListing, now: Timestamp) -> String {
     )
 }
 
-/// Extracts the secret's name from its ARN, for display.
+/// Extracts the name of a secret or a role from its ARN, for display.
 fn secret_name(arn: Option<&str>) -> Option<&str> {
     arn.and_then(|arn| arn.rsplit(':').next())
 }

@@ -7,9 +7,10 @@ use flotilla_cli::check_path;
 use flotilla_registry::upstream;
 use flotilla_service::OidcIssuer;
 use flotilla_state::MIN_BLOB_GRACE;
+use flotilla_upstream::{BucketUrl, EnvironmentProxies};
 use tokio::sync::Semaphore;
 
-use super::{Config, ConfigError, PeerSection, StorageConfig, environment::EnvironmentProxies};
+use super::{Config, ConfigError, PeerSection, StorageConfig};
 
 /// Maximum value of `collection.grace_seconds`, the time for which unreferenced blobs are kept.
 const MAX_GRACE_SECONDS: u64 = 30 * 24 * 3600;
@@ -145,6 +146,18 @@ impl Config {
         }
         if let Err(reason) = self.kms.validate() {
             return value("kms", reason);
+        }
+        if let Err(reason) = self.aws.check() {
+            return value("aws", &reason);
+        }
+        if let Some(Err(reason)) = self.bucket.url.as_ref().map(|url| url.parse::<BucketUrl>()) {
+            return value("bucket.url", &reason);
+        }
+        for (section, access) in [("bucket", self.bucket.access()), ("backup", self.backup_access())] {
+            access.check().or_else(|reason| value(section, &reason))?;
+        }
+        if let Err((key, reason)) = self.backup.check() {
+            return value(key, &reason);
         }
         let account = &self.cluster.account_id;
         if account.len() != 12 || !account.bytes().all(|c| c.is_ascii_digit()) {

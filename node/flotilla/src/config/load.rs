@@ -54,6 +54,7 @@ impl Config {
             })
         })?;
         config.unknown_variables.clone_from(&variables.unknown);
+        config.aws.variables = variables.aws.clone();
         if config.cluster.bootstrap_secret_file.is_some() {
             config.default_to_host_name(has_key("node", "name"));
         }

@@ -18,7 +18,7 @@ use flotilla_recovery::root_keys;
 use flotilla_runtime::Host;
 use flotilla_scanner::ScanningConfig;
 use flotilla_storage::data_folder;
-use flotilla_upstream::Upstreams;
+use flotilla_upstream::{BUCKET_KEY_VARIABLES, BucketUrl, Upstreams};
 use prometheus_client::registry::Registry;
 use rustix::fs::{Access, access};
 
@@ -60,6 +60,10 @@ impl Config {
             ("scanning.trivy", Some(&self.scanning.trivy)),
             ("scanning.memory_dir", Some(&self.scanning.memory_dir)),
             ("kms.credentials_file", self.kms.credentials_file.as_ref()),
+            ("bucket.credentials_file", self.bucket.credentials_file.as_ref()),
+            ("backup.passphrase_file", self.backup.passphrase_file.as_ref()),
+            ("backup.credentials_file", self.backup.credentials_file.as_ref()),
+            ("aws.credentials_file", self.aws.credentials_file.as_ref()),
         ];
         let hosts = self.upstream.hosts.values().map(|host| ("upstream.hosts.*.ca_file", host.ca_file.as_ref()));
         let issuers = self.access.oidc.iter().map(|issuer| ("access.oidc.jwks_file", issuer.jwks_file.as_ref()));
@@ -71,6 +75,33 @@ impl Config {
     fn can_read_twice(&self, key: &str) -> bool {
         let is_pipe = |file: &Path| fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir());
         !self.paths().iter().any(|(name, path)| name.starts_with(key) && is_pipe(path))
+    }
+
+    /// Checks the credentials of each section that needs some, without sending a request. Returns the outcomes by key.
+    async fn check_credentials(&self, upstreams: &Upstreams) -> Vec<(&'static str, Result<(), String>)> {
+        let check = async |file: Option<&Path>| reason(upstreams.aws_identity(file).check().await);
+        let mut outcomes = Vec::new();
+        if self.kms.endpoint.is_some() {
+            let file = self.kms.credentials_file.as_deref();
+            outcomes.push((if file.is_some() { "kms.credentials_file" } else { "kms" }, check(file).await));
+        }
+        let aws = &self.aws;
+        if aws.credentials_file.is_some() || aws.profile.is_some() || !aws.allowed_roles.is_empty() {
+            outcomes.push(("aws", check(None).await));
+        }
+        let has_bucket_keys = env::var_os(BUCKET_KEY_VARIABLES[0]).is_some_and(|id| !id.is_empty());
+        let backups = self.backup.to.clone().filter(|to| BucketUrl::is_url(to));
+        for (key, url, access) in
+            [("bucket", self.bucket.normal_url(), self.bucket.access()), ("backup", backups, self.backup_access())]
+        {
+            let Some(url) = url.filter(|_| self.can_read_twice("bucket") && self.can_read_twice(key)) else { continue };
+            let file = access.credentials_file.clone();
+            // Opening a bucket reads the credentials of every provider but AWS.
+            let opened = upstreams.buckets(access)(&url).map(drop);
+            let uses_aws = opened.is_ok() && url.starts_with("s3://") && (file.is_some() || !has_bucket_keys);
+            outcomes.push((key, if uses_aws { check(file.as_deref()).await } else { opened }));
+        }
+        outcomes
     }
 
     /// Logs the problems with which a node can start.
@@ -131,13 +162,16 @@ impl Config {
         if self.can_read_twice("upstream") {
             let upstreams = Upstreams::new(host.clone(), self.upstream_with_plain_hosts(), &mut Registry::default());
             if let Ok(upstreams) = &upstreams {
-                let connected = external_keys::connect(&host, &self.kms, upstreams);
+                let connected = external_keys::connect(&self.kms, upstreams);
                 note("kms.endpoint", connected.map(drop).map_err(str::to_owned));
+                for (key, outcome) in self.check_credentials(upstreams).await {
+                    note(key, outcome);
+                }
             }
             note("upstream", reason(upstreams));
         }
-        if let Some(file) = self.kms.credentials_file.as_ref().filter(|_| self.can_read_twice("kms")) {
-            note("kms.credentials_file", external_keys::credentials(file).map(drop));
+        if self.can_read_twice("backup.passphrase_file") {
+            note("backup.passphrase_file", self.backup.check_passphrase());
         }
         for issuer in self.access.oidc.iter().filter(|_| self.can_read_twice("access.oidc")) {
             note("access.oidc.jwks_file", issuer.check_keys_file(&host));
@@ -215,7 +249,7 @@ mod tests {
     use super::*;
 
     /// Each configuration key that takes a path, with the TOML that sets it to `PATH`.
-    const KEYS: [(&str, &str); 7] = [
+    const KEYS: [(&str, &str); 11] = [
         ("node.keyring_passphrase_file", "keyring_passphrase_file = 'PATH'"),
         ("node.keyring_passphrase_command", "keyring_passphrase_command = ['PATH']"),
         ("cluster.join_token_file", "[cluster]\njoin_token_file = 'PATH'"),
@@ -223,6 +257,10 @@ mod tests {
         ("upstream: ca_file", "[upstream]\nca_file = 'PATH'"),
         ("upstream: hosts.a.example.ca_file", "[upstream.hosts.'a.example']\nca_file = 'PATH'"),
         ("access.oidc.jwks_file", "[[access.oidc]]\nissuer = 'https://a.example'\naudience = 'b'\njwks_file = 'PATH'"),
+        ("aws", "[aws]\ncredentials_file = 'PATH'"),
+        ("kms.credentials_file", "[kms]\nendpoint = 'https://a.example'\nregion = 'r'\ncredentials_file = 'PATH'"),
+        ("bucket", "[bucket]\nurl = 's3://images'\ncredentials_file = 'PATH'"),
+        ("backup", "[bucket]\ncredentials_file = 'PATH'\n[backup]\nto = 's3://images'"),
     ];
 
     async fn problems(data_dir: &Path, rest: &str, path: &Path) -> Vec<String> {

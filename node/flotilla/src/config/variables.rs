@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, ffi::OsString, fs::File, path::PathBuf};
 
 use flotilla_base::text;
 use flotilla_cli::check_path;
+use flotilla_upstream::{AwsVariables, BUCKET_KEY_VARIABLES};
 use toml::{Table, Value};
 
 use super::{ConfigError, FILE_LIMIT, default_file_with_examples};
@@ -23,6 +24,8 @@ pub struct Variables {
     pub(super) set: Vec<Variable>,
     /// Variables that begin like those of a section, but name no key.
     pub(super) unknown: Vec<String>,
+    /// The variables of the AWS tools, which set no key.
+    pub(super) aws: AwsVariables,
 }
 
 #[derive(Debug)]
@@ -45,10 +48,11 @@ impl Variables {
         let defaults: Table = default_file_with_examples().parse().expect("a test parses the default file");
         let mut keys = BTreeMap::new();
         list_keys(&mut keys, &[], &defaults);
-        let ours = environment.filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+        let environment: Vec<_> = environment.collect();
+        let mut variables = Self { aws: environment.iter().cloned().collect(), ..Self::default() };
+        let ours = environment.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
         // Sorting puts a table before its own keys, so that those override it.
         let ours: BTreeMap<_, _> = ours.filter(|(name, value)| name.starts_with(PREFIX) && !value.is_empty()).collect();
-        let mut variables = Self::default();
         for (name, value) in &ours {
             let invalid = |reason: String| ConfigError::Environment { name: name.clone(), reason };
             let key_of_file = name.strip_suffix(FILE_SUFFIX).and_then(|direct| keys.get_key_value(direct));
@@ -65,7 +69,7 @@ impl Variables {
                 }
                 (None, None) => {
                     let is_in = |section: &String| name.starts_with(&format!("{PREFIX}{}_", section.to_uppercase()));
-                    if defaults.keys().any(is_in) {
+                    if defaults.keys().any(is_in) && !BUCKET_KEY_VARIABLES.contains(&name.as_str()) {
                         variables.unknown.push(name.clone());
                     }
                     continue;
@@ -184,6 +188,7 @@ mod tests {
             ("FLOTILLA_UPSTREAM_HEAD_TIMEOUT_SECONDS", "7"),
             ("FLOTILLA_HTTP_LISTENS", "x"),
             ("FLOTILLA_ENDPOINT", "x"),
+            ("FLOTILLA_BUCKET_ACCESS_KEY_ID", "x"),
         ];
         let config = load(Some(file), &environment).unwrap();
         assert_eq!([&config.node.name, &config.node.zone, &config.cluster.account_id], ["007", "z", "123456789012"]);

@@ -10,7 +10,7 @@ use crate::config::{ConfigError, LogConfig, LogFormat};
 /// Default filters for libraries that log their internals at `info`. openraft is switched off, because it logs several
 /// lines a second while a member is down. The `consensus` crate logs the missing member once instead, and also logs
 /// openraft's fatal errors.
-const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn";
+const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn,object_store=warn";
 const LEVEL_VARIABLE: &str = "FLOTILLA_LOG";
 
 fn filter(level: &str) -> Result<EnvFilter, String> {

@@ -202,6 +202,7 @@ impl Authorizer<'_> {
                 self.key_facts(reference, key, *is_via_ecr)
             }
             Resource::KeyAlias(name) => self.key_facts(name, None, false),
+            Resource::Role(arn) => ResourceFacts { arn: arn.clone(), ..any_resource(ResourceScope::One) },
             // Allow the listing if the caller has access to at least one repository. Repositories that the caller may
             // not see are filtered out later.
             Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
@@ -233,6 +234,7 @@ impl Authorizer<'_> {
             Resource::Secret(name) => (3, name.as_str()),
             Resource::Key { reference, is_via_ecr } => (4 + u8::from(*is_via_ecr), reference.as_str()),
             Resource::KeyAlias(name) => (6, name.as_str()),
+            Resource::Role(arn) => (7, arn.as_str()),
         };
         // Include the kind of principal, so that a cached decision is not reused after the kind has changed. For
         // example, an ARN is `Unknown` at first, and becomes `Robot` when a robot with that name is created. Creating a
@@ -369,7 +371,7 @@ impl Authorizer<'_> {
         let rules = &self.view.rules;
         let rule = rules.rule_of(name).map(|rule| RuleFacts {
             prefix: &rule.prefix,
-            has_credential: rule.credential_arn.is_some(),
+            has_credential: rule.credential_arn.is_some() || (self.view.meta.knows_buckets() && rule.role().is_some()),
             anonymous_allowed: rules.options(&rule.prefix).anonymous_allowed,
         });
         let tables = self.view.tables();

@@ -87,6 +87,7 @@ pub(super) fn of_resource(resource: &Resource) -> String {
         Resource::Repository(name) => format!("repository/{name}"),
         Resource::Secret(name) => format!("secret/{name}"),
         Resource::Key { reference, .. } | Resource::KeyAlias(reference) => format!("KMS-key/{reference}"),
+        Resource::Role(arn) => arn.clone(),
         _ => String::new(),
     }
 }

@@ -158,7 +158,9 @@ impl DataKeys {
 
 pub(super) fn from_service(error: &KeyServiceError, subject: String) -> ServiceError {
     match error {
-        KeyServiceError::Refused(_) => ServiceError::KeyUnusable(format!("{subject}: {error}")),
+        KeyServiceError::Refused(_) | KeyServiceError::Credentials(_) => {
+            ServiceError::KeyUnusable(format!("{subject}: {error}"))
+        }
         KeyServiceError::Unreachable(_) => ServiceError::KeyUnreachable(format!("{subject}: {error}")),
     }
 }

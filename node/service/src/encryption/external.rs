@@ -10,7 +10,6 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use flotilla_aws::{
-    Operation,
     flotilla::Base64,
     kms::{DataKeyInput, DataKeyOutput, Decrypt, GenerateDataKey},
 };
@@ -19,10 +18,10 @@ use flotilla_registry::{
     document::Documents,
     kms::{KeyId, KmsKey, PrivateKeys, PublicKey},
 };
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::Published;
 use flotilla_state::View;
 use flotilla_storage::{BlobStore, public_key_of};
-use flotilla_upstream::{AwsKeys, KeyService, KeyServiceError};
+use flotilla_upstream::{KeyService, KeyServiceError};
 use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use tokio::{
@@ -44,7 +43,8 @@ pub struct KmsConfig {
     pub endpoint: Option<String>,
     /// The region for which calls are signed.
     pub region: Option<String>,
-    /// A file in the format of `~/.aws/credentials`, whose profile `default` signs the calls.
+    /// A file in the format of `~/.aws/credentials`, whose profile `default` signs the calls. Default: the node's own
+    /// AWS credentials do.
     pub credentials_file: Option<PathBuf>,
     /// How long a node uses a key after the service has last decrypted it. Default: 300.
     pub cache_seconds: u64,
@@ -62,21 +62,18 @@ impl KmsConfig {
     /// # Errors
     /// Returns which key is wrong, and why.
     pub fn validate(&self) -> Result<(), &'static str> {
-        let given = [self.endpoint.is_some(), self.region.is_some(), self.credentials_file.is_some()];
-        if given != [true; 3] && given != [false; 3] {
-            return Err("endpoint, region and credentials_file must be set together");
+        if self.endpoint.is_some() != self.region.is_some() {
+            return Err("endpoint and region must be set together");
+        }
+        if self.credentials_file.is_some() && self.endpoint.is_none() {
+            return Err("credentials_file needs endpoint and region");
         }
         if (1..=86_400).contains(&self.cache_seconds) { Ok(()) } else { Err("cache_seconds must be 1 to 86400") }
     }
 }
 
-/// Reads the access key that signs a call. It may block.
-type ReadCredentials = Arc<dyn Fn() -> Result<AwsKeys, String> + Send + Sync>;
-
 pub struct ExternalKeys {
-    host: Host,
     service: KeyService,
-    credentials: ReadCredentials,
     cache_time: Duration,
     cache: watch::Sender<HashMap<KeyId, Cached>>,
     /// Notified when this node has read its former keys from the disk.
@@ -92,15 +89,15 @@ struct Cached {
 }
 
 impl ExternalKeys {
-    pub fn new(host: Host, service: KeyService, credentials: ReadCredentials, config: &KmsConfig) -> Self {
+    pub fn new(service: KeyService, config: &KmsConfig) -> Self {
         let cache_time = Duration::from_secs(config.cache_seconds);
-        Self { host, service, credentials, cache_time, cache: watch::Sender::default(), former_loaded: Notify::new() }
+        Self { service, cache_time, cache: watch::Sender::default(), former_loaded: Notify::new() }
     }
 
     /// Has the service generate a key pair under its key `reference`. Returns that key's ARN too.
     pub(super) async fn generate(&self, reference: &str) -> Result<(String, PublicKey, Vec<u8>), KeyServiceError> {
         let input = DataKeyInput { number_of_bytes: Some(32), ..input(reference) };
-        let DataKeyOutput { key_id: arn, ciphertext_blob, .. } = self.call::<GenerateDataKey>(&input).await?;
+        let DataKeyOutput { key_id: arn, ciphertext_blob, .. } = self.service.call::<GenerateDataKey>(&input).await?;
         // Blobs must never be encrypted with a key that this node is not allowed to decrypt.
         let (public_key, _) = self.decrypt(&arn, &ciphertext_blob.0).await?;
         Ok((arn, public_key, ciphertext_blob.0))
@@ -108,16 +105,9 @@ impl ExternalKeys {
 
     async fn decrypt(&self, arn: &str, ciphertext: &[u8]) -> Result<(PublicKey, Secret), KeyServiceError> {
         let input = DataKeyInput { ciphertext_blob: Some(Base64(ciphertext.to_vec())), ..input(arn) };
-        let output = self.call::<Decrypt>(&input).await?;
+        let output = self.service.call::<Decrypt>(&input).await?;
         let private_key = Secret::new(STANDARD.decode(&output.plaintext.0).unwrap_or_default());
         Ok((public_key_of(private_key.expose()).ok_or_else(wrong_key)?, private_key))
-    }
-
-    async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, KeyServiceError> {
-        // The file is read for each call, so that temporary credentials can be renewed.
-        let read = self.credentials.clone();
-        let credentials = self.host.blocking.run(move || read()).await.map_err(KeyServiceError::Unreachable)?;
-        self.service.call::<O>(&credentials, input).await
     }
 
     pub(super) fn private_key(&self, id: KeyId) -> Option<Secret> {
@@ -200,7 +190,7 @@ impl ExternalKeys {
                     if had_error.as_ref() != Some(&error) {
                         tracing::warn!(key = arn, %error, "failed to renew an external key");
                     }
-                    let private_key = previous.filter(|_| matches!(error, KeyServiceError::Unreachable(_)));
+                    let private_key = previous.filter(|_| !matches!(error, KeyServiceError::Refused(_)));
                     Cached {
                         private_key,
                         last_error: Some(error),

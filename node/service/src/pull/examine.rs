@@ -123,9 +123,10 @@ impl Pull {
         let Some(rule) = view.rules.get(&origin.rule) else {
             return ExplainedStep::failed(Step::Rule, "the rule was deleted", "try again");
         };
-        let account = match &rule.credential_arn {
-            None => "without a credential".to_owned(),
-            Some(secret) => format!("with secret {secret}"),
+        let account = match (&rule.credential_arn, rule.role()) {
+            (None, None) => "without a credential".to_owned(),
+            (None, Some(role)) => format!("with role {role}"),
+            (Some(secret), _) => format!("with secret {secret}"),
         };
         let text = format!("rule '{}' fetches '{}' from {} {account}", rule.prefix, origin.name, rule.upstream_host);
         match self.context.origins.resolve(origin) {

@@ -27,6 +27,8 @@ use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, settings::s
 /// The permission needed to attach a secret to a cache rule. It is the same as for reading the secret, because pulling
 /// through the rule gives access to the private images that the secret protects.
 const READ_SECRET: Action = Action("secretsmanager:GetSecretValue");
+/// The permission needed to give a cache rule a role, for the same reason.
+const PASS_ROLE: Action = Action("iam:PassRole");
 
 /// Maximum attempts to change a rule's options while the rule is being changed concurrently.
 const MAX_OPTIONS_ATTEMPTS: usize = 4;
@@ -107,13 +109,14 @@ impl Rules {
     /// # Errors
     /// - `UnsupportedUpstream` for a host that is not allowed.
     /// - `Invalid` for fields that contradict each other.
-    /// - `Denied` for a secret that the caller may not read.
+    /// - `Denied` for a secret that the caller may not read, or a role that the caller may not pass.
     /// - `Refused` if the prefix already has a rule.
     /// - `Refused` if the secret is missing, is scheduled for deletion, or belongs to another upstream.
     pub async fn create(&self, permit: Permit<'_>, new: NewCacheRule) -> Result<CacheRule, ServiceError> {
         let options = new.options.clone();
         let rule = self.build_rule(new)?;
         self.check_secret(permit, rule.credential_arn.as_deref()).await?;
+        self.check_role(permit, rule.role()).await?;
         let options = options.apply_to(&self.inherited_options(&rule));
         let op = match options == CacheRuleOptions::default() {
             true => Op::CreateCacheRule(Box::new(rule)),
@@ -170,7 +173,7 @@ impl Rules {
     /// # Errors
     /// - `Refused` if the rule does not exist.
     /// - `Refused` if the secret does not exist, is scheduled for deletion, or belongs to another upstream.
-    /// - `Denied` if the caller may not read the secret.
+    /// - `Denied` if the caller may not read the secret, or pass the role.
     pub async fn update(
         &self,
         permit: Permit<'_>,
@@ -180,6 +183,8 @@ impl Rules {
     ) -> Result<CacheRule, ServiceError> {
         self.get(prefix).await?;
         self.check_secret(permit, credential_arn.as_deref()).await?;
+        // The role is checked whatever the rule is now, because the rule can be replaced before the update is applied.
+        self.check_role(permit, custom_role_arn.as_deref().filter(|_| credential_arn.is_none())).await?;
         let update =
             CacheRuleUpdate { prefix: prefix.clone(), credential_arn, custom_role_arn, revalidate_after: None };
         match self.proposer.propose(permit, Op::UpdateCacheRule(update)).await? {
@@ -353,6 +358,13 @@ impl Rules {
         }
     }
 
+    /// Checks that the caller may pass the role `arn`. A role that the operator has not allowed needs no permission,
+    /// because the rule cannot use it.
+    async fn check_role(&self, permit: Permit<'_>, arn: Option<&str>) -> Result<(), ServiceError> {
+        let Some(arn) = arn.filter(|arn| self.origins.allows_role(arn)) else { return Ok(()) };
+        self.access.allow(permit.caller(), PASS_ROLE, &Resource::Role(arn.to_owned())).await.map(drop)
+    }
+
     fn build_rule(&self, new: NewCacheRule) -> Result<CacheRule, ServiceError> {
         let unsupported = || ServiceError::UnsupportedUpstream(new.upstream_url.clone());
         let url = upstream::parse_url(&new.upstream_url).map_err(|_| unsupported())?;
@@ -393,7 +405,11 @@ impl Rules {
                 .filter_map(|entry| upstream::parse_url(entry).ok())
                 .any(|entry| entry.host == url.host && entry.plain == plain)
         };
-        if url.plain { listed(true) } else { upstream::is_built_in(&url.host) || listed(false) || listed(true) }
+        if url.plain {
+            listed(true)
+        } else {
+            upstream::is_allowed_by_default(&url.host) || listed(false) || listed(true)
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Turns a cache rule's secret into the credential for its upstream. A secret is decrypted once per revision, not once
-//! per request.
+//! Turns a cache rule's secret or role into the credential for its upstream. A secret is decrypted once per revision,
+//! not once per request.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -40,9 +40,15 @@ pub enum CredentialError {
     Syntax { secret: String, why: &'static str },
     #[error(
         "upstream '{0}' is an Amazon ECR registry, which does not allow anonymous access: give the rule a \
-         secret with AWS keys"
+         secret with AWS keys, or a role"
     )]
     Required(String),
+    #[error(
+        "role '{0}' is not in this node's aws.allowed_roles: add it there, or give the rule a secret with AWS keys"
+    )]
+    RoleNotAllowed(String),
+    #[error("roles are assumed only once the cluster's upgrade to level 13 is finished")]
+    RoleTooEarly,
     #[error("the replicated state cannot be read")]
     State,
 }
@@ -73,6 +79,13 @@ impl CredentialCache {
         upstreams: &Upstreams,
     ) -> Result<Account, CredentialError> {
         let host = &rule.upstream_host;
+        if let Some(arn) = rule.role() {
+            let role = upstreams.aws_role(arn).ok_or_else(|| CredentialError::RoleNotAllowed(arn.to_owned()))?;
+            return match view.meta.knows_buckets() {
+                true => Ok(Account { host: host.clone(), credential: Some(Credential::Role(role)) }),
+                false => Err(CredentialError::RoleTooEarly),
+            };
+        }
         let Some(id) = &rule.credential_arn else {
             // Do not contact ECR anonymously. It would only answer that it needs a password.
             return if upstream::known(host).is_some_and(|known| known.id == "ecr") {
@@ -181,6 +194,7 @@ mod tests {
         parse(&Bytes::from(value.to_owned())).map(|credential| match credential {
             Credential::Password { username, secret } => format!("{username}:{}", secret.expose_str().unwrap()),
             Credential::Aws(keys) => format!("aws {} {}", keys.access_key_id, keys.session_token.is_some()),
+            Credential::Role(_) => unreachable!("a secret never holds a role"),
         })
     }
 

@@ -1,7 +1,7 @@
 use flotilla_aws::sigv4::Credentials;
 use flotilla_base::Secret;
 
-use crate::upstreams::AccountKey;
+use crate::{AwsRole, upstreams::AccountKey};
 
 /// An upstream host together with the credential used there. Each account has its own client and tokens.
 #[derive(Clone, Debug)]
@@ -28,13 +28,16 @@ pub enum Credential {
     /// AWS keys for an Amazon ECR upstream. They are used to sign the request that obtains the registry password. The
     /// secret key itself is never sent.
     Aws(Credentials),
+    /// A role for an Amazon ECR upstream. The node assumes it, and uses its keys like those of `Aws`.
+    Role(AwsRole),
 }
 
 impl Credential {
-    /// Returns the user name or access key id, and the secrets that go with it.
+    /// Returns the user name, access key id or role, and the secrets that go with it.
     pub(crate) fn parts(&self) -> (&str, Vec<&Secret>) {
         match self {
             Self::Password { username, secret } => (username, vec![secret]),
+            Self::Role(role) => (&role.arn, Vec::new()),
             Self::Aws(keys) => {
                 let secrets = [Some(&keys.secret_access_key), keys.session_token.as_ref()];
                 (&keys.access_key_id, secrets.into_iter().flatten().collect())

@@ -6,15 +6,17 @@ use flotilla_aws::{
     ErrorBody, Operation,
     ecr::{GetAuthorizationToken, GetAuthorizationTokenInput, GetAuthorizationTokenOutput},
     json,
-    sigv4::{Credentials, sign},
+    sigv4::sign,
 };
 use flotilla_base::{ByteLen, Timestamp};
+use flotilla_registry::upstream::EcrHost;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use url::Url;
 
 use crate::{
-    AuthFailure, HttpError, UpstreamError,
+    AuthFailure, AwsError, AwsIdentity, HttpError, UpstreamError,
     auth::tokens::{GrantedToken, Token, TokenKey},
+    aws::rejects_keys,
     net::{
         destinations::NamedBy,
         http_client::{OutgoingRequest, UpstreamResponse},
@@ -26,7 +28,6 @@ use crate::{
 
 /// Maximum size of the reply. A password is a few KiB.
 const REPLY_LIMIT: ByteLen = ByteLen::kib(64);
-const HOST_SUFFIX: &str = ".amazonaws.com";
 /// The AWS region used in request signatures when the upstream's host name does not name one. This is the case for a
 /// host outside AWS with a configured `ecr_endpoint`.
 const DEFAULT_REGION: &str = "us-east-1";
@@ -40,32 +41,23 @@ pub(crate) struct EcrEndpoint {
 }
 
 impl EcrEndpoint {
-    /// Returns the ECR API endpoint for the registry `host`. A `configured` URL always wins. Otherwise `host` must have
-    /// the form `<account>.dkr.ecr.<region>.amazonaws.com`, or the result is `None`.
+    /// Returns the ECR API endpoint for the registry `host`. A `configured` URL always wins. Otherwise `host` must be
+    /// an [`EcrHost`], or the result is `None`.
     pub(crate) fn of(host: &str, configured: Option<&Url>) -> Option<Self> {
-        let region = region(host);
-        let url = match (configured, region) {
+        let ecr = EcrHost::parse(host);
+        let url = match (configured, &ecr) {
             (Some(url), _) => url.clone(),
-            (None, Some(region)) => Url::parse(&format!("https://api.ecr.{region}{HOST_SUFFIX}/")).ok()?,
+            (None, Some(ecr)) => Url::parse(&format!("https://{}/", ecr.api_host)).ok()?,
             (None, None) => return None,
         };
         let origin = UrlOrigin::of(&url)?;
-        Some(Self { url, origin, region: region.unwrap_or(DEFAULT_REGION).to_owned() })
+        Some(Self { url, origin, region: ecr.map_or(DEFAULT_REGION, |ecr| ecr.region).to_owned() })
     }
-}
-
-fn region(host: &str) -> Option<&str> {
-    let mut labels = host.strip_suffix(HOST_SUFFIX)?.split('.');
-    let account = labels.next()?;
-    let twelve_digits = account.len() == 12 && account.bytes().all(|c| c.is_ascii_digit());
-    let (registry, service, region) = (labels.next()?, labels.next()?, labels.next()?);
-    let plain = !region.is_empty() && region.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-');
-    (twelve_digits && registry == "dkr" && service == "ecr" && plain && labels.next().is_none()).then_some(region)
 }
 
 impl UpstreamSession {
     /// Returns the registry's password as an `Authorization` header value, from the cache or from ECR.
-    pub(crate) async fn ecr_password(&self, keys: &Credentials) -> Result<(TokenKey, GrantedToken), UpstreamError> {
+    pub(crate) async fn ecr_password(&self, identity: &AwsIdentity) -> Result<(TokenKey, GrantedToken), UpstreamError> {
         let refused = UpstreamError::Unauthorized { host: self.site.name.clone(), reason: AuthFailure::NotEcr };
         let endpoint = self.site.ecr.as_ref().ok_or(refused)?;
         let service = Some(GetAuthorizationToken::SERVICE.signing_name().to_owned());
@@ -73,12 +65,13 @@ impl UpstreamSession {
             TokenKey { account: self.number(), anonymous: false, realm: endpoint.url.clone(), service, scope: None };
         let granted = self.with_token_timeout(
             &endpoint.origin,
-            self.shared.tokens.get(&key, || Box::pin(self.fetch_ecr_password(keys, endpoint))),
+            self.shared.tokens.get(&key, || Box::pin(self.fetch_ecr_password(identity, endpoint))),
         );
         granted.await.map(|granted| (key.clone(), granted))
     }
 
-    async fn fetch_ecr_password(&self, keys: &Credentials, endpoint: &EcrEndpoint) -> Result<Token, UpstreamError> {
+    async fn fetch_ecr_password(&self, identity: &AwsIdentity, endpoint: &EcrEndpoint) -> Result<Token, UpstreamError> {
+        let keys = &identity.keys().await.map_err(|error| self.role_error(&error))?;
         let host = || self.site.name.clone();
         let malformed = |reason| UpstreamError::Malformed { host: self.site.name.clone(), reason };
         let unusable = || self.failed(HttpError::Url { target: endpoint.origin.to_string().into() });
@@ -115,7 +108,20 @@ impl UpstreamSession {
             let token = password(&reply, now);
             return token.ok_or(malformed("its GetAuthorizationToken reply has no password"));
         }
+        identity.renew_soon();
         Err(self.ecr_error(&reply, &headers))
+    }
+
+    /// Converts a failure to assume the rule's role. Its text stays in the log, because it describes the node's own
+    /// identity.
+    fn role_error(&self, error: &AwsError) -> UpstreamError {
+        let reason = match error {
+            AwsError::Unavailable(_) => return self.failed(HttpError::AwsRole),
+            AwsError::Unusable(_) => AuthFailure::NoAwsIdentity,
+            AwsError::Rejected(_) => AuthFailure::RoleDenied,
+        };
+        self.set_credential_accepted(false);
+        UpstreamError::Unauthorized { host: self.site.name.clone(), reason }
     }
 
     fn ecr_error(&self, reply: &[u8], headers: &HeaderMap) -> UpstreamError {
@@ -128,11 +134,7 @@ impl UpstreamSession {
             }
             "AccessDeniedException" => AuthFailure::AwsDenied,
             "ExpiredTokenException" => AuthFailure::AwsExpired,
-            "UnrecognizedClientException"
-            | "InvalidSignatureException"
-            | "InvalidClientTokenId"
-            | "IncompleteSignatureException"
-            | "MissingAuthenticationTokenException" => AuthFailure::AwsKeys,
+            code if rejects_keys(code) => AuthFailure::AwsKeys,
             _ => {
                 let reason = "its GetAuthorizationToken call failed with an unknown error";
                 return UpstreamError::Malformed { host, reason };

@@ -84,12 +84,17 @@ impl Connector {
         let blocked = |reason| HttpError::Blocked { target: origin.to_string().into(), reason };
         self.destinations.may_connect().map_err(blocked)?;
         let connected = timeout(self.timeout, async {
-            match self.proxies.of(origin) {
+            match self.proxy(origin, named_by) {
                 None => self.connect_direct(origin, tls, named_by).await,
                 Some(proxy) => self.connect_via_proxy(proxy, origin, tls, named_by).await,
             }
         });
         connected.await.unwrap_or_else(|_| Err(HttpError::ConnectTimeout { target: origin.to_string().into() }))
+    }
+
+    /// Returns the proxy for a request, or `None` for a direct connection.
+    pub(crate) fn proxy(&self, origin: &UrlOrigin, named_by: NamedBy) -> Option<&Arc<Proxy>> {
+        self.proxies.of(origin).filter(|_| named_by != NamedBy::CredentialSource)
     }
 
     /// Returns whether an existing connection may be reused for a request to `origin`.
@@ -151,7 +156,7 @@ impl Connector {
     async fn check_proxied_destination(&self, origin: &UrlOrigin, named_by: NamedBy) -> Result<(), HttpError> {
         let addresses = match (origin.address(), named_by) {
             (Some(address), _) => vec![SocketAddr::new(address, origin.port)],
-            (None, NamedBy::Operator) => return Ok(()),
+            (None, NamedBy::Operator | NamedBy::CredentialSource) => return Ok(()),
             (None, NamedBy::Upstream { .. } | NamedBy::Caller) => {
                 let found = timeout(PROXIED_LOOKUP_TIMEOUT, self.resolver.resolve(&origin.host, origin.port)).await;
                 found.ok().and_then(Result::ok).unwrap_or_default()

@@ -27,6 +27,9 @@ pub(crate) enum NamedBy {
     Upstream { from_loopback: bool },
     /// The address came from a webhook URL that an API caller set. Callers are trusted less than the operator.
     Caller,
+    /// The address of a service that issues this machine's credentials. It counts as the operator's choice, and is
+    /// never reached through a proxy, which would get its own machine's credentials or see ours.
+    CredentialSource,
 }
 
 pub(crate) struct Destinations {
@@ -76,7 +79,7 @@ impl Destinations {
         if self.networks.iter().any(|network| network.contains(&canonical)) {
             return Ok(());
         }
-        let listed = named_by == NamedBy::Operator || self.lists(origin);
+        let listed = matches!(named_by, NamedBy::Operator | NamedBy::CredentialSource) || self.lists(origin);
         // An address of a cloud metadata service is allowed only if the operator wrote that IP address. A host name is
         // not enough, because whoever controls its DNS could point it there.
         if listed && (kind != AddressKind::Metadata || origin.address().is_some()) {

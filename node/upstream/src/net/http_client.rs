@@ -32,6 +32,8 @@ const HOP_HEADER: &str = "flotilla-hop";
 /// reused. Such bodies are usually error messages, which fit within this limit.
 const DISCARD_BYTES: usize = 16 << 10;
 const DISCARD_TIME: Duration = Duration::from_secs(1);
+/// The slowest upload that is not taken for a server that does not answer, in bytes per second.
+const MIN_UPLOAD_RATE: u64 = 32 << 10;
 
 pub(crate) struct HttpClient {
     connector: Connector,
@@ -151,7 +153,7 @@ impl HttpClient {
             headers.insert(HOP_HEADER, hops);
         }
         // A plain http request through a proxy uses the full URL. An https request goes through a tunnel instead.
-        let proxy = self.connector.proxies.of(origin).filter(|_| !origin.https);
+        let proxy = self.connector.proxy(origin, named_by).filter(|_| !origin.https);
         if let Some(authorization) = proxy.and_then(|proxy| proxy.authorization.clone()) {
             headers.insert(header::PROXY_AUTHORIZATION, authorization);
         }
@@ -174,7 +176,8 @@ impl HttpClient {
                     start(stream, peer, &self.tasks, &self.pool).await.map_err(|source| cut(&target, source))?
                 }
             };
-            let sent = timeout(self.head_timeout, async {
+            let sending = Duration::from_secs(content.len() as u64 / MIN_UPLOAD_RATE);
+            let sent = timeout(self.head_timeout + sending, async {
                 connection.sender.ready().await?;
                 connection.sender.send_request(request()).await
             });

@@ -31,6 +31,10 @@ impl UrlOrigin {
         self.host.parse().ok()
     }
 
+    pub(crate) fn is_loopback(&self) -> bool {
+        &*self.host == "localhost" || self.address().is_some_and(|address| address.to_canonical().is_loopback())
+    }
+
     fn has_non_default_port(&self) -> bool {
         self.port != if self.https { 443 } else { 80 }
     }

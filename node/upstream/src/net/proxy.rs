@@ -55,9 +55,7 @@ impl Proxies {
     /// proxy would connect to its own machine instead.
     pub(crate) fn of(&self, origin: &UrlOrigin) -> Option<&Arc<Proxy>> {
         let proxy = if origin.https { self.https.as_ref() } else { self.http.as_ref() }?;
-        let is_local = &*origin.host == "localhost"
-            || origin.host.ends_with(".localhost")
-            || origin.address().is_some_and(|address| address.to_canonical().is_loopback());
+        let is_local = origin.is_loopback() || origin.host.ends_with(".localhost");
         let direct = is_local || self.direct.iter().any(|direct| direct.matches(origin));
         (!direct).then_some(proxy)
     }

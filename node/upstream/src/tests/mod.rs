@@ -1,8 +1,10 @@
 //! Tests the upstream client against a scripted HTTP server on a local port.
 
 mod auth;
+mod aws;
 mod blob_checks;
 mod brief_faults;
+mod buckets;
 mod destinations;
 mod downloads;
 mod ecr;

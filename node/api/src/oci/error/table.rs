@@ -6,8 +6,8 @@ use flotilla_base::causes;
 use flotilla_oci::ErrorCode;
 use flotilla_registry::{Refusal, mapping::MappingError};
 use flotilla_service::{DisasterRecoveryError, Limit, Objection, ObjectionKind, PushError, ServiceError};
-use flotilla_transfer::TransferError;
-use flotilla_upstream::{BlockReason, UpstreamError};
+use flotilla_transfer::{CredentialError, OriginError, TransferError};
+use flotilla_upstream::{AuthFailure, BlockReason, UpstreamError};
 use http::{StatusCode, header};
 
 use super::{OciError, received_range};
@@ -71,7 +71,7 @@ impl OciError {
             E::Unavailable { retry_after } => unavailable("no-leader", *retry_after),
             E::Apart(apart) => from_dr_unavailable(*apart),
             E::Upstream(error) => from_upstream(error),
-            E::Origin(_) => bad_gateway("origin").hint("see the cache rule of this repository and its credential"),
+            E::Origin(error) => from_origin(error),
             E::Transfer(error) => from_transfer(error),
             // These errors come only from administrative calls or internal failures.
             E::UnsupportedUpstream(_)
@@ -296,7 +296,7 @@ fn from_transfer(error: &TransferError) -> OciError {
         TransferError::NotFound(_) => no_blob(),
         // The upstream sent wrong bytes, and is soon asked again unless it keeps doing that.
         TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(5)),
-        TransferError::Origin(_) => bad_gateway("origin"),
+        TransferError::Origin(error) => from_origin(error),
         TransferError::Lost(_) => {
             let text = "no reachable node has this blob";
             OciError::new(StatusCode::BAD_GATEWAY, ErrorCode::Unavailable, text)
@@ -305,6 +305,13 @@ fn from_transfer(error: &TransferError) -> OciError {
                     "flotilla status shows unreachable nodes; a blob that came through a cache rule can \
                      only be fetched again through that rule",
                 )
+                .retry_after(Duration::from_secs(5))
+        }
+        TransferError::Bucket(_) => {
+            let text = "no reachable node has this blob, and the bucket did not deliver it";
+            OciError::new(StatusCode::BAD_GATEWAY, ErrorCode::Unavailable, text)
+                .reason("bucket")
+                .hint("flotilla status shows the state of the bucket")
                 .retry_after(Duration::from_secs(5))
         }
         TransferError::Storage(_) => internal(),
@@ -325,6 +332,26 @@ fn from_transfer(error: &TransferError) -> OciError {
     }
 }
 
+/// Returns the error for a cache rule that cannot be used. Anonymous callers read it too, so it names no role or
+/// secret.
+fn from_origin(error: &OriginError) -> OciError {
+    let text = match error {
+        OriginError::Credential { source: CredentialError::RoleNotAllowed(_), .. } => {
+            "the cache rule has no secret, and aws.allowed_roles does not allow its role"
+        }
+        OriginError::Credential { source: CredentialError::RoleTooEarly, .. } => {
+            "the cache rule has no secret, and its role is not assumed until the cluster's upgrade is finished"
+        }
+        OriginError::Credential { source: CredentialError::Required(_), .. } => {
+            "the cache rule needs a secret or a role, because Amazon ECR allows no anonymous pulls"
+        }
+        _ => return bad_gateway("origin").hint("see the cache rule of this repository and its credential"),
+    };
+    let mut mapped = bad_gateway("origin").hint("`flotilla rule validate` gives details");
+    mapped.0.message = format!("{}: {text}", mapped.0.message);
+    mapped
+}
+
 fn from_upstream(error: &UpstreamError) -> OciError {
     let mut mapped = map_upstream_error(error);
     mapped.0.upstream_status = error.status();
@@ -335,6 +362,9 @@ fn map_upstream_error(error: &UpstreamError) -> OciError {
     use UpstreamError as E;
     match error {
         E::NotFound { .. } => no_manifest(),
+        E::Unauthorized { reason: reason @ (AuthFailure::RoleDenied | AuthFailure::NoAwsIdentity), .. } => {
+            OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, reason.to_string()).reason("upstream-denied")
+        }
         E::Unauthorized { .. } | E::Denied { .. } => upstream_denied(),
         E::Throttled { retry_after, .. } => {
             let text = "the upstream registry limits our rate";

@@ -2,12 +2,16 @@
 //! cause.
 
 use flotilla_base::causes;
-use flotilla_transfer::{OriginError, ResolvedOrigin};
-use flotilla_upstream::{BlockReason, HttpError, UpstreamError};
+use flotilla_transfer::{CredentialError, OriginError, ResolvedOrigin};
+use flotilla_upstream::{AuthFailure, BlockReason, HttpError, UpstreamError};
 
 /// Tests the connection to the upstream. It signs in with the rule's credential instead of reusing a cached token.
 pub(super) async fn probe_upstream(resolved: Result<ResolvedOrigin, OriginError>) -> Result<(), String> {
     let resolved = resolved.map_err(|error| match error {
+        OriginError::Credential {
+            source: source @ (CredentialError::RoleNotAllowed(_) | CredentialError::RoleTooEarly),
+            ..
+        } => format!("role: {source}"),
         OriginError::Credential { source, .. } => format!("secret: {source}"),
         error @ OriginError::NoRule(_) => format!("rule: {error}"),
     })?;
@@ -24,6 +28,7 @@ fn failed_step(error: &UpstreamError) -> &'static str {
             HttpError::Resolve { .. } => "resolve",
             HttpError::Connect { .. } | HttpError::ConnectTimeout { .. } => "connect",
             HttpError::Tls { .. } => "tls",
+            HttpError::AwsRole => "role",
             _ => "answer",
         },
         E::Blocked { reason, .. } => match reason {
@@ -39,6 +44,7 @@ fn failed_step(error: &UpstreamError) -> &'static str {
             }
         },
         E::Loop { .. } => "loop",
+        E::Unauthorized { reason: AuthFailure::RoleDenied | AuthFailure::NoAwsIdentity, .. } => "role",
         E::Unauthorized { .. } | E::Denied { .. } => "login",
         E::NotARegistry { .. } | E::Malformed { .. } | E::Status { .. } | E::NotFound { .. } => "not a registry",
         E::Throttled { .. } | E::Reserved { .. } | E::Busy { .. } | E::CircuitOpen { .. } => "throttled",

@@ -4,8 +4,9 @@
 use std::{env, ffi::OsString};
 
 use flotilla_base::Secret;
-use flotilla_upstream::UpstreamConfig;
 use url::Url;
+
+use crate::UpstreamConfig;
 
 /// The proxy settings from the usual environment variables. Lower-case names take precedence over upper-case ones.
 #[derive(Debug, Default)]
@@ -69,7 +70,7 @@ impl EnvironmentProxies {
     }
 
     /// Returns the warnings of [`Self::apply_defaults`], without changing `config`.
-    pub(super) fn warnings(self, config: &UpstreamConfig) -> Vec<String> {
+    pub fn warnings(self, config: &UpstreamConfig) -> Vec<String> {
         self.apply_defaults(&mut config.clone())
     }
 }
