@@ -3,6 +3,7 @@
 mod access;
 mod agents;
 mod api;
+mod bucket;
 mod clients;
 mod cluster;
 mod console;

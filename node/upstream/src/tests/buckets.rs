@@ -127,9 +127,11 @@ async fn a_server_that_does_not_answer_is_asked_once() {
 
 #[tokio::test]
 async fn a_download_continues_after_any_number_of_cuts_and_is_no_upstream_traffic() {
-    let server = Server::start(|request| match request.range_start().unwrap_or(0) {
-        ..6000 => object(request, &blob(7000)).close_at(1000),
-        _ => object(request, &blob(7000)),
+    let server = Server::start(|request| {
+        let mut request = request.clone();
+        request.headers.entry("range".to_owned()).and_modify(|range| *range = range.replace("-6999", "-"));
+        let reply = object(&request, &blob(7000));
+        if request.range_start() < Some(6000) { reply.close_at(1000) } else { reply }
     })
     .await;
     let mut registry = Registry::default();

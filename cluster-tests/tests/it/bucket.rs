@@ -1,0 +1,7 @@
+//! Object storage: the client against real servers, and clusters that keep their blobs in MinIO.
+
+mod capacity;
+mod client;
+mod fixture;
+mod objects;
+mod switching;
