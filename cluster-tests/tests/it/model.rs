@@ -4,6 +4,7 @@
 //! A new feature joins with a variant of [`plan::Operation`], its rule in [`reference`], its requests in
 //! [`operations`], and whatever it promises in [`compare`].
 
+mod bucket;
 mod catalogue;
 mod client;
 mod compare;
@@ -38,6 +39,11 @@ fn three_nodes_behave_like_the_model() {
 #[test]
 fn two_regions_behave_like_the_model() {
     assert_passes(383);
+}
+
+#[test]
+fn a_cluster_with_a_bucket_behaves_like_the_model() {
+    assert_passes(plan::BUCKET_SEEDS);
 }
 
 /// Runs a short seed. The seeds in CI were chosen to cover a clock jump, a promotion and a rollback between them, so

@@ -18,6 +18,8 @@ pub type Attempt<T = ()> = Result<T, String>;
 pub struct Node {
     pub aws: Aws,
     pub credentials: PathBuf,
+    /// The environment variables with which commands reach the bucket.
+    pub variables: Vec<(&'static str, String)>,
     /// How long a request may take.
     pub patience: Duration,
 }
@@ -57,6 +59,7 @@ impl Node {
         let mut command = Command::new("timeout");
         command.arg((4 * self.patience.as_secs()).to_string()).arg(crate::FLOTILLA).args(line.split(' '));
         command.env("FLOTILLA_ENDPOINT", format!("http://{}", self.aws.client.address())).env_remove("AWS_PROFILE");
+        command.envs(self.variables.clone());
         let output = command.env("AWS_SHARED_CREDENTIALS_FILE", &self.credentials).output().unwrap();
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         ensure(output.status.success(), || format!("flotilla {line}: {}: {out}{err}", output.status))?;

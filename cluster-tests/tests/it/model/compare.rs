@@ -98,14 +98,27 @@ pub fn pull(node: &Node, model: &Model<'_>, repository: RepositoryId, item: Item
     }
 }
 
-/// Compares what the disks hold: enough copies of pushed blobs, the replicas, and no plain text of encrypted blobs.
+pub fn pushed_blobs<'a>(model: &'a Model<'_>) -> impl Iterator<Item = &'a Content> {
+    let pushed = model.state.held().map(|(_, item)| &model.catalogue.items[item]).filter(|item| !item.is_upstream());
+    pushed.flat_map(|item| &item.image.blobs)
+}
+
+/// Compares what the disks and the bucket hold: enough copies of pushed blobs, the replicas, and no plain text of
+/// encrypted blobs.
 pub fn disks(site: &Site<'_>, model: &Model<'_>) -> Attempt {
     let (files, items) = (Files::of(site), &model.catalogue.items);
-    let pushed = model.state.held().map(|(_, item)| &items[item]).filter(|item| !item.is_upstream());
-    for blob in pushed.flat_map(|item| &item.image.blobs) {
+    for blob in pushed_blobs(model) {
         let holders = files.holders(blob);
         let is_enough = holders.len() >= site.machines.len().min(2);
-        ensure(is_enough, || format!("only the nodes {holders:?} have the pushed blob {}", blob.digest()))?;
+        let on_disks =
+            ensure(is_enough, || format!("only the nodes {holders:?} have the pushed blob {}", blob.digest()));
+        match &site.bucket {
+            Some(bucket) if !model.can_move_blobs() => {
+                on_disks.or_else(|error| ensure(!bucket.objects_of(blob).is_empty(), || error))?;
+            }
+            Some(bucket) if model.is_bucket_on => bucket.holds(model, blob)?,
+            _ => on_disks?,
+        }
     }
     for item in model.replicated() {
         let is_there = items[item].image.blobs.iter().all(|blob| files.holders(blob).contains(&FAR_NODE));

@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::json;
 
 use super::{
+    bucket::Bucket,
     client::{done_if, ensure},
     plan::{Fault, Outage, Target},
     site::{DISK_SIZE, Site, eventually},
@@ -62,6 +63,14 @@ impl Trouble {
                 Target::AllNodes => site.all_nodes(),
             },
             Fault::DeadDisk(node) | Fault::Promotion(node) => vec![node],
+            Fault::BucketOutage => {
+                site.bucket.iter_mut().for_each(|bucket| bucket.server.stop());
+                Vec::new()
+            }
+            Fault::DamagedObjects => {
+                site.bucket.iter().for_each(Bucket::damage_objects);
+                Vec::new()
+            }
             Fault::Outage(outage) => {
                 site.upstreams.iter_mut().for_each(|upstream| match outage {
                     Outage::Off => upstream.off(),
@@ -106,6 +115,10 @@ impl Trouble {
         }
         match fault {
             Fault::Outage(Outage::Off) => site.upstreams.iter_mut().for_each(upstream::Upstream::on),
+            Fault::BucketOutage => site.bucket.iter_mut().for_each(|bucket| bucket.server.start()),
+            Fault::DamagedObjects => {
+                site.all_nodes().into_iter().for_each(|node| _ = eventually(|| site.node(node).run("scrub --wait")));
+            }
             _ => site.upstreams.iter().for_each(upstream::Upstream::heal),
         }
         site.settle();
@@ -150,7 +163,7 @@ fn afflict(site: &mut Site<'_>, node: usize, fault: Fault) -> Option<Process> {
             eventually(|| site.node(node).run(&format!("cache evict --to 0% --node {}", site.machines[node].name)));
             kill(site, node);
         }
-        Fault::Outage(_) => {}
+        Fault::Outage(_) | Fault::BucketOutage | Fault::DamagedObjects => {}
     }
     None
 }

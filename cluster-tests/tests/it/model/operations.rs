@@ -13,7 +13,7 @@ use super::{
     catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
     compare,
-    plan::{Hiccup, Operation},
+    plan::{FAR_NODE, Hiccup, Operation},
     reference::{KeyState, Model, Verdict},
     site::{FAR_REGION, LOGIN, PRIVATE_HOST, Site, eventually},
 };
@@ -132,7 +132,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         }
         O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
         O::Collect => collect(site, node),
-        O::Evict => run("cache evict --to 0%".to_owned()),
+        O::Evict => evict(site, node, model),
         O::Gate { repository, is_on } => run(match (REPOSITORIES[repository].is_private, is_on) {
             // The gate of a prefix also refuses unchecked images. The clean items have no list of packages.
             (true, true) => "repository gate private/ --severity high --accept unsupported".to_owned(),
@@ -167,10 +167,14 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::Backup { keep } => {
             let folder = site.back_up(node, keep)?;
             // Earlier backups keep their plain files.
-            if keep == 1 { compare::encryption(model, &[folder]) } else { Ok(()) }
+            folder.filter(|_| keep == 1).map_or(Ok(()), |folder| compare::encryption(model, &[folder]))
         }
         O::Restore => {
             site.restore();
+            Ok(())
+        }
+        O::SetBucket { is_on } => {
+            site.set_bucket(is_on);
             Ok(())
         }
         O::Drain { node } => {
@@ -220,16 +224,37 @@ fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
     node.ecr("DeleteLifecyclePolicy", &json!({"repositoryName": repository})).map(drop)
 }
 
-/// Uploads a blob that no image names, and waits until no disk has it.
+/// Evicts all that can be evicted. With a bucket, that must include the pushed blobs of the home region.
+fn evict(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
+    node.run("cache evict --to 0%")?;
+    if !model.is_bucket_on || !model.can_move_blobs() {
+        return Ok(());
+    }
+    let files = compare::Files::of(site);
+    compare::pushed_blobs(model).try_for_each(|blob| {
+        let holders = files.holders(blob);
+        ensure(holders.iter().all(|node| *node == FAR_NODE), || format!("{holders:?} keep {}", blob.digest()))
+    })
+}
+
+/// Uploads a blob that no image names, and waits until no disk has it. A bucket that is on must not keep it either.
 fn collect(site: &Site<'_>, node: &Node) -> Attempt {
     let unused = Content::from_bytes(format!("{:?}", std::time::Instant::now()));
     upload(&node.root(), SCRATCH, &unused, None)?;
+    // Grace periods run in state time, which an idle cluster advances only once a minute.
+    let tick =
+        || node.ecr("PutImageTagMutability", &json!({"repositoryName": SCRATCH, "imageTagMutability": "MUTABLE"}));
     eventually(|| {
-        // Grace periods run in state time, which an idle cluster advances only once a minute.
-        node.ecr("PutImageTagMutability", &json!({"repositoryName": SCRATCH, "imageTagMutability": "MUTABLE"}))?;
+        tick()?;
         let holders = compare::Files::of(site).holders(&unused);
         ensure(holders.is_empty(), || format!("the nodes {holders:?} have not collected {}", unused.digest()))
     });
+    if let Some(bucket) = site.bucket.as_ref().filter(|bucket| bucket.is_on) {
+        eventually(|| {
+            tick()?;
+            ensure(bucket.objects_of(&unused).is_empty(), || format!("no sweep has deleted {}", unused.digest()))
+        });
+    }
     Ok(())
 }
 

@@ -10,6 +10,9 @@ use super::{
 /// The number of tags that users choose from. There are few, so that they often move.
 const TAGS: u64 = 5;
 
+/// The first seed whose cluster has a bucket.
+pub const BUCKET_SEEDS: u64 = 1_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     OneNode,
@@ -118,6 +121,10 @@ pub enum Operation {
     Drain {
         node: usize,
     },
+    /// Turns the bucket on or off, by restarting one node after another.
+    SetBucket {
+        is_on: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -159,6 +166,9 @@ pub enum Fault {
     Outage(Outage),
     /// The node is off while the others go on. At the end they are lost, it is promoted, and they return.
     Promotion(usize),
+    BucketOutage,
+    /// One byte of every object changes for good. A scrub follows.
+    DamagedObjects,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,7 +202,7 @@ impl Plan {
     pub fn new(seed: u64, length: usize) -> Self {
         let layout = [Layout::OneNode, Layout::ThreeNodes, Layout::TwoRegions][(seed % 3) as usize];
         let catalogue = Catalogue::new(seed);
-        let mut model = Model::new(&catalogue, layout);
+        let mut model = Model::new(&catalogue, layout, seed >= BUCKET_SEEDS);
         let mut chooser = Chooser::new(seed, layout);
         let mut steps = Vec::new();
         while steps.len() < length || model.fault.is_some() {
@@ -205,6 +215,10 @@ impl Plan {
             }
         }
         Self { seed, layout, steps }
+    }
+
+    pub fn has_bucket(&self) -> bool {
+        self.seed >= BUCKET_SEEDS
     }
 }
 
@@ -304,6 +318,14 @@ const FAULTS: &[Propose<Fault>] = &[
     |it, _| Fault::Promotion(it.layout.nodes() - 1),
 ];
 
+/// What seeds with a bucket propose in addition.
+const BUCKET_OPERATIONS: &[Propose<Vec<Operation>>] = &[
+    |_, _| vec![Operation::Evict],
+    |_, model| vec![Operation::SetBucket { is_on: !model.is_bucket_on }],
+    |_, _| vec![Operation::SetBucket { is_on: true }],
+];
+const BUCKET_FAULTS: &[Propose<Fault>] = &[|_, _| Fault::BucketOutage, |_, _| Fault::DamagedObjects];
+
 impl Chooser {
     fn new(seed: u64, layout: Layout) -> Self {
         let mut rng = Rng::new(!seed);
@@ -311,8 +333,12 @@ impl Chooser {
         repositories.extend((0..REPOSITORIES.len()).filter(|_| rng.chance(0.3)));
         // Every seed pushes.
         let favoured = OPERATIONS.iter().enumerate().filter(|(at, _)| *at == 0 || rng.chance(0.7));
-        let operations = favoured.flat_map(|(_, (weight, propose))| vec![*propose; *weight]).collect();
-        let faults = (0..5).map(|_| FAULTS[rng.below(FAULTS.len() as u64) as usize]).collect();
+        let mut operations: Vec<_> = favoured.flat_map(|(_, (weight, propose))| vec![*propose; *weight]).collect();
+        let mut faults: Vec<_> = (0..5).map(|_| FAULTS[rng.below(FAULTS.len() as u64) as usize]).collect();
+        if seed >= BUCKET_SEEDS {
+            operations.extend(BUCKET_OPERATIONS);
+            faults.extend(BUCKET_FAULTS);
+        }
         Self { rng, layout, repositories, operations, faults }
     }
 

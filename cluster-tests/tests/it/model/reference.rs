@@ -56,6 +56,9 @@ pub struct Model<'a> {
     pub layout: Layout,
     pub state: State,
     pub fault: Option<Fault>,
+    pub is_bucket_on: bool,
+    /// Whether some blobs may be only in the bucket.
+    needs_bucket: bool,
     newest_backup: Option<State>,
     /// The state to which the cluster returns when the fault ends, if that makes all later changes void.
     before_void_changes: Option<State>,
@@ -77,13 +80,27 @@ impl State {
 }
 
 impl<'a> Model<'a> {
-    pub fn new(catalogue: &'a Catalogue, layout: Layout) -> Self {
-        Self { catalogue, layout, state: State::default(), fault: None, newest_backup: None, before_void_changes: None }
+    pub fn new(catalogue: &'a Catalogue, layout: Layout, is_bucket_on: bool) -> Self {
+        Self {
+            catalogue,
+            layout,
+            state: State::default(),
+            fault: None,
+            is_bucket_on,
+            needs_bucket: false,
+            newest_backup: None,
+            before_void_changes: None,
+        }
     }
 
     /// Returns whether the end of the current fault will undo the changes that are made now.
     pub fn changes_are_void(&self) -> bool {
         self.before_void_changes.is_some()
+    }
+
+    /// Returns whether every blob can move between the disks and the bucket, which may need its key.
+    pub fn can_move_blobs(&self) -> bool {
+        self.state.keys.iter().all(|key| *key == KeyState::Enabled)
     }
 
     pub fn verdict(&self, repository: RepositoryId, item: ItemId) -> Verdict {
@@ -144,6 +161,12 @@ impl<'a> Model<'a> {
         };
         match step {
             Step::Do(operation) => self.fault_allows(operation) && self.state_allows(operation),
+            // Without the bucket's objects, only the disks can serve. A backup may name objects too.
+            Step::Break(fault @ (Fault::BucketOutage | Fault::DamagedObjects)) => {
+                let is_harmless =
+                    *fault == Fault::BucketOutage || self.newest_backup.is_none() && self.can_move_blobs();
+                self.fault.is_none() && self.is_bucket_on && !self.needs_bucket && is_harmless
+            }
             Step::Break(fault) => {
                 self.fault.is_none() && (self.layout != Layout::OneNode || !needs_other_nodes(*fault))
             }
@@ -164,7 +187,10 @@ impl<'a> Model<'a> {
             {
                 false
             }
-            O::Restore | O::Drain { .. } | O::Evict | O::Gate { is_on: true, .. } => false,
+            O::Restore | O::Drain { .. } | O::Evict | O::Gate { is_on: true, .. } | O::SetBucket { .. } => false,
+            O::Backup { .. } | O::SetKey { .. } if matches!(fault, Fault::BucketOutage | Fault::DamagedObjects) => {
+                false
+            }
             // This waits for all disks.
             O::Collect => matches!(fault, Fault::RollBack(_) | Fault::Outage(_)),
             // The lost side may collect the only copies of an image whose deletion is void.
@@ -223,6 +249,7 @@ impl<'a> Model<'a> {
             }
             O::Restore => self.newest_backup.is_some(),
             O::Drain { .. } => self.layout != Layout::OneNode,
+            O::SetBucket { is_on } => is_on != self.is_bucket_on,
             O::Collect | O::Evict | O::SetKey { .. } | O::RotateClusterKey | O::SetAes256 { .. } | O::Backup { .. } => {
                 true
             }
@@ -230,6 +257,12 @@ impl<'a> Model<'a> {
     }
 
     pub fn apply(&mut self, step: &Step) {
+        // The disks are a cache of the bucket, so no node has to replace the copies that these steps remove.
+        self.needs_bucket |= matches!(
+            step,
+            Step::Do(Operation::Evict | Operation::Restore | Operation::Drain { .. })
+                | Step::Break(Fault::DeadDisk(_) | Fault::DamagedBlobs(_) | Fault::RollBack(_) | Fault::Promotion(_))
+        );
         match step {
             Step::Do(operation) => self.perform(operation),
             Step::Break(fault) => {
@@ -296,6 +329,10 @@ impl<'a> Model<'a> {
                 self.state.keys =
                     self.state.keys.map(|key| if key == KeyState::Enabled { key } else { KeyState::Disabled });
                 self.state.repositories.iter_mut().for_each(|contents| contents.replicated.clear());
+            }
+            O::SetBucket { is_on } => {
+                self.is_bucket_on = is_on;
+                self.needs_bucket &= !(is_on && self.can_move_blobs());
             }
             O::Evict | O::RotateKey { .. } | O::RotateClusterKey | O::Drain { .. } => {}
         }

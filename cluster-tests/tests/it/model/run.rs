@@ -51,7 +51,7 @@ pub fn run(tools: &Tools, plan: &Plan) -> Outcome {
     let mut done = Plan { steps: Vec::new(), ..plan.clone() };
     let ran = catch_unwind(AssertUnwindSafe(|| {
         let catalogue = Catalogue::new(plan.seed);
-        let (model, mut site) = (Model::new(&catalogue, plan.layout), Site::start(tools, plan));
+        let (model, mut site) = (Model::new(&catalogue, plan.layout, plan.has_bucket()), Site::start(tools, plan));
         operations::prepare(&mut site, &model);
         let mut run = Run { trouble: None, site, model, rng: Rng::new(plan.seed), done: &mut done.steps };
         plan.steps.iter().for_each(|step| run.step(step));

@@ -11,7 +11,7 @@ use std::{
 use cluster_tests::{
     Agent, Flotilla, Upstream,
     aws::Aws,
-    clients::{Tool, Trivy, find, is_root, required},
+    clients::{Tool, Trivy, find, installed, is_root, required},
     ports, process,
     upstream::Auth,
 };
@@ -19,6 +19,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::{
+    bucket::Bucket,
     client::{Attempt, Node, done_if, ensure, send},
     plan::{FAR_NODE, Fault, Operation, Plan, Step},
 };
@@ -48,6 +49,7 @@ impl Tools {
         let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
         let faketime =
             folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.exists());
+        required(installed("minio"), "minio")?;
         Some(Self {
             strace: required(find("strace"), "strace")?,
             faketime: required(faketime, "libfaketime")?,
@@ -83,11 +85,13 @@ pub struct Site<'a> {
     agents: Vec<Agent>,
     /// The public upstream and the private one.
     pub upstreams: [Upstream; 2],
+    pub bucket: Option<Bucket>,
     /// The ARNs of the KMS keys.
     pub keys: Vec<String>,
     /// The number of restores so far. Each cluster has a backup folder of its own.
     restores: usize,
-    newest_backup: PathBuf,
+    /// The folder or URL of the newest backup.
+    newest_backup: String,
     root: Option<Aws>,
     pub scans: bool,
     fakes_clocks: bool,
@@ -128,9 +132,10 @@ impl<'a> Site<'a> {
             agents: machines.iter().map(agent).collect(),
             machines,
             upstreams: [Upstream::start(), Upstream::with_auth(Auth::Basic { user, password })],
+            bucket: plan.has_bucket().then(|| Bucket::start(plan.seed)),
             keys: Vec::new(),
             restores: 0,
-            newest_backup: PathBuf::new(),
+            newest_backup: String::new(),
             root: None,
             scans: plan.steps.iter().any(|step| matches!(step, Step::Do(Operation::Gate { .. }))),
             fakes_clocks: plan.steps.iter().any(|step| matches!(step, Step::Break(Fault::ClockJump { .. }))),
@@ -154,7 +159,8 @@ impl<'a> Site<'a> {
     pub fn node(&self, node: usize) -> Node {
         let client = cluster_tests::Client::new(&format!("http://{}", self.machines[node].http));
         let aws = Aws { client, ..self.root.clone().unwrap() };
-        Node { aws, credentials: self.path("credentials"), patience: PATIENCE }
+        let variables = self.bucket.iter().flat_map(|bucket| bucket.server.variables_apart()).collect();
+        Node { aws, credentials: self.path("credentials"), variables, patience: PATIENCE }
     }
 
     /// Returns a connection that reaches `node` through its agent. It serves only pulls.
@@ -186,6 +192,7 @@ impl<'a> Site<'a> {
         let (name, region) = (&self.machines[node].name, if node == FAR_NODE { FAR_REGION } else { "us-east-1" });
         let ([public, private], scans, trivy) =
             (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
+        let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
         let text = format!(
             "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
@@ -193,7 +200,7 @@ impl<'a> Site<'a> {
              [collection]\ngrace_seconds = 10\nevery_seconds = 2\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
              [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
-             [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n"
+             [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n{bucket}"
         );
         self.write_private(&format!("{}.toml", http.port()), &text)
     }
@@ -273,22 +280,32 @@ impl<'a> Site<'a> {
         self.settle();
     }
 
-    /// Makes a backup through `node`, and returns its folder.
-    pub fn back_up(&mut self, node: &Node, keep: usize) -> Attempt<PathBuf> {
-        let folder = self.path(&format!("backups-{}", self.restores));
-        let (to, passphrase) = (folder.display(), self.path("passphrase"));
+    /// Changes the configuration, and restarts one node after another.
+    pub fn set_bucket(&mut self, is_on: bool) {
+        self.bucket.iter_mut().for_each(|bucket| bucket.is_on = is_on);
+        for node in self.all_nodes() {
+            self.machines[node].process.iter_mut().for_each(Flotilla::kill);
+            self.settle();
+        }
+    }
+
+    /// Makes a backup through `node`, and returns its folder unless it is in the bucket.
+    pub fn back_up(&mut self, node: &Node, keep: usize) -> Attempt<Option<PathBuf>> {
+        let name = format!("backups-{}", self.restores);
+        let (folder, in_bucket) = (self.path(&name), self.bucket.as_ref().and_then(|bucket| bucket.backup_url(&name)));
+        let (to, passphrase) = (in_bucket.clone().unwrap_or(folder.display().to_string()), self.path("passphrase"));
         node.run(&format!("backup --to {to} --passphrase-file {} --keep {keep}", passphrase.display()))?;
         node.run(&format!("backup verify {to}")).expect("a finished backup is whole");
-        self.newest_backup.clone_from(&folder);
-        Ok(folder)
+        self.newest_backup = to;
+        Ok(in_bucket.is_none().then_some(folder))
     }
 
     /// Replaces the cluster by a new one, which is restored from the newest backup.
     pub fn restore(&mut self) {
         self.machines.iter_mut().for_each(Machine::empty);
         self.restores += 1;
-        let paths = [self.newest_backup.clone(), self.path("passphrase"), self.machines[0].data()];
-        let [from, passphrase, data] = paths.each_ref().map(|path| path.display());
+        let paths = [self.path("passphrase"), self.machines[0].data()];
+        let (from, [passphrase, data]) = (&self.newest_backup, paths.each_ref().map(|path| path.display()));
         let line = format!("restore --from {from} --passphrase-file {passphrase} --data {data} --name n1 --zone n1");
         self.node(0).run(&line).expect("a finished backup can be restored");
         self.start_stopped(&[0]);
