@@ -2,6 +2,7 @@
 //! bytes of blobs come from elsewhere.
 
 mod blobs;
+mod clients;
 mod endpoints;
 mod server;
 
