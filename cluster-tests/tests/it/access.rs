@@ -5,6 +5,7 @@ pub(crate) mod attacks;
 pub(crate) mod links;
 pub(crate) mod rate_limits;
 pub(crate) mod robots;
+pub(crate) mod root_keys;
 pub(crate) mod secrets;
 pub(crate) mod sign_in;
 pub(crate) mod upstream_credentials;

@@ -4,6 +4,7 @@ pub(crate) mod added_hosts;
 pub(crate) mod admission;
 pub(crate) mod any_node;
 pub(crate) mod bootstrap;
+pub(crate) mod client_ca;
 pub(crate) mod collection;
 pub(crate) mod dev;
 pub(crate) mod fill_once;

@@ -6,6 +6,7 @@
 //! `docs/protocols.md#connections`.
 
 mod http;
+pub(crate) mod http_rotation;
 
 use std::sync::Arc;
 

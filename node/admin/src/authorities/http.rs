@@ -11,9 +11,9 @@ use flotilla_registry::{
     document::{HTTP_AUTHORITY_PURPOSE, HttpAuthority},
 };
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::Op;
+use flotilla_state::{Op, View};
 
-use super::Authorities;
+use super::{Authorities, http_rotation::next_authority};
 
 /// How far in the past the validity of the authority's certificate begins.
 ///
@@ -30,19 +30,42 @@ impl Authorities {
     /// - `Unavailable` if the authority cannot be created, because there is no leader or this node's clock is wrong.
     /// - `Decrypt` if this node does not have the cluster's newest encryption key yet.
     pub async fn certify_server(&self, names: Vec<String>) -> Result<ServerCertificate, ServiceError> {
-        let stored = self.http_authority().await?;
-        let key = self.keyring.decrypt(HTTP_AUTHORITY_PURPOSE, &stored.key);
-        let key = key.map_err(|error| ServiceError::Decrypt(error.to_string()))?;
-        let authority = ServerAuthority::open(&stored.certificate, &key).map_err(ServiceError::Authority)?;
+        let authority = self.open_http_authority(&self.http_authority().await?)?;
         authority.issue(names, self.serial(), self.host.clock.now()).map_err(ServiceError::Authority)
     }
 
-    /// Returns the certificate that clients have to trust, in PEM. Creates the authority if no node has needed it yet.
+    /// Returns the certificate, in DER, of the authority that [`Authorities::certify_server`] uses, if there is one.
+    pub fn http_issuer(&self) -> Option<Vec<u8>> {
+        issuer(&self.view.load()).map(<[u8]>::to_vec)
+    }
+
+    /// Waits until [`Authorities::http_issuer`] differs from `known`. Cancel safe.
+    pub async fn http_issuer_changed(&self, known: Option<&[u8]>) {
+        if self.view.clone().wait_until(|view| issuer(view) != known).await.is_none() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns the certificates that clients have to trust, in PEM: the authority's, and during a rotation the next
+    /// one's. Creates the authority if no node has needed it yet.
     ///
     /// # Errors
     /// `Unavailable` if the authority has to be created while there is no leader.
     pub async fn export_http_authority(&self, _: Permit<'_>) -> Result<String, ServiceError> {
-        Ok(certificate_pem(&self.http_authority().await?.certificate))
+        // A node that lags might leave out the next authority. Without a leader, its own state is the best answer.
+        if !self.proposer.is_isolated() {
+            let _ = self.proposer.barrier().await;
+        }
+        self.http_authority().await?;
+        let view = self.view.load();
+        let next = next_authority(&view).map(|next| next.certificate.as_slice());
+        Ok(issuer(&view).into_iter().chain(next).map(certificate_pem).collect())
+    }
+
+    pub(super) fn open_http_authority(&self, stored: &HttpAuthority) -> Result<ServerAuthority, ServiceError> {
+        let key = self.keyring.decrypt(HTTP_AUTHORITY_PURPOSE, &stored.key);
+        let key = key.map_err(|error| ServiceError::Decrypt(error.to_string()))?;
+        ServerAuthority::open(&stored.certificate, &key).map_err(ServiceError::Authority)
     }
 
     async fn http_authority(&self) -> Result<HttpAuthority, ServiceError> {
@@ -55,20 +78,7 @@ impl Authorities {
         if let Some(stored) = stored() {
             return Ok(stored);
         }
-        let cluster = self.view.load().meta.cluster;
-        let cluster =
-            cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
-        self.proposer.check_clock()?;
-        // Check that this node has the current cluster key, by decrypting with it. A node that missed a rotation would
-        // encrypt the new authority with an old key. The other nodes have dropped that key, so they could never decrypt
-        // the authority.
-        if self.view.load().cluster.trusted().next().is_some() {
-            self.decrypt_newest()?;
-        }
-        let valid_from = Timestamp(self.host.clock.now().0.saturating_sub(BACKDATE_MS));
-        let generated = ServerAuthority::create(cluster, valid_from).map_err(ServiceError::Authority)?;
-        let key = self.keyring.encrypt(HTTP_AUTHORITY_PURPOSE, generated.key().expose());
-        let authority = HttpAuthority { certificate: generated.certificate().to_vec(), key };
+        let authority = self.generate_http_authority()?;
         let op = Op::PutDocument { expect_revision: 0, document: Box::new(authority.into()) };
         match self.proposer.propose_as_node(op).await {
             Ok(_) => tracing::info!(
@@ -82,4 +92,25 @@ impl Authorities {
         }
         stored().ok_or(ServiceError::Unexpected("reading the newly created authority"))
     }
+
+    pub(super) fn generate_http_authority(&self) -> Result<HttpAuthority, ServiceError> {
+        let cluster = self.view.load().meta.cluster;
+        let cluster =
+            cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
+        self.proposer.check_clock()?;
+        // Check that this node has the current cluster key, by decrypting with it. A node that missed a rotation would
+        // encrypt the new authority with an old key. The other nodes have dropped that key, so they could never decrypt
+        // the authority.
+        if self.view.load().cluster.trusted().next().is_some() {
+            self.decrypt_newest()?;
+        }
+        let valid_from = Timestamp(self.host.clock.now().0.saturating_sub(BACKDATE_MS));
+        let generated = ServerAuthority::create(cluster, valid_from).map_err(ServiceError::Authority)?;
+        let key = self.keyring.encrypt(HTTP_AUTHORITY_PURPOSE, generated.key().expose());
+        Ok(HttpAuthority { certificate: generated.certificate().to_vec(), key })
+    }
+}
+
+fn issuer(view: &View) -> Option<&[u8]> {
+    view.documents.only::<HttpAuthority>().map(|authority| authority.certificate.as_slice())
 }

@@ -15,7 +15,7 @@ use flotilla_peer::{Health, Peers};
 use flotilla_registry::{
     Refusal,
     access::AccessKey,
-    document::{DocumentId, HttpAuthority},
+    document::{DocumentId, HttpAuthority, NextHttpAuthority},
     event::{Connection, EventRule},
     kms::KmsKey,
     secret,
@@ -26,7 +26,7 @@ use flotilla_state::{Op, View};
 use tokio::sync::Semaphore;
 
 use super::{Joining, NodeView, Nodes, keys::KeyChange, report::name_of, run_detached};
-use crate::{Authorities, sha256::sha256};
+use crate::{Authorities, authorities::http_rotation::next_authority, sha256::sha256};
 
 /// Maximum attempts to re-encrypt a value that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 4;
@@ -150,6 +150,11 @@ impl Rotation {
                             secret on all other nodes, do so now, and repeat this command";
                 warnings.push(text.to_owned());
             }
+            if rotation.authorities.http_issuer().is_some() {
+                let text = "the node could decrypt the key of the client CA: replace that CA, beginning with \
+                            `flotilla ca rotate --clients` even if you had begun before";
+                warnings.push(text.to_owned());
+            }
             let renewed = rotation.rotate_after_compromise(permit).await;
             if let Err(error) = &renewed {
                 let error = causes(error);
@@ -173,6 +178,10 @@ impl Rotation {
         let mut exposed = self.exposed()?;
         self.revoke_pending_joins(permit, &mut exposed).await?;
         let rotation = self.replace_key(permit, true).await?;
+        // The node may know the key of the next authority for clients too, so that one must never come into use.
+        if next_authority(&self.view.load()).is_some() {
+            self.authorities.cancel_http_rotation(permit).await?;
+        }
         // Revoke the join tokens a second time. The compromised node may have created one just before its removal, and
         // that token may have been committed only after the first call.
         self.revoke_pending_joins(permit, &mut exposed).await?;
@@ -251,8 +260,9 @@ impl Rotation {
         let rules = view.documents.all::<EventRule>().map(|(_, rule)| DocumentId::of::<EventRule>(rule.name.clone()));
         let connections = view.documents.all::<Connection>().map(|(record, _)| record.document.id());
         let keys = view.documents.all::<KmsKey>().map(|(record, _)| record.document.id());
-        let encrypted: Vec<DocumentId> =
-            rules.chain(connections).chain(keys).chain([DocumentId::of::<HttpAuthority>("")]).collect();
+        // The next authority comes first, because it may be copied over the current one at any moment.
+        let authorities = [DocumentId::of::<NextHttpAuthority>(""), DocumentId::of::<HttpAuthority>("")];
+        let encrypted: Vec<DocumentId> = rules.chain(connections).chain(keys).chain(authorities).collect();
         let mut reencrypted = 0;
         for document in encrypted {
             reencrypted += u64::from(self.reencrypt_document(permit, &document, id).await?);

@@ -2,7 +2,17 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use flotilla_aws::flotilla::{ExportHttpAuthority, ExportHttpAuthorityInput, RotateClusterKey, RotateClusterKeyInput};
+use flotilla_aws::flotilla::{
+    CancelHttpAuthorityRotation, ExportHttpAuthority, ExportHttpAuthorityInput, FinishHttpAuthorityRotation,
+    HttpAuthorityRotationInput, RotateClusterKey, RotateClusterKeyInput, StartHttpAuthorityRotation,
+};
+use flotilla_registry::{
+    access::PrincipalArn,
+    document::{DocumentId, HttpAuthority, NextHttpAuthority},
+};
+use flotilla_runtime::Host;
+use flotilla_service::AccessConfig;
+use flotilla_state::Op;
 use prometheus_client::registry::Registry;
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject};
@@ -17,6 +27,7 @@ use crate::{AppState, BoundListeners, HttpConfig, ListenersConfig, Server, TlsCo
 
 /// A timeout that is only reached if something is broken.
 const DEADLINE: Duration = Duration::from_secs(60);
+const STEP: &HttpAuthorityRotationInput = &HttpAuthorityRotationInput {};
 
 fn tls_listeners(name: &str) -> ListenersConfig {
     let http = HttpConfig {
@@ -98,4 +109,63 @@ async fn the_http_authority_survives_cluster_key_rotation() {
     assert_eq!(export(&world).await, before);
     let (to, _server) = open(&world, "registry.example").await;
     until_served(to, "registry.example", &before).await;
+}
+
+#[tokio::test]
+async fn the_next_authority_survives_cluster_key_rotation() {
+    let world = World::new(false).await;
+    let (to, _server) = open(&world, "registry.example").await;
+    let old = export(&world).await;
+    world.call::<StartHttpAuthorityRotation>(STEP).await.unwrap();
+    let new = export(&world).await.strip_prefix(&old).unwrap().to_owned();
+    world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();
+    until_served(to, "registry.example", &old).await;
+    assert!(world.call::<FinishHttpAuthorityRotation>(STEP).await.unwrap().nodes_behind.is_empty());
+    until_served(to, "registry.example", &new).await;
+    assert_eq!(export(&world).await, new);
+}
+
+#[tokio::test]
+async fn a_cancelled_rotation_cannot_be_finished() {
+    let world = World::new(false).await;
+    let old = export(&world).await;
+    let started = world.call::<StartHttpAuthorityRotation>(STEP).await.unwrap();
+    for _ in 0..2 {
+        let cancelled = world.call::<CancelHttpAuthorityRotation>(STEP).await.unwrap();
+        assert_eq!((&cancelled.fingerprint, cancelled.next_fingerprint), (&started.fingerprint, None));
+    }
+    let refused = world.call::<FinishHttpAuthorityRotation>(STEP).await.unwrap_err();
+    assert!(refused.code == "ConflictException" && refused.message.contains("starts one"), "{refused:?}");
+    assert_eq!(export(&world).await, old);
+}
+
+#[tokio::test]
+async fn an_interrupted_finish_can_be_repeated_or_followed_by_a_start() {
+    let world = World::new(false).await;
+    export(&world).await;
+    let view = world.consensus.view();
+    let finish_halfway = async || {
+        let started = world.call::<StartHttpAuthorityRotation>(STEP).await.unwrap();
+        let documents = &view.load().documents;
+        let expect_revision = documents.record(&DocumentId::of::<HttpAuthority>("")).unwrap().revision;
+        let document = Box::new(documents.only::<NextHttpAuthority>().unwrap().authority.clone().into());
+        let op = Op::PutDocument { expect_revision, document };
+        world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
+        assert_eq!(export(&world).await.matches("-----BEGIN ").count(), 1);
+        started.next_fingerprint.unwrap()
+    };
+    let (first, second) = (finish_halfway().await, finish_halfway().await);
+    assert_ne!(first, second);
+    assert_eq!(world.call::<FinishHttpAuthorityRotation>(STEP).await.unwrap().fingerprint, second);
+    assert!(view.load().documents.only::<NextHttpAuthority>().is_none());
+}
+
+#[tokio::test]
+async fn a_rotation_needs_an_authority_and_level_13() {
+    let world = World::at_level(12, Host::system(), AccessConfig::default(), |listeners| listeners).await;
+    let refused = world.call::<StartHttpAuthorityRotation>(STEP).await.unwrap_err();
+    assert!(refused.message.contains("no client CA"), "{refused:?}");
+    export(&world).await;
+    let refused = world.call::<StartHttpAuthorityRotation>(STEP).await.unwrap_err();
+    assert!(refused.message.contains("flotilla upgrade finalize"), "{refused:?}");
 }

@@ -14,8 +14,21 @@ operation!(
 );
 operation!(
     /// Returns the certificate authority that clients must trust if `http.tls` is "internal". Creates the authority if
-    /// it does not exist yet.
+    /// it does not exist yet. During a rotation, returns the next authority too.
     Flotilla::ExportHttpAuthority(ExportHttpAuthorityInput) -> ExportHttpAuthorityOutput
+);
+operation!(
+    /// Creates the next authority for clients, unless there is one. The nodes do not use it yet.
+    Flotilla::StartHttpAuthorityRotation(HttpAuthorityRotationInput) -> HttpAuthorityRotationOutput
+);
+operation!(
+    /// Makes the nodes serve certificates of the next authority for clients, and deletes the old authority. Clients
+    /// that trust only the old one can no longer connect.
+    Flotilla::FinishHttpAuthorityRotation(HttpAuthorityRotationInput) -> HttpAuthorityRotationOutput
+);
+operation!(
+    /// Deletes the next authority for clients, if there is one.
+    Flotilla::CancelHttpAuthorityRotation(HttpAuthorityRotationInput) -> HttpAuthorityRotationOutput
 );
 
 shapes! {
@@ -44,7 +57,19 @@ shapes! {
     ExportHttpAuthorityInput {}
 
     ExportHttpAuthorityOutput {
-        /// The authority's certificate in PEM format.
+        /// The authority's certificate in PEM format. During a rotation, that of the next authority follows it.
         certificate: String,
+    }
+
+    HttpAuthorityRotationInput {}
+
+    HttpAuthorityRotationOutput {
+        /// The SHA-256 of the certificate of the authority that issues the nodes' certificates.
+        fingerprint: String,
+        /// The names of the nodes that have not confirmed the change. They apply it when they reach the others.
+        nodes_behind: Vec<String>,
+        +
+        /// The SHA-256 of the next authority's certificate. Absent unless a rotation is under way.
+        next_fingerprint: String,
     }
 }

@@ -1,19 +1,23 @@
-//! Commands for the certificate authorities of the nodes and for the cluster key that encrypts secrets.
+//! Commands for the cluster's certificate authorities, and for the cluster key that encrypts secrets.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use flotilla_aws::flotilla::{
-    ExportHttpAuthority, ExportHttpAuthorityInput, RotateAuthority, RotateAuthorityInput, RotateClusterKey,
-    RotateClusterKeyInput,
+    CancelHttpAuthorityRotation, ExportHttpAuthority, ExportHttpAuthorityInput, FinishHttpAuthorityRotation,
+    HttpAuthorityRotationInput, RotateAuthority, RotateAuthorityInput, RotateClusterKey, RotateClusterKeyInput,
+    StartHttpAuthorityRotation,
 };
+use flotilla_base::ByteLen;
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use crate::{
     error::CliError,
     files::{
-        atomic_file,
+        atomic_file, input,
         output_file::{OutputFile, is_special_file},
     },
+    options::ClientOptions,
     output::facts,
     session::{Report, Session},
     settings::Environment,
@@ -21,13 +25,25 @@ use crate::{
 
 /// File mode of an exported certificate, which is world-readable.
 const MODE: u32 = 0o644;
+const CA_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum CaCommand {
     /// Create a new certificate authority for the nodes. Once all nodes have new certificates, run this again to retire
-    /// the old authority
-    Rotate,
-    /// Print the certificate authority (PEM) that clients have to trust if http.tls is "internal"
+    /// the old authority. With --clients, replace the authority that clients trust instead
+    Rotate {
+        /// Create the next authority for clients; `flotilla ca export` then prints both, and the nodes keep the old one
+        #[arg(long)]
+        clients: bool,
+        /// Switch the nodes to the next authority for clients, once all clients trust it, and delete the old one
+        #[arg(long, requires = "clients")]
+        finish: bool,
+        /// Delete the next authority for clients, and keep the old one
+        #[arg(long, requires = "clients", conflicts_with = "finish")]
+        cancel: bool,
+    },
+    /// Print the certificate authority (PEM) that clients have to trust if http.tls is "internal"; during a rotation,
+    /// the next one too
     Export {
         /// Write it to this file instead, replacing an existing one
         #[arg(long, short, value_name = "FILE")]
@@ -35,9 +51,20 @@ pub enum CaCommand {
     },
 }
 
-pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &Environment) -> Result<Report, CliError> {
+pub(crate) async fn run(
+    command: &CaCommand,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Report, CliError> {
+    let session = &Session::new(options, environment)?;
     match command {
-        CaCommand::Rotate => {
+        CaCommand::Rotate { clients: true, finish, cancel } => {
+            if *finish && let Some(file) = environment.ca_file(options.ca_file.as_deref()) {
+                check_own_file(session, &file).await?;
+            }
+            rotate_client_authority(session, *finish, *cancel).await
+        }
+        CaCommand::Rotate { clients: false, .. } => {
             let done = session.call::<RotateAuthority>(&RotateAuthorityInput {}).await?;
             let mut report = session.report(&done, || {
                 let waiting = &done.nodes_to_renew;
@@ -70,6 +97,54 @@ pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &En
             );
             Ok(report)
         }
+    }
+}
+
+async fn rotate_client_authority(session: &Session, finish: bool, cancel: bool) -> Result<Report, CliError> {
+    let input = &HttpAuthorityRotationInput {};
+    let (done, next_step) = if finish {
+        let text = "run `flotilla ca export` again, and give its output to all clients: they trust the old authority \
+                    until it is gone from their files";
+        (session.call::<FinishHttpAuthorityRotation>(input).await?, text)
+    } else if cancel {
+        let text = "if clients already trust the cancelled authority, give them the output of `flotilla ca export`";
+        (session.call::<CancelHttpAuthorityRotation>(input).await?, text)
+    } else {
+        let text = "`flotilla ca export` now prints both authorities: give its output to all clients and agents, then \
+                    run `flotilla ca rotate --clients --finish`";
+        (session.call::<StartHttpAuthorityRotation>(input).await?, text)
+    };
+    let behind = &done.nodes_behind;
+    let mut report = session.report(&done, || {
+        facts([
+            ("in use", Some(done.fingerprint.clone())),
+            ("next", done.next_fingerprint.clone()),
+            ("not confirmed by", (!behind.is_empty()).then(|| behind.join(" "))),
+        ])
+    });
+    if finish && !behind.is_empty() {
+        let text = "a node that has not confirmed the change serves its old certificate until it reaches the others, \
+                    so clients need both authorities until `flotilla status` shows it again";
+        report.notes.push(text.into());
+    }
+    report.notes.push(next_step.into());
+    Ok(report)
+}
+
+/// Refuses to finish a rotation while this command's own CA file has only the old authority. The operator would be
+/// locked out, and has probably not given the new one to other clients either.
+async fn check_own_file(session: &Session, file: &Path) -> Result<(), CliError> {
+    let Ok(own) = input::file(file, CA_FILE_LIMIT) else { return Ok(()) };
+    let parse = |text: &str| CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect::<Vec<_>>();
+    let exported = session.call::<ExportHttpAuthority>(&ExportHttpAuthorityInput {}).await?;
+    let own = parse(&own);
+    match parse(&exported.certificate).as_slice() {
+        [current, next] if own.contains(current) && !own.contains(next) => Err(CliError::Usage(format!(
+            "{} lacks the next authority, so this machine could no longer connect: first give it, and all other \
+             clients, the output of `flotilla ca export`",
+            file.display()
+        ))),
+        _ => Ok(()),
     }
 }
 

@@ -30,12 +30,13 @@ pub struct ServerCertificate {
 }
 
 impl ServerAuthority {
-    /// Creates a new certificate authority, like [`ClusterAuthority::create`].
+    /// Creates a new certificate authority, like [`ClusterAuthority::create`]. Its name includes `now`, because clients
+    /// look an issuer up by name, and trust two authorities during a rotation.
     ///
     /// # Errors
     /// [`IdentityError::Make`] if the key or the certificate cannot be generated.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, IdentityError> {
-        ClusterAuthority::create_named(format!("flotilla {cluster} authority for clients"), now).map(Self)
+        ClusterAuthority::create_named(format!("flotilla {cluster} authority for clients {}", now.0), now).map(Self)
     }
 
     /// Restores an authority from its certificate and key.

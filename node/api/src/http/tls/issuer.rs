@@ -26,10 +26,14 @@ pub(in crate::http) struct CertificateIssuer {
     authorities: Authorities,
     host: Host,
     served: Option<CurrentCertificate>,
+    /// The authority's certificate at the last check.
+    authority: Option<Vec<u8>>,
 }
 
 struct CurrentCertificate {
     names: BTreeSet<String>,
+    /// The authority's certificate just before the issuance.
+    authority: Option<Vec<u8>>,
     issued_at: Timestamp,
     not_after: Timestamp,
 }
@@ -42,7 +46,7 @@ impl CertificateIssuer {
         host: Host,
         names: &BTreeSet<String>,
     ) -> Self {
-        let mut issuer = Self { certificates, authorities, host, served: None };
+        let mut issuer = Self { certificates, authorities, host, served: None, authority: None };
         issuer.renew_if_needed(names).await;
         issuer
     }
@@ -56,6 +60,7 @@ impl CertificateIssuer {
                 // A reload may have changed the host names. Once the server is dropped, `changed()` returns `None`,
                 // which disables this branch.
                 Some(_) = settings.changed() => {}
+                () = self.authorities.http_issuer_changed(self.authority.as_deref()) => {}
                 () = sleep(CHECK_INTERVAL) => {}
             }
             self.renew_if_needed(&settings.load().names).await;
@@ -64,7 +69,12 @@ impl CertificateIssuer {
 
     async fn renew_if_needed(&mut self, names: &BTreeSet<String>) {
         let now = self.host.clock.now();
-        if self.served.as_ref().is_some_and(|served| served.is_current(names, now)) {
+        self.authority = self.authorities.http_issuer();
+        if self
+            .served
+            .as_ref()
+            .is_some_and(|served| served.authority == self.authority && served.is_current(names, now))
+        {
             return;
         }
         let issued = self.authorities.certify_server(names.iter().cloned().collect()).await;
@@ -75,7 +85,8 @@ impl CertificateIssuer {
         match served {
             Ok(not_after) => {
                 tracing::info!(?names, "issued a TLS certificate from the cluster's authority");
-                self.served = Some(CurrentCertificate { names: names.clone(), issued_at: now, not_after });
+                let authority = self.authority.clone();
+                self.served = Some(CurrentCertificate { names: names.clone(), authority, issued_at: now, not_after });
             }
             Err(error) => {
                 let is_trusted = self.served.is_some();
@@ -100,7 +111,8 @@ mod tests {
     fn a_certificate_is_replaced_if_near_expiry_not_yet_valid_or_for_other_names() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<BTreeSet<_>>();
         let day = |day: u64| Timestamp(day * 24 * 3600 * 1000);
-        let served = CurrentCertificate { names: names(&["n1"]), issued_at: day(1), not_after: day(91) };
+        let served =
+            CurrentCertificate { names: names(&["n1"]), authority: None, issued_at: day(1), not_after: day(91) };
         for (now, called, is_good) in [
             (1, &["n1"][..], true),
             (60, &["n1"], true),

@@ -1,10 +1,11 @@
-//! Rotating the cluster's certificate authority and encryption key, and exporting the certificate of its HTTP
-//! authority.
+//! Rotating the cluster's certificate authorities and encryption key, and exporting the authority for clients.
 
 use flotilla_aws::{
     flotilla::{
-        ExportHttpAuthority, ExportHttpAuthorityInput, ExportHttpAuthorityOutput, RotateAuthority,
+        CancelHttpAuthorityRotation, ExportHttpAuthority, ExportHttpAuthorityInput, ExportHttpAuthorityOutput,
+        FinishHttpAuthorityRotation, HttpAuthorityRotationInput, HttpAuthorityRotationOutput, RotateAuthority,
         RotateAuthorityInput, RotateAuthorityOutput, RotateClusterKey, RotateClusterKeyInput, RotateClusterKeyOutput,
+        StartHttpAuthorityRotation,
     },
     validate::InvalidParameter,
 };
@@ -58,3 +59,32 @@ impl Handle for ExportHttpAuthority {
         Ok(ExportHttpAuthorityOutput { certificate })
     }
 }
+
+/// Declares the handler of one step in the rotation of the authority for clients.
+macro_rules! rotation_step {
+    ($operation:ident, $step:ident) => {
+        impl Handle for $operation {
+            const ACTION: Action = Action(concat!("flotilla:", stringify!($operation)));
+
+            fn resource(_: &HttpAuthorityRotationInput) -> Result<Resource, InvalidParameter> {
+                Ok(Resource::Cluster)
+            }
+
+            async fn handle(
+                call: Call<'_>,
+                _: HttpAuthorityRotationInput,
+            ) -> Result<HttpAuthorityRotationOutput, Failure> {
+                let rotation = call.admin().authorities.$step(call.permit).await?;
+                Ok(HttpAuthorityRotationOutput {
+                    fingerprint: hex::encode(rotation.fingerprint),
+                    nodes_behind: call.admin().reports.nodes_behind(call.permit, rotation.applied).await,
+                    next_fingerprint: rotation.next_fingerprint.map(hex::encode),
+                })
+            }
+        }
+    };
+}
+
+rotation_step!(StartHttpAuthorityRotation, start_http_rotation);
+rotation_step!(FinishHttpAuthorityRotation, finish_http_rotation);
+rotation_step!(CancelHttpAuthorityRotation, cancel_http_rotation);
