@@ -87,7 +87,7 @@ fn a_region_that_has_evicted_its_blobs_is_safe_only_while_it_can_use_the_bucket(
     let Some(mut server) = ObjectServer::minio() else { return };
     // An idle node probes the bucket at least as often as it sweeps.
     let bucket =
-        format!("[collection]\ngrace_seconds = 5\nevery_seconds = 5\n[bucket]\n{}", server.section("registry"));
+        format!("[collection]\ngrace_seconds = 10\nevery_seconds = 10\n[bucket]\n{}", server.section("registry"));
     let cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(&bucket).start();
     cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": "team/app"}));
     let image = Image::oci(1, &[10_000]);
