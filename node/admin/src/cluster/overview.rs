@@ -108,8 +108,8 @@ impl Reports {
             ));
         }
         if crate::authorities::http_rotation::next_authority(&view).is_some() {
-            let text = "the client CA is being replaced: once all clients trust the output of `flotilla ca export`, run \
-                        `flotilla ca rotate --clients --finish`";
+            let text = "the client CA is being replaced: once all clients trust the output of `flotilla ca export`, \
+                        run `flotilla ca rotate --clients --finish`";
             warnings.push(text.to_owned());
         }
         if view.cluster.trusted().count() > 1 {
