@@ -118,7 +118,7 @@ impl Client {
     }
 
     /// Creates a client that uses a node's admin socket, which needs no access keys.
-    pub(crate) fn by_socket(path: &Path, region: String) -> Self {
+    pub fn by_socket(path: &Path, region: String) -> Self {
         let credentials = Credentials {
             access_key_id: "LOCAL".to_owned(),
             secret_access_key: Secret::from(String::new()),

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`],
-//!   [`check_variables`] and [`default_data_folder`] read the process's own environment.
+//!   [`check_variables`], [`default_data_folder`] and [`ChartCommand::run`] read the process's own environment.
 //! - Standard output carries only results: tables, or the API's JSON with `--json`. Notes go to standard error.
 //! - Control characters in text from a server never reach the terminal.
 //! - Every wait is bounded.
@@ -13,6 +13,7 @@
 mod access;
 mod admin;
 mod apply;
+mod chart;
 mod client;
 mod cluster;
 mod command;
@@ -44,6 +45,7 @@ pub use access::{
 };
 pub use admin::{AdminOptions, default_data_folder};
 pub use apply::{ApplyOptions, TemplateError};
+pub use chart::ChartCommand;
 pub use client::{
     Answer, CallError, Client, ReplyStream,
     transport::{Endpoint, InvalidEndpoint, TransportError},

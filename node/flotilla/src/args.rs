@@ -21,6 +21,7 @@ use flotilla_state::MAX_LEVEL;
 use crate::{
     Config, ConfigError, StartError,
     agent::{self, AgentArguments},
+    chart::{self, ChartCommand},
     config,
     config::{reload::LIVE_KEYS, variables::config_file},
     dev, help,
@@ -70,7 +71,7 @@ enum Command {
     /// Check a configuration file, or print one with every key and its default
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Back up the cluster's state, pushed blobs and keys to a folder; the keys are encrypted with a passphrase
+    /// Back up the cluster's state, pushed blobs and keys to a folder or a bucket; a passphrase encrypts the keys
     Backup(BackupArguments),
     /// Create the first node of a new cluster from a backup
     Restore(RestoreArguments),
@@ -90,6 +91,9 @@ enum Command {
         #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
         folder: PathBuf,
     },
+    /// Run a step of the Helm chart
+    #[command(subcommand, hide = true)]
+    Chart(ChartCommand),
     #[command(flatten)]
     Client(ClientCommand),
 }
@@ -170,6 +174,7 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         Command::Config(command) => run_config_command(&command),
         Command::Backup(arguments) => backup::run(&arguments, &client),
         Command::Restore(arguments) => backup::restore(&arguments, &client, max_level),
+        Command::Chart(command) => chart::run(command),
         Command::Completions { shell } => report_written(help::print_completions(program(), shell)),
         Command::ManPages { folder } => report_written(help::write_man_pages(program(), &folder)),
         Command::Client(ClientCommand::Dr(DrCommand::Drill(options))) => {

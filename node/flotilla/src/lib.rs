@@ -7,6 +7,7 @@
 mod agent;
 mod args;
 mod assemble;
+mod chart;
 mod config;
 mod dev;
 mod help;
@@ -20,6 +21,7 @@ mod start_error;
 
 pub use args::{main, main_with_max_level};
 pub use assemble::{AssembledNode, ProcessContext, StartOptions, assemble, peer_port::PeerPort};
-pub use config::{Config, ConfigError, environment::EnvironmentProxies};
+pub use config::{Config, ConfigError};
+pub use flotilla_upstream::EnvironmentProxies;
 pub use member::{Addresses, MemberError, Membership};
 pub use start_error::StartError;

@@ -75,16 +75,7 @@ pub(super) async fn run(
 ) -> Result<Bootstrap, StartError> {
     let mut cluster = options.config.cluster.clone();
     cluster.join.extend(former_peers.iter().flat_map(|peer| peer.addresses.first()).take(MAX_ADDRESSES).cloned());
-    let mut prober = Prober {
-        host,
-        cluster,
-        secret_file,
-        node: folder.record.node,
-        founder: watch::Sender::new(None),
-        tried: BTreeSet::new(),
-        log: ThrottledLog::new(),
-        pause: RETRY.first,
-    };
+    let mut prober = Prober::new(host, cluster, secret_file, folder.record.node);
     let mut was_member = !former_peers.is_empty();
     loop {
         let found = if was_member || prober.cluster.seeds.is_empty() {
@@ -125,6 +116,35 @@ pub(super) async fn run(
         };
         prober.log.info(&format!("waiting for the cluster to admit this node: {reason}"));
         prober.back_off().await;
+    }
+}
+
+/// Probes on behalf of a seed that is not running. Returns the address of a member, or `None` once all other seeds have
+/// said that they are empty. They then stay so, because they create no cluster without this seed. Cancel safe.
+///
+/// # Errors
+/// Fails if the secret cannot be read.
+pub(crate) async fn find_member_or_empty_seeds(
+    host: &Host,
+    cluster: &ClusterConfig,
+    secret_file: &Path,
+    report_wait: impl Fn(&str),
+) -> Result<Option<SocketAddr>, MemberError> {
+    let mut prober = Prober::new(host, cluster.clone(), secret_file, NodeId(host.entropy.u64()));
+    let mut reported = String::new();
+    loop {
+        match prober.probe_all().await? {
+            Decision::Join { address, .. } => return Ok(Some(address)),
+            Decision::Wait { is_refused: false, .. } if prober.empty_seeds + 1 >= cluster.seeds.len() => {
+                return Ok(None);
+            }
+            Decision::Wait { reason, .. } if reason != reported => {
+                report_wait(&reason);
+                reported = reason;
+            }
+            _ => {}
+        }
+        sleep(RETRY.first).await;
     }
 }
 
@@ -182,11 +202,18 @@ struct Prober<'a> {
     founder: watch::Sender<Option<NodeId>>,
     /// The members that were asked to admit this node. One may be cut off from the majority, so others come first.
     tried: BTreeSet<SocketAddr>,
+    /// The number of seeds that were empty in the last complete round.
+    empty_seeds: usize,
     log: ThrottledLog,
     pause: Duration,
 }
 
-impl Prober<'_> {
+impl<'a> Prober<'a> {
+    fn new(host: &'a Host, cluster: ClusterConfig, secret_file: &'a Path, node: NodeId) -> Self {
+        let (founder, tried, log) = (watch::Sender::new(None), BTreeSet::new(), ThrottledLog::new());
+        Self { host, cluster, secret_file, node, founder, tried, empty_seeds: 0, log, pause: RETRY.first }
+    }
+
     /// Returns the address and certificate authority of a member, or `None` if this node has to create the cluster.
     async fn find_member(&mut self) -> Result<Option<(SocketAddr, [u8; 32])>, MemberError> {
         loop {
@@ -238,6 +265,13 @@ impl Prober<'_> {
             return Ok(Decision::Join { address, authority });
         }
         replies.sort_by_key(|(name, _)| *name);
+        let empty_seeds = replies.iter().filter_map(|(name, reply)| match reply {
+            Reply::Seed(SeedStatus::Empty { node, .. }) if self.cluster.seeds.iter().any(|seed| seed == name) => {
+                Some(*node)
+            }
+            _ => None,
+        });
+        self.empty_seeds = BTreeSet::from_iter(empty_seeds).len();
         let first = self.cluster.seeds.iter().min().map(String::as_str);
         self.founder.send_replace(replies.iter().find_map(|(name, reply)| match reply {
             Reply::Seed(SeedStatus::Empty { node, .. }) if Some(*name) == first => Some(*node),
