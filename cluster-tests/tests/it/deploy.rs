@@ -3,6 +3,7 @@
 mod command_line;
 mod compose;
 mod container;
+mod documented;
 mod helm;
 mod helm_cluster;
 mod monitoring;

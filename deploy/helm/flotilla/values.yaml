@@ -12,11 +12,48 @@ imagePullSecrets: []
 # The number of nodes. Three survive the loss of one. An upgrade to fewer nodes first moves the others' blobs.
 replicas: 3
 
-# Each node's volume. Kubernetes does not let an upgrade change these values.
+# Each node's volume. An upgrade alone cannot change these values: see docs/kubernetes.md#enlarge-the-volumes.
 persistence:
   size: 50Gi
   # Default: the cluster's default class. It should be an SSD, and must not be NFS.
   storageClass: ""
+
+# A bucket that holds the pushed blobs, so that the volumes need only cache them. Default: none.
+bucket:
+  # s3://BUCKET/PATH, az://CONTAINER/PATH or gs://BUCKET/PATH.
+  url: ""
+  # The server's URL, if it is not the cloud's own.
+  endpoint: ""
+  region: ""
+  # A Secret whose key `credentials` holds the bucket's credentials file. Default: the service account's identity.
+  credentialsSecret: ""
+
+# Backups that the cluster makes by itself. Default: none.
+backup:
+  # A bucket's URL.
+  to: ""
+  everySeconds: 3600
+  keep: 48
+  # Required for backups and restores: a Secret of yours with the key `passphrase`. Keep a copy outside Kubernetes.
+  passphraseSecret: ""
+  # These three also serve a restore. Default: those of `bucket`.
+  endpoint: ""
+  region: ""
+  credentialsSecret: ""
+
+restore:
+  # The backups' URL. If all volumes are empty, the cluster starts from a backup there; otherwise this does nothing.
+  from: ""
+  # The backup's name, as `flotilla backup verify` lists it. Default: the newest.
+  at: ""
+
+# The nodes' service account. Default: the namespace's.
+serviceAccount:
+  create: false
+  # Default with `create`: the name of the resources.
+  name: ""
+  # Such as eks.amazonaws.com/role-arn.
+  annotations: {}
 
 # A Secret with the keys `bootstrap-secret` and `credentials` (root's keys). Default: the chart generates one.
 existingSecret: ""
@@ -28,6 +65,8 @@ tls:
   mode: internal
   secretName: ""
   issuerRef: {}
+  # For `internal`: the CAs that clients trust, each `ca` or `ca-SUFFIX`. The first signs. Missing ones are generated.
+  authorities: [ca]
 
 # Further DNS names under which clients reach the Service. They go into the certificate and http.allowed_hosts.
 hosts: []
@@ -82,6 +121,12 @@ service:
   annotations: {}
   # For a NodePort or LoadBalancer. Local keeps the clients' addresses.
   externalTrafficPolicy: Local
+  # Default for these three: Kubernetes chooses.
+  clusterIP: ""
+  nodePort: 0
+  mirrorNodePort: 0
+  # The networks that a LoadBalancer admits. Default: all.
+  loadBalancerSourceRanges: []
 
 ingress:
   enabled: false
@@ -113,6 +158,10 @@ monitoring:
   dashboard: false
   # The labels by which your Prometheus selects them.
   labels: {}
+  # For the ServiceMonitor. The interval is like 30s. Default: that of Prometheus.
+  interval: ""
+  relabelings: []
+  metricRelabelings: []
 
 # A DaemonSet that makes containerd on every machine pull through the cache. It runs as root and writes to the machine.
 mirror:
@@ -127,6 +176,10 @@ mirror:
   loginSecret: ""
   nodeSelector: {}
   tolerations: [{operator: Exists}]
+  # Default: the nodes' priorityClassName.
+  priorityClassName: ""
+  # For all of its containers but the agent. Default: requests of 1m and 8Mi, and a limit of 128Mi.
+  resources: {}
 
 # Runs `flotilla agent` on every machine, so that machines take blobs from each other. Its pods replace the mirror's,
 # use the machine's network, and follow the values of `mirror`, whether or not that is enabled.
@@ -163,6 +216,8 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
+# Labels for all resources and pods. No selector uses them, so they can be changed.
+commonLabels: {}
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

@@ -1,6 +1,7 @@
 //! Checks the Helm chart without a cluster. `helm_cluster` installs it.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::Path,
     process::{Command, Output},
@@ -76,6 +77,14 @@ fn wrong_values_are_refused_with_their_name() {
         ("agent: {enabled: true, port: null}", "--reset-then-reuse-values"),
         ("region: {join: ['a.example.com:5100']}", "needs existingSecret"),
         ("region: {dr: true}", "needs region.join"),
+        ("service: {nodePort: 30500}", "need service.type NodePort"),
+        ("service: {loadBalancerSourceRanges: [10.0.0.0/8]}", "needs service.type=LoadBalancer"),
+        ("serviceAccount: {annotations: {a: b}}", "needs serviceAccount.create"),
+        ("tls: {authorities: [keys]}", "/tls/authorities/0"),
+        ("bucket: {url: images}", "/bucket/url"),
+        ("backup: {to: 's3://a/b'}", "backup.to needs backup.passphraseSecret"),
+        ("restore: {from: 's3://a/b'}", "restore.from needs backup.passphraseSecret"),
+        ("restore: {at: 5}", "needs restore.from"),
     ] {
         let output = render(&tool, values, &[]);
         let error = String::from_utf8_lossy(&output.stderr);
@@ -98,6 +107,23 @@ fn the_agents_take_the_place_of_the_mirror_in_one_daemon_set() {
     assert_eq!(identity(&mirror), identity(&agent));
     assert!(agent.contains("hostNetwork: true") && !mirror.contains("hostNetwork"));
     assert!(!agent.contains("containerPort"), "a declared port would keep the new pod off the old one's machine");
+}
+
+#[test]
+fn a_rendering_is_repeatable_and_other_values_give_the_jobs_other_names() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let text = |values| String::from_utf8(render(&tool, values, &[]).stdout).unwrap();
+    let jobs = |text: &str| {
+        let jobs = text.split("\n---\n").filter(|resource| resource.contains("\nkind: Job\n"));
+        BTreeSet::from_iter(jobs.map(|job| job.lines().find(|line| line.starts_with("  name:")).unwrap().to_owned()))
+    };
+    let first = text("{}");
+    assert_eq!(text("{}"), first);
+    assert_eq!(jobs(&first).len(), 4);
+    for values in ["replicas: 5", "rules: {quay: {offline: true}}"] {
+        let changed = jobs(&text(values));
+        assert!(changed.len() == 4 && changed.is_disjoint(&jobs(&first)), "{values}: {changed:?}");
+    }
 }
 
 #[test]

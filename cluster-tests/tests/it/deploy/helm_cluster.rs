@@ -1,6 +1,9 @@
 //! Installs the Helm chart on a real Kubernetes cluster, with the image from the real Dockerfile.
 
 mod agent;
+mod procedures;
+mod rendered;
+mod restore;
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +17,7 @@ use std::{
 use cluster_tests::{Image, Upstream, clients::required, kubernetes::Kubernetes, process::files_below, wait_for};
 use serde_json::{Value, json};
 
-use super::helm::EVERYTHING;
+use super::{documented, helm::EVERYTHING};
 
 const SERVICE: &str = "flotilla.default.svc.cluster.local:5000";
 const DEADLINE: Duration = Duration::from_secs(240);
@@ -42,17 +45,28 @@ impl Site {
         self.kubernetes.sh(script)
     }
 
-    /// Installs the release `flotilla`, and saves its CA and a login of root for skopeo.
+    /// Installs the release `flotilla`, and connects to it.
     #[track_caller]
     fn install(&self, options: &str) {
-        self.sh(&format!(
-            r#"helm install flotilla "$CHART" --values values.json {options}
-            mkdir -p trusted
-            kubectl get secret flotilla-keys -o jsonpath='{{.data.credentials}}' | base64 -d >credentials
-            kubectl get secret flotilla-tls -o jsonpath='{{.data.ca\.crt}}' | base64 -d >trusted/ca.crt"#
-        ));
+        self.sh(&format!(r#"helm install flotilla "$CHART" --values values.json {options}"#));
+        self.connect();
+    }
+
+    /// Waits for three nodes, and saves their CA, root's keys and a login of root for skopeo.
+    #[track_caller]
+    fn connect(&self) {
+        self.sh("kubectl get secret flotilla-keys -o jsonpath='{.data.credentials}' | base64 -d >credentials");
+        self.trust_the_chart();
         self.wait_for_nodes(3);
         self.sign_in(SERVICE);
+    }
+
+    /// Makes the clients trust the chart's current CAs, and returns their number.
+    #[track_caller]
+    fn trust_the_chart(&self) -> usize {
+        let trusted = self.sh(r"mkdir -p trusted
+            kubectl get secret flotilla-tls -o jsonpath='{.data.ca\.crt}' | base64 -d | tee trusted/ca.crt");
+        trusted.matches("BEGIN CERTIFICATE").count()
     }
 
     #[track_caller]
@@ -141,6 +155,13 @@ fn admin(command: &str) -> String {
     format!("kubectl exec flotilla-0 -- flotilla admin {command}")
 }
 
+/// Returns the commands of a section of `docs/kubernetes.md`, for the default namespace.
+#[track_caller]
+fn procedure<const N: usize>(heading: &str) -> [String; N] {
+    let blocks = documented::blocks("kubernetes.md", heading);
+    blocks.map(|block| block.replace(" -n flotilla", "").replace("deploy/helm/flotilla", r#""$CHART""#))
+}
+
 /// Sends every optional resource to the API server, and checks the references between them. The three custom resources
 /// get definitions without a schema, because their operators are not installed.
 fn check_optional_resources(kubernetes: &Kubernetes) {
@@ -192,6 +213,27 @@ fn check_optional_resources(kubernetes: &Kubernetes) {
     let dashboard = of_kind("ConfigMap").find_map(|map| map["data"]["flotilla.json"].as_str()).unwrap();
     assert!(serde_json::from_str::<Value>(dashboard).unwrap()["panels"].is_array());
 
+    let relabelled = &monitor["endpoints"][0];
+    assert_eq!(relabelled["interval"], "15s");
+    assert!(relabelled["relabelings"].is_array() && relabelled["metricRelabelings"].is_array());
+
+    let service = spec("Service");
+    assert_eq!([&service["ports"][0]["nodePort"], &service["ports"][1]["nodePort"]], [30500, 30501]);
+    assert_eq!([&service["clusterIP"], &service["loadBalancerSourceRanges"][0]], ["10.96.0.50", "10.1.0.0/16"]);
+    let mirror = &spec("DaemonSet")["template"]["spec"];
+    assert_eq!(mirror["priorityClassName"], "system-node-critical");
+    assert_eq!(mirror["containers"][1]["resources"]["limits"]["memory"], "64Mi");
+    let account = of_kind("ServiceAccount").find(|it| it["metadata"]["name"] == pod["spec"]["serviceAccountName"]);
+    assert!(account.unwrap()["metadata"]["annotations"]["eks.amazonaws.com/role-arn"].is_string());
+
+    // Kubernetes refuses to change selectors and claim templates, so they must not have the user's labels.
+    for resource in resources {
+        let labels = &resource["metadata"]["labels"];
+        assert_eq!([&labels["example.com/owner"], &labels["app.kubernetes.io/name"]], ["platform", "flotilla"]);
+        let fixed = json!([resource["spec"]["selector"], resource["spec"]["volumeClaimTemplates"]]).to_string();
+        assert!(!fixed.contains("example.com/owner"), "{fixed}");
+    }
+
     let volumes = pod["spec"]["volumes"].as_array().unwrap();
     assert!(volumes.iter().any(|volume| volume["secret"]["secretName"] == spec("Certificate")["secretName"]));
     assert!(spec("Certificate")["dnsNames"].as_array().unwrap().contains(&spec("Ingress")["rules"][0]["host"]));
@@ -207,6 +249,7 @@ fn helm_install_gives_three_restricted_nodes_that_serve_a_pull() {
 
     site.install("");
 
+    site.sh("helm test flotilla");
     assert!(site.nodes().iter().all(|node| node["zone"] == "zone-1"));
     site.pull(&format!("{SERVICE}/docker-hub/library/app:v1"), "", &cached);
     site.pull("flotilla.default.svc.cluster.local:5001/library/app:v1", "", &cached);
@@ -284,9 +327,6 @@ fn upgrades_scaling_a_lost_volume_and_a_reinstallation_lose_nothing() {
     assert!(site.nodes().iter().all(|node| node["nodeId"] != founder));
     pull_all(&pushed);
 
-    // Without `lookup` the chart generates new keys, which must not replace the kept ones.
-    let overwrite = r#"helm template flotilla "$CHART" -f values.json -s templates/keys.yaml | kubectl apply -f -"#;
-    assert!(site.kubernetes.refusal(overwrite).contains("immutable"));
     let ca = fs::read(site.kubernetes.path("trusted/ca.crt")).unwrap();
     site.sh("helm uninstall flotilla; kubectl wait --for delete pod -l app.kubernetes.io/component=node --timeout 2m");
     site.install("");

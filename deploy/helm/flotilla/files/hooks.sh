@@ -1,5 +1,5 @@
 #!/bin/sh
-# The steps of the chart's Jobs: apply, drain or remove. The Job's deadline bounds every wait.
+# The steps of the chart's Jobs and of its test. The pod's deadline bounds every wait.
 # The image has a POSIX shell and coreutils, but not necessarily grep, sed or jq.
 set -euf
 
@@ -15,6 +15,14 @@ await_cluster() {
         reported=$reason
         sleep 1
     done
+}
+
+prepare() {
+    flotilla chart supersede "$JOB"
+    if [ -n "${TLS_SECRET-}" ]; then
+        flotilla chart certificate "$TLS_SECRET" --authorities "$AUTHORITIES" --names "$NAMES" --labels "$LABELS"
+    fi
+    if [ -n "${KEYS_SECRET-}" ]; then flotilla chart keys "$KEYS_SECRET" --labels "$LABELS"; fi
 }
 
 # LOGINS has the line "PREFIX SECRET PARAMETER" for each rule with a login.
@@ -64,15 +72,41 @@ find_surplus() {
     exit 0
 }
 
-drain() {
-    find_surplus
+drain_surplus() {
     echo "$surplus" | while read -r name _; do
-        [ -z "$name" ] || flotilla node drain "$name" --wait
+        [ -z "$name" ] || flotilla node drain "$name" --wait "$@" || exit
     done
 }
 
-remove() {
+drain() {
     find_surplus
+    drain_surplus
+}
+
+# kubectl stops the surplus pods without waiting for the drain. They alone may have some blobs, so they start again.
+drain_late() {
+    await_cluster
+    surplus=$(surplus_nodes)
+    [ -n "$surplus" ] || return 0
+    needed=$REPLICAS
+    while read -r name state; do
+        ordinal=${name#"$NODE_PREFIX"}
+        case $state in *" drained"*) continue ;; esac
+        if [ "$ordinal" -ge "$needed" ]; then needed=$((ordinal + 1)); fi
+    done <<EOF
+$surplus
+EOF
+    # A drain fails while the cluster lacks a majority, and another `kubectl apply` may stop the pods again.
+    until flotilla chart scale "$STATEFUL_SET" "$needed" && drain_surplus --timeout 30s; do
+        sleep 2
+        surplus=$(surplus_nodes)
+    done
+    flotilla chart scale "$STATEFUL_SET" "$REPLICAS"
+    surplus=$(surplus_nodes)
+}
+
+remove() {
+    if [ -n "${STATEFUL_SET-}" ]; then drain_late; else find_surplus; fi
     while [ -n "$surplus" ]; do
         echo "$surplus" | while read -r name state; do
             case $state in
@@ -89,7 +123,32 @@ remove() {
     done
 }
 
+# Prints the pods' nodes that are not active members, or that the others do not hear.
+unhealthy_nodes() {
+    nodes=$(flotilla node list) || return
+    healthy=$(echo "$nodes" | while read -r name state; do
+        case $state in *" active "*) printf ' %s ' "$name" ;; esac
+    done)
+    ordinal=0
+    while [ "$ordinal" -lt "$REPLICAS" ]; do
+        case $healthy in *" $NODE_PREFIX$ordinal "*) ;; *) echo "$NODE_PREFIX$ordinal is not a healthy member" ;; esac
+        ordinal=$((ordinal + 1))
+    done
+}
+
+# The others may need half a minute to find a pod that has just been replaced.
+check() {
+    await_cluster
+    deadline=$(($(date +%s) + 45))
+    while unhealthy=$(unhealthy_nodes) && [ -n "$unhealthy" ] && [ "$(date +%s)" -lt "$deadline" ]; do sleep 1; done
+    flotilla status
+    unhealthy=$(unhealthy_nodes)
+    [ -z "$unhealthy" ] || { echo "$unhealthy" >&2 && exit 1; }
+}
+
 case $1 in
+prepare) prepare ;;
+test) check ;;
 apply) apply ;;
 drain) drain ;;
 remove) remove ;;

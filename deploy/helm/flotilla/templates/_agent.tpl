@@ -1,3 +1,9 @@
+{{/* The resources of the DaemonSet's containers other than the agent, as JSON. */}}
+{{- define "flotilla.mirrorResources" -}}
+{{- $default := dict "requests" (dict "cpu" "1m" "memory" "8Mi") "limits" (dict "memory" "128Mi") -}}
+{{- .Values.mirror.resources | default $default | toJson -}}
+{{- end -}}
+
 {{/* Gives the image's user a folder for the cache. kubelet creates a hostPath for root, and ignores fsGroup there. */}}
 {{- define "flotilla.agentCacheContainer" -}}
 {{- $container := include "flotilla.container" . | fromYaml -}}
@@ -5,9 +11,7 @@
 - name: cache
   {{- toYaml $container | nindent 2 }}
   command: [sh, -ec, "mkdir -p /cache/data; chown -h 10001:10001 /cache/data"]
-  resources:
-    requests: {cpu: 1m, memory: 8Mi}
-    limits: {memory: 128Mi}
+  resources: {{ include "flotilla.mirrorResources" . }}
   volumeMounts:
     - {name: cache, mountPath: /cache}
 {{- end -}}

@@ -17,6 +17,19 @@
 {{- end -}}
 {{- end -}}
 
+{{/* The files that the bucket and the backups take from the user's Secrets, as a JSON list. */}}
+{{- define "flotilla.secretFiles" -}}
+{{- $files := list -}}
+{{- range list (list "bucket" "credentials") (list "backup" "credentials") (list "backup" "passphrase") -}}
+  {{- $file := dict "table" (first .) "key" (last .) "volume" (join "-" .) -}}
+  {{- $_ := set $file "folder" (print "/etc/flotilla/" $file.volume) -}}
+  {{- with get (get $.Values $file.table | default dict) (print $file.key "Secret") -}}
+    {{- $files = append $files (set $file "secret" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $files -}}
+{{- end -}}
+
 {{/* The configuration that all nodes share, as JSON. The StatefulSet's variables add what differs between pods. */}}
 {{- define "flotilla.config" -}}
 {{- $values := .Values -}}
@@ -52,5 +65,22 @@
   "admin" (dict "listen" (list "0.0.0.0:9100"))
   "access" (dict "anonymous" $anonymous)
 -}}
+
+{{- $bucket := $values.bucket | default dict -}}
+{{- $backup := $values.backup | default dict -}}
+{{- $storage := dict
+  "bucket" (dict "url" $bucket.url "endpoint" $bucket.endpoint "region" $bucket.region)
+  "backup" (dict "to" $backup.to "endpoint" $backup.endpoint "region" $backup.region)
+-}}
+{{- if $backup.to -}}
+  {{- $_ := merge $storage.backup (dict "every_seconds" $backup.everySeconds "keep" $backup.keep) -}}
+{{- end -}}
+{{- range $file := include "flotilla.secretFiles" . | fromJsonArray -}}
+  {{- $_ := set (get $storage $file.table) (print $file.key "_file") (print $file.folder "/" $file.key) -}}
+{{- end -}}
+{{- range $table, $keys := $storage -}}
+  {{- range $key, $value := $keys }}{{ if not $value }}{{ $_ := unset $keys $key }}{{ end }}{{ end -}}
+  {{- if $keys }}{{ $_ := set $config $table $keys }}{{ end -}}
+{{- end -}}
 {{- mergeOverwrite $config (deepCopy $values.config) | toJson -}}
 {{- end -}}

@@ -4,6 +4,13 @@
 {{- .Values.fullnameOverride | default $default | replace "." "-" | trunc 45 | trimSuffix "-" -}}
 {{- end -}}
 
+{{/*
+Is not empty if Helm itself installs the chart. Under `helm template`, `lookup` finds nothing, not even an empty list.
+*/}}
+{{- define "flotilla.isHelm" -}}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}true{{ end -}}
+{{- end -}}
+
 {{/* The labels that select the pods of one component. Takes (list $ COMPONENT). */}}
 {{- define "flotilla.selector" -}}
 app.kubernetes.io/name: flotilla
@@ -11,13 +18,34 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end -}}
 
-{{/* Takes (list $ COMPONENT). */}}
+{{/* As JSON. Here and elsewhere, a value may be missing because --reuse-values takes those of an older chart. */}}
+{{- define "flotilla.commonLabels" -}}
+{{- .Values.commonLabels | default dict | toJson -}}
+{{- end -}}
+
+{{/* Takes (list $ COMPONENT). The chart's own labels override the user's. */}}
 {{- define "flotilla.labels" -}}
 {{- $ := first . -}}
-{{ include "flotilla.selector" . }}
-app.kubernetes.io/version: {{ $.Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ $.Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_" }}
+{{- $release := dict
+  "app.kubernetes.io/version" $.Chart.AppVersion
+  "app.kubernetes.io/managed-by" $.Release.Service
+  "helm.sh/chart" (printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_")
+-}}
+{{- $common := include "flotilla.commonLabels" $ | fromJson -}}
+{{- merge (include "flotilla.selector" . | fromYaml) $release $common | toYaml -}}
+{{- end -}}
+
+{{/* Takes (list $ COMPONENT). */}}
+{{- define "flotilla.podLabels" -}}
+{{- $ := first . -}}
+{{- $common := include "flotilla.commonLabels" $ | fromJson -}}
+{{- merge (include "flotilla.selector" . | fromYaml) $.Values.podLabels $common | toYaml -}}
+{{- end -}}
+
+{{/* The name of the nodes' service account, or nothing for the namespace's default one. */}}
+{{- define "flotilla.serviceAccount" -}}
+{{- $account := .Values.serviceAccount | default dict -}}
+{{- if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ include "flotilla.name" . }}{{ end -}}
 {{- end -}}
 
 {{/* A resource's name, namespace and labels. Takes (list $ COMPONENT NAME_SUFFIX). */}}
@@ -55,6 +83,15 @@ securityContext:
 
 {{- define "flotilla.tlsSecret" -}}
 {{- ternary .Values.tls.secretName (printf "%s-tls" (include "flotilla.name" .)) (eq .Values.tls.mode "secret") -}}
+{{- end -}}
+
+{{/* The Secrets of the chart's CAs, as a JSON list. The first CA signs. */}}
+{{- define "flotilla.authoritySecrets" -}}
+{{- $secrets := list -}}
+{{- range .Values.tls.authorities | default (list "ca") -}}
+  {{- $secrets = append $secrets (printf "%s-%s" (include "flotilla.name" $) .) -}}
+{{- end -}}
+{{- toJson $secrets -}}
 {{- end -}}
 
 {{- define "flotilla.serviceHost" -}}

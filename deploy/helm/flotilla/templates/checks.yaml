@@ -25,6 +25,31 @@
 {{- if and $values.region.dr (not $values.region.join) -}}
   {{- fail "region.dr needs region.join, because a disaster recovery region cannot create the cluster" -}}
 {{- end -}}
+{{- if and (or $values.service.nodePort $values.service.mirrorNodePort) (eq $values.service.type "ClusterIP") -}}
+  {{- fail "service.nodePort and service.mirrorNodePort need service.type NodePort or LoadBalancer" -}}
+{{- end -}}
+{{- if and $values.service.loadBalancerSourceRanges (ne $values.service.type "LoadBalancer") -}}
+  {{- fail "service.loadBalancerSourceRanges needs service.type=LoadBalancer" -}}
+{{- end -}}
+{{- if and ($values.serviceAccount).annotations (not ($values.serviceAccount).create) -}}
+  {{- fail "serviceAccount.annotations needs serviceAccount.create=true" -}}
+{{- end -}}
+{{- $backup := (include "flotilla.config" . | fromJson).backup | default dict -}}
+{{- if and $backup.to (not $backup.passphrase_file) -}}
+  {{- fail (cat
+    "backup.to needs backup.passphraseSecret, a Secret with the key `passphrase`. The chart generates none, because"
+    "a restore needs it after this Kubernetes cluster is lost: create it, and keep a copy elsewhere"
+  ) -}}
+{{- end -}}
+{{- if and ($values.restore).from (not $backup.passphrase_file) -}}
+  {{- fail "restore.from needs backup.passphraseSecret, with the passphrase that the backup was made with" -}}
+{{- end -}}
+{{- if and ($values.restore).from $values.region.join -}}
+  {{- fail "restore.from creates a cluster, so it cannot be combined with region.join" -}}
+{{- end -}}
+{{- if and ($values.restore).at (not ($values.restore).from) -}}
+  {{- fail "restore.at needs restore.from" -}}
+{{- end -}}
 {{- $agent := $values.agent | default dict -}}
 {{- if and $agent.enabled (not (and $agent.port $agent.peerPort $agent.cacheDir $agent.cacheSize)) -}}
   {{- fail "--reuse-values lacks the defaults of `agent`, which is new: upgrade with --reset-then-reuse-values" -}}

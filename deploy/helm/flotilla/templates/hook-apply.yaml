@@ -55,7 +55,8 @@
 }}
 {{- /* The retries cover a rule that needs a change of the configuration, which reaches the pods one by one. */}}
 {{ include "flotilla.hook" (dict
-  "root" . "step" "apply" "events" "post-install,post-upgrade,post-rollback" "weight" 2 "retries" 4
+  "root" . "step" "apply" "events" "post-install,post-upgrade,post-rollback" "weight" 2
+  "retries" (ternary 6 4 (empty (include "flotilla.isHelm" .)))
   "env" $env "logins" (uniq $logins)
 ) }}
 {{- end }}

@@ -1,4 +1,5 @@
-{{- if not .Values.existingSecret }}
+{{- /* Without Helm, hook-prepare.yaml generates this Secret. */}}
+{{- if and (not .Values.existingSecret) (include "flotilla.isHelm" .) }}
 {{- $existing := lookup "v1" "Secret" .Release.Namespace (include "flotilla.keysSecret" .) }}
 apiVersion: v1
 kind: Secret
@@ -7,7 +8,7 @@ metadata:
   annotations:
     # The volumes outlive the release, and the cluster on them accepts only these keys.
     helm.sh/resource-policy: keep
-# `helm template` cannot look up the existing keys. Applying its new ones must fail rather than overwrite root's keys.
+# The cluster reads root's keys only when it is created, so other keys in this Secret would not work.
 immutable: true
 data:
   {{- if $existing }}

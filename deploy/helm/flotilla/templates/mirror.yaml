@@ -17,7 +17,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (include "flotilla.selector" (list . "mirror") | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- include "flotilla.podLabels" (list . "mirror") | nindent 8 }}
     spec:
       automountServiceAccountToken: false
       # The Service's address comes from these variables.
@@ -30,7 +30,7 @@ spec:
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $mirror.nodeSelector | toJson }}
       tolerations: {{ toJson $mirror.tolerations }}
-      {{- with .Values.priorityClassName }}
+      {{- with $mirror.priorityClassName | default .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
       {{- if $agent.enabled }}
@@ -77,9 +77,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 60
-          resources:
-            requests: {cpu: 1m, memory: 8Mi}
-            limits: {memory: 128Mi}
+          resources: {{ include "flotilla.mirrorResources" . }}
           volumeMounts:
             # The path is the same as on the machine, because hosts.toml names the CA's file.
             - {name: hosts-dir, mountPath: {{ quote $mirror.hostsDir }}}
@@ -94,7 +92,7 @@ spec:
       volumes:
         - name: hosts-dir
           hostPath: {path: {{ quote $mirror.hostsDir }}, type: DirectoryOrCreate}
-        {{- include "flotilla.caVolume" . | nindent 8 }}
+        {{- include "flotilla.caVolume" (list . false) | nindent 8 }}
         - name: run
           emptyDir: {}
         {{- if $agent.enabled }}

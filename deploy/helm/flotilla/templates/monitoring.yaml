@@ -15,6 +15,11 @@ spec:
       {{- include "flotilla.selector" (list . "headless") | nindent 6 }}
   endpoints:
     - port: admin
+      {{- range $key := list "interval" "relabelings" "metricRelabelings" }}
+      {{- with get $monitoring $key }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
 {{- end }}
 {{- if $monitoring.prometheusRule }}
 ---

@@ -8,11 +8,29 @@ spec:
   {{- if ne .Values.service.type "ClusterIP" }}
   externalTrafficPolicy: {{ .Values.service.externalTrafficPolicy }}
   {{- end }}
+  {{- with .Values.service.clusterIP }}
+  clusterIP: {{ quote . }}
+  {{- end }}
+  {{- with .Values.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector:
     {{- include "flotilla.selector" (list . "node") | nindent 4 }}
   ports:
-    - {name: https, port: {{ int .Values.service.port }}, targetPort: https, appProtocol: https}
-    - {name: https-mirror, port: {{ int .Values.service.mirrorPort }}, targetPort: https-mirror, appProtocol: https}
+    - name: https
+      port: {{ int .Values.service.port }}
+      targetPort: https
+      appProtocol: https
+      {{- with .Values.service.nodePort }}
+      nodePort: {{ int . }}
+      {{- end }}
+    - name: https-mirror
+      port: {{ int .Values.service.mirrorPort }}
+      targetPort: https-mirror
+      appProtocol: https
+      {{- with .Values.service.mirrorNodePort }}
+      nodePort: {{ int . }}
+      {{- end }}
 ---
 apiVersion: v1
 kind: Service

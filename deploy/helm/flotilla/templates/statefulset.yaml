@@ -16,14 +16,21 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (include "flotilla.selector" (list . "node") | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- include "flotilla.podLabels" (list . "node") | nindent 8 }}
       annotations:
         {{- /* [cluster] matters only to an empty node, so a change of the seeds restarts no pod. */}}
         checksum/config: {{ omit $config "cluster" | toJson | sha256sum | quote }}
+        {{- /* A cloud gives a pod the identity that these annotations name only when the pod is created. */}}
+        {{- with (.Values.serviceAccount).annotations }}
+        checksum/service-account: {{ toJson . | sha256sum | quote }}
+        {{- end }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
+      {{- with include "flotilla.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       # The variables of a Service named flotilla would look like configuration keys.
       enableServiceLinks: false
@@ -51,42 +58,16 @@ spec:
               {{- include "flotilla.selector" (list $ "node") | nindent 14 }}
         {{- end }}
         {{- end }}
+      {{- if (.Values.restore).from }}
+      initContainers:
+        {{- include "flotilla.restoreContainer" . | nindent 8 }}
+      {{- end }}
       containers:
         - name: flotilla
           {{- include "flotilla.container" . | nindent 10 }}
           args: [serve]
           env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: POD_IP
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - name: FLOTILLA_CONFIG
-              value: /etc/flotilla/config/flotilla.toml
-            # The node makes its folder private, which it cannot do to the volume's root.
-            - name: FLOTILLA_NODE_DATA_DIR
-              value: /var/lib/flotilla/data
-            - name: FLOTILLA_NODE_NAME
-              value: {{ include "flotilla.nodePrefix" . }}$(POD_NAME)
-            {{- if not $config.node.zone }}
-            # Kubernetes 1.35 copies this label from the machine. Without it the node has the default zone.
-            - name: FLOTILLA_NODE_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            {{- end }}
-            {{- /*
-            The address comes first because DNS caches return a replaced pod's old one for 30 s, during which the leader
-            could not reach it. The name serves when all pods have moved. With a domain or listener of the user's
-            choice, the address may be unreachable or IPv6.
-            */}}
-            {{- $hasIp := not (or .Values.region.peerDomain (dig "peer" "listen" "" .Values.config)) }}
-            - name: FLOTILLA_PEER_ADVERTISE
-              value: {{ if $hasIp }}$(POD_IP):5100,{{ end }}$(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
-            {{- if not $config.http.advertise }}
-            - name: FLOTILLA_HTTP_ADVERTISE
-              value: https://$(POD_NAME).{{ include "flotilla.podDomain" . }}:5000
-            {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "flotilla.nodeEnv" . | nindent 12 }}
           ports:
             - {name: https, containerPort: 5000}
             - {name: https-mirror, containerPort: 5001}
@@ -108,14 +89,7 @@ spec:
             timeoutSeconds: 2
           resources: {{ toJson .Values.resources }}
           volumeMounts:
-            - {name: data, mountPath: /var/lib/flotilla}
-            - {name: config, mountPath: /etc/flotilla/config, readOnly: true}
-            - {name: keys, mountPath: /etc/flotilla/keys, readOnly: true}
-            - {name: tls, mountPath: /etc/flotilla/tls, readOnly: true}
-            - {name: memory, mountPath: /dev/shm}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "flotilla.nodeMounts" . | nindent 12 }}
       volumes:
         - name: config
           configMap: {name: {{ quote $name }}}
@@ -126,6 +100,10 @@ spec:
         # Encrypted images are scanned here, and the default of 64 MB is too small for them.
         - name: memory
           emptyDir: {medium: Memory}
+        {{- range include "flotilla.secretFiles" . | fromJsonArray }}
+        - name: {{ .volume }}
+          secret: {secretName: {{ quote .secret }}, items: [{key: {{ .key }}, path: {{ .key }}}], defaultMode: 0440}
+        {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
