@@ -10,7 +10,7 @@ use cluster_tests::{
 };
 use serde_json::{Value, json};
 
-use super::container::docker_host;
+use super::{container::docker_host, documented};
 use crate::support::common::WAIT_TIMEOUT;
 
 /// Runs a script in `deploy/compose`.
@@ -145,4 +145,33 @@ fn a_fresh_checkout_gives_a_cluster_that_keeps_its_data_through_new_addresses_an
     pull(&host, 5000, "team/app", pushed.trim());
     let rules = sh(&host, "docker compose exec -T n1 flotilla admin rule list");
     assert!(rules.contains("ghcr") && !rules.contains("quay"), "{rules}");
+}
+
+#[test]
+#[ignore = "takes about a minute"]
+fn the_documented_backup_and_restore_bring_back_a_deleted_cluster() {
+    let Some(host) = docker_host() else { return };
+    let [backup, restore] = documented::blocks("containers.md", "Restore a backup");
+    let programs = Path::new(crate::FLOTILLA).parent().unwrap();
+    let with_flotilla =
+        |script: &str| run(host.command(&format!("cd deploy/compose; PATH=$1:$PATH; {script}")).arg(programs));
+    let sign_in =
+        r#"eval "$(./env)"; flotilla login-password | docker login -u AWS --password-stdin 127.0.0.1:5000 >&2"#;
+    let pushed = with_flotilla(&format!(
+        "docker compose up --wait >&2; {sign_in}
+        flotilla repository create team/app >&2
+        docker tag stand-in/base 127.0.0.1:5000/team/app
+        docker push 127.0.0.1:5000/team/app | grep -o 'sha256:[0-9a-f]*'
+        docker rmi 127.0.0.1:5000/team/app >&2"
+    ));
+    with_flotilla(&backup);
+    let (old_cluster, _) = wait_for_three_voters(&host, "n1");
+    let too_early = host.command("deploy/compose/restore ~/flotilla-backup ~/backup-passphrase").output().unwrap();
+    assert!(String::from_utf8_lossy(&too_early.stderr).contains("n1 has data"), "{too_early:?}");
+
+    with_flotilla(&format!("rm -r .client; {restore}"));
+
+    assert_ne!(wait_for_three_voters(&host, "n3").0, old_cluster);
+    with_flotilla(sign_in);
+    pull(&host, 5000, "team/app", pushed.trim());
 }
