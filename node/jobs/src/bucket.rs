@@ -190,8 +190,16 @@ impl BucketJob {
             let outcome = if is_user(&view) { self.probe(&view).await } else { Ok(()) };
             self.record(Activity::Probe, &outcome);
             let pause = if outcome.is_ok() { PROBE_INTERVAL.min(self.sweep_interval) } else { RETRY_INTERVAL };
+            let read_failed = async {
+                sleep(RETRY_INTERVAL).await;
+                self.replicas.transfer.bucket_read_failed().await;
+            };
             let has_changed = |now: &View| keep_list(now) != keep_list(&view) || is_user(now) != is_user(&view);
-            wait_at_most(pause, &mut views, has_changed).await?;
+            tokio::select! {
+                biased;
+                waited = wait_at_most(pause, &mut views, has_changed) => waited?,
+                () = read_failed => {}
+            }
         }
     }
 

@@ -53,6 +53,7 @@ pub(crate) struct BucketClient {
     report: Mutex<Option<BucketReport>>,
     doubted: Mutex<BTreeSet<Digest>>,
     has_doubts: Notify,
+    read_failed: Notify,
 }
 
 impl Transfer {
@@ -88,11 +89,6 @@ impl Transfer {
         self.core.cluster.view.load().is_in_bucket(digest)
     }
 
-    /// Asks for a check of the blob's object, if it has one.
-    pub fn doubt_object(&self, digest: &Digest) {
-        self.core.doubt_object(digest);
-    }
-
     /// Waits for a blob whose object should be checked. Cancel safe.
     pub async fn next_doubted_object(&self) -> Digest {
         loop {
@@ -101,6 +97,11 @@ impl Transfer {
             }
             self.core.bucket.has_doubts.notified().await;
         }
+    }
+
+    /// Waits until a read finds the bucket unavailable. Cancel safe.
+    pub async fn bucket_read_failed(&self) {
+        self.core.bucket.read_failed.notified().await;
     }
 
     /// Uploads a blob under a new name, encrypted for its present keys, and reads it back. The caller must record the
@@ -182,6 +183,7 @@ impl Core {
         record.size.zip(record.object().copied())
     }
 
+    /// Asks for a check of the blob's object, if it has one.
     pub(crate) fn doubt_object(&self, digest: &Digest) {
         if self.object_of(digest).is_some() && self.talks_to_bucket() {
             let mut doubted = self.bucket.doubted.lock();
@@ -212,6 +214,8 @@ impl Core {
             tracing::warn!(%digest, error = flotilla_base::causes(error), "failed to read a blob from the bucket");
             if matches!(error, TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_))) {
                 self.doubt_object(digest);
+            } else {
+                self.bucket.read_failed.notify_one();
             }
         }
         opened

@@ -190,7 +190,9 @@ impl Replicas {
         let surveyed = self.transfer.survey(&stored).await;
         let mut placed = Vec::new();
         for ((digest, keepers), surveyed) in stored.into_iter().zip(keepers).zip(surveyed) {
-            if keepers.iter().all(|keeper| *keeper == self.node || surveyed.holders.contains(keeper)) {
+            let is_stored = keepers.iter().all(|keeper| *keeper == self.node || surveyed.holders.contains(keeper));
+            // Placing a blob gives up its object, which may be the last good copy.
+            if is_stored && (!self.transfer.is_in_bucket(&digest) || self.transfer.are_copies_intact(&digest).await) {
                 placed.push(digest);
             }
         }

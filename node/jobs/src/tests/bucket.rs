@@ -134,6 +134,9 @@ async fn a_blob_that_only_the_bucket_has_is_mounted_drained_and_streamed_without
     assert_eq!(fleet.read(N1, &blobs[0]).await, Ok(blobs[0]));
     fleet.bucket.fail_with(Some(BucketError::Unavailable("down".into())));
     assert_eq!(fleet.read(N1, &blobs[0]).await, Err("the bucket is unavailable: down".into()));
+    sleep(Duration::from_secs(5)).await;
+    let has_error = |node| fleet.node(node).transfer.bucket_report().unwrap().error.is_some();
+    assert!(has_error(N1), "a failed read must show in the status before the next regular probe");
 }
 
 #[tokio::test(start_paused = true)]

@@ -285,10 +285,6 @@ impl UploadOwner {
         size: ByteLen,
         from: Option<&Name>,
     ) -> Result<(), PushError> {
-        if from.is_none() {
-            // The new copies can be evicted if the blob has an object, so that object must be intact.
-            self.transfer.doubt_object(digest);
-        }
         let quorum = self.transfer.reach_write_quorum_with(digest, size, second).await;
         let copies = quorum.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
         let home = self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned();

@@ -226,7 +226,7 @@ impl Applier<'_, '_> {
             let homes = if copies.is_some() { &homes[..] } else { &homes[1..] };
             self.change_blob(&stored.digest, |blob| {
                 // The old copies of a blob that was marked for deletion may be gone.
-                if std::mem::take(&mut blob.condemned) && blob.object().is_none() {
+                if std::mem::take(&mut blob.condemned) {
                     blob.placement = Placement::Cached;
                 }
                 blob.size = Some(stored.len);

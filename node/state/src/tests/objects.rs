@@ -64,6 +64,18 @@ fn a_blob_gives_up_its_object_only_when_the_bucket_is_off() {
 }
 
 #[test]
+fn a_repeated_upload_needs_a_new_object_and_a_mount_does_not() {
+    let mut world = world();
+    let first = id(&world, 1);
+    record(&mut world, None, first).unwrap();
+    let upload = world.push_blob("a", blob(1), 100);
+    world.ok(Op::PushBlob(Box::new(crate::PushBlob { from: Some(name("a")), ..upload.clone() })));
+    assert!(matches!(placement(&world), Placement::Bucket(_)));
+    world.ok(Op::PushBlob(Box::new(upload.clone())));
+    assert_eq!(placement(&world), Placement::Copies(upload.copies));
+}
+
+#[test]
 fn only_names_of_objects_are_parsed() {
     let id = id(&world(), u64::MAX);
     let name = id.name(&blob(1));

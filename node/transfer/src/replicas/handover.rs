@@ -187,6 +187,13 @@ impl Transfer {
         keepers
     }
 
+    /// Returns whether this node and all other keepers have intact copies. Those that find damage repair it.
+    pub async fn are_copies_intact(&self, digest: &Digest) -> bool {
+        let keepers = self.other_keepers(digest);
+        let (own, others) = tokio::join!(self.core.blobs.verify(digest), self.verify_on(&keepers, digest));
+        own.unwrap_or(false) && others.len() == keepers.len()
+    }
+
     /// Asks `nodes` to verify their copies, and returns the nodes whose copy is intact. A node that finds its copy
     /// damaged repairs it.
     pub(crate) async fn verify_on(&self, nodes: &[NodeId], digest: &Digest) -> Vec<NodeId> {
