@@ -395,6 +395,11 @@ mod tests {
     fn every_operation_has_a_unique_action_named_after_it() {
         let mut actions = BTreeSet::new();
         for row in TABLE {
+            // These are steps of a backup, so that the policies which allowed backups before them still suffice.
+            if matches!(row.name, "HoldBackupTurn" | "FinishBackup") {
+                assert_eq!(row.action.0, "flotilla:CreateBackup");
+                continue;
+            }
             let service = row.service.signing_name().replace("monitoring", "cloudwatch");
             assert_eq!(row.action.0, format!("{service}:{}", row.name));
             assert!(actions.insert(row.action.0), "{}", row.name);

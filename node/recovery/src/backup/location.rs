@@ -21,7 +21,9 @@ impl Location {
     pub(super) fn parse(text: &OsStr) -> Result<Self, String> {
         match text.to_str() {
             Some("") => Err("must not be empty".to_owned()),
-            Some(url) if BucketUrl::is_url(url) => url.parse().map(Self::Bucket),
+            Some(url) if BucketUrl::is_url(url) => {
+                url.parse().map(Self::Bucket).map_err(|why| format!("invalid URL: {why}"))
+            }
             _ if flotilla_cli::check_path(text.as_ref()).is_ok() => Ok(Self::Folder(text.into())),
             _ => Err("must be a folder on this machine, or a bucket's URL such as s3://BUCKET/PATH. If a local name \
                       is meant, begin it with ./"
