@@ -161,7 +161,7 @@ impl Registry {
         );
         fs::write(&file, config).expect("a configuration file");
         let mut command = Command::new(&tool.0);
-        command.arg("serve").arg(&file).env("OTEL_TRACES_EXPORTER", "none");
+        command.arg("serve").arg(&file).env_clear().env("OTEL_TRACES_EXPORTER", "none");
         let daemon = Daemon::start(&mut command, folder.path(), || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { daemon, port, is_private, _folder: folder }
     }

@@ -81,6 +81,8 @@ fn only_the_connector_opens_outgoing_connections() {
         files += 1;
         let text = fs::read_to_string(&path).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        // `object_store` has a trait with the name of hyper's connector. Implementing it keeps that crate on ours.
+        let code = code.replace("impl object_store::client::HttpConnector for", "");
         let found = CONNECTING_PATTERNS.iter().find(|client| code.contains(**client));
         assert!(found.is_none() || name.ends_with("/upstream/src/net/connector.rs"), "{name}: {found:?}");
     }

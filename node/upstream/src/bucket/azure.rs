@@ -75,6 +75,7 @@ fn read_file(path: &Path) -> Result<Variables, String> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     Ok(pairs(lines.flat_map(|line| {
         let line = line.strip_prefix("export ").unwrap_or(line);
+        let line = [" #", "\t#"].into_iter().fold(line, |line, mark| line.split(mark).next().unwrap_or(line));
         line.splitn(if line.starts_with("AZURE_") { 1 } else { usize::MAX }, ';')
     })))
 }

@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use object_store::{
     ClientOptions,
-    client::{self, HttpClient, HttpConnector, HttpRequest, HttpResponse, HttpResponseBody, HttpService},
+    client::{HttpClient, HttpError as StoreHttpError, HttpRequest, HttpResponse, HttpResponseBody, HttpService},
 };
 use url::Url;
 
@@ -56,7 +56,7 @@ impl fmt::Debug for Transport {
     }
 }
 
-impl HttpConnector for Transport {
+impl object_store::client::HttpConnector for Transport {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
@@ -65,7 +65,7 @@ impl HttpConnector for Transport {
 #[async_trait]
 impl HttpService for Transport {
     /// Returns only successful replies. `object_store` would quote any other in full, and judge it by its status alone.
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, client::HttpError> {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, StoreHttpError> {
         let (mut head, content) = request.into_parts();
         let unusable = || Failure { kind: Kind::Other, text: "the endpoint is not an http or https URL".to_owned() };
         let url = Url::parse(&head.uri.to_string()).map_err(|_| unusable())?;
@@ -143,7 +143,7 @@ fn limited(body: Body, limit: u64) -> HttpResponseBody {
         let Some(chunk) = body.chunk().await.transpose().map_err(unanswered)? else { return Ok(None) };
         let too_long = || Failure { kind: Kind::Other, text: format!("the reply of {} is too long", body.target()) };
         let left = left.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
-        Ok::<_, client::HttpError>(Some((Frame::data(chunk), (body, left))))
+        Ok::<_, StoreHttpError>(Some((Frame::data(chunk), (body, left))))
     });
     HttpResponseBody::new(StreamBody::new(frames))
 }

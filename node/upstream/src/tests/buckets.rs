@@ -257,7 +257,7 @@ async fn azure_and_google_read_their_credentials_from_a_file_in_any_encoding() {
     .await;
     let (root, key) = (server.url("/"), rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap().serialize_pem());
     let application = format!(
-        "AZURE_STORAGE_ACCOUNT=a\r\nAZURE_CLIENT_ID=id\r\nAZURE_TENANT_ID=tenant\r\nAZURE_CLIENT_SECRET='x;y'\r\n\
+        "AZURE_STORAGE_ACCOUNT=a # x\r\nAZURE_CLIENT_ID=id\r\nAZURE_TENANT_ID=tenant\r\nAZURE_CLIENT_SECRET='x;y'\r\n\
          AZURE_AUTHORITY_HOST={root}\r\n"
     );
     let google = serde_json::json!({
