@@ -66,7 +66,7 @@ pub(crate) enum MembershipStep {
     MarkLost(NodeId),
     /// Record the desired voters in the state.
     SetDesiredVoters { set: BTreeSet<NodeId>, base_version: u64 },
-    /// Hand over leadership, because this node is about to lose its vote.
+    /// Hand over leadership, because this node is about to lose its vote, or has lost it.
     StepDown,
     /// Hand over leadership to one of these nodes, which are better placed to lead.
     HandOverTo(BTreeSet<NodeId>),
@@ -108,7 +108,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
         }
         if can_change(snapshot, voters, &target) {
             let loses_vote = voters.contains(&snapshot.own) && !target.contains(&snapshot.own);
-            return Some(if loses_vote && snapshot.may_hand_over {
+            // Only a voter can take over, so a sole voter hands over after the change.
+            return Some(if loses_vote && voters.len() > 1 && snapshot.may_hand_over {
                 MembershipStep::StepDown
             } else {
                 MembershipStep::ChangeVoters(target)
@@ -120,6 +121,10 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
         snapshot.group.iter().copied().filter(|node| !voters.contains(node) && !is_present(node)).collect();
     if !gone.is_empty() {
         return Some(MembershipStep::RemoveMembers(gone));
+    }
+    // Raft lets a leader without a vote go on leading, and its drain would never end.
+    if !voters.contains(&snapshot.own) && snapshot.may_hand_over {
+        return Some(MembershipStep::StepDown);
     }
     // Activate a joining node only when none of the steps above is needed. Activation may be refused, and trying it
     // first would then block those steps.
@@ -299,6 +304,17 @@ mod tests {
         assert_eq!(plan(&drains), Some(MembershipStep::StepDown));
         drains.may_hand_over = false;
         assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[2, 3, 4]))));
+    }
+
+    #[test]
+    fn a_draining_sole_voter_hands_over_after_its_vote() {
+        let mut drains = picture(&[1], vec![NodeInfo { state: NodeState::Draining, ..node(1) }, node(2)]);
+        drains.desired.set = ids(&[2]);
+        assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[2]))));
+        drains.voters = vec![ids(&[2])];
+        assert_eq!(plan(&drains), Some(MembershipStep::StepDown));
+        drains.may_hand_over = false;
+        assert_eq!(plan(&drains), None, "a failed hand-over must not be repeated at once");
     }
 
     #[test]
