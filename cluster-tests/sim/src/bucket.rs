@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
+use flotilla_registry::document::{BucketUse, DocumentId, DocumentType};
 use flotilla_state::{BlobRecord, Tables};
 
 use self::{jobs::Evictions, server::Server};
@@ -23,13 +24,16 @@ use crate::{Faults, World, push::Push, regions::Layout};
 /// The first seed whose world has a bucket.
 pub const BUCKET: u64 = 30_000;
 
+/// The buckets that the operator chooses from.
+const URLS: [&str; 2] = ["s3://first/flotilla", "s3://second/flotilla"];
+
 /// What happens in a world with a bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Plot {
     pub layout: Layout,
     pub faults: Faults,
     pub has_bucket_faults: bool,
-    /// Whether the operator turns the bucket on and off, by restarting the nodes with another configuration.
+    /// Whether the operator turns the bucket on and off, or chooses another, by restarting the nodes.
     pub switches: bool,
     /// The number of regions, from the first on, whose nodes name the bucket.
     pub bucket_regions: usize,
@@ -74,7 +78,7 @@ impl Plot {
 pub struct Setup {
     pub plot: Plot,
     pub server: Server,
-    pub is_on: bool,
+    pub url: Option<&'static str>,
     pub has_small_disks: bool,
     pub evictions: Evictions,
 }
@@ -84,7 +88,13 @@ pub type Backups = BTreeMap<String, Vec<String>>;
 
 impl Setup {
     pub fn new(plot: Plot, server: Server) -> Self {
-        Self { plot, server, is_on: !plot.switches, has_small_disks: true, evictions: Evictions::default() }
+        Self {
+            plot,
+            server,
+            url: (!plot.switches).then_some(URLS[0]),
+            has_small_disks: true,
+            evictions: Evictions::default(),
+        }
     }
 
     pub fn is_bucket_region(&self, region: &str) -> bool {
@@ -108,6 +118,12 @@ impl World {
         self.pushes.iter().filter(|blob| clients::is_pushed(&self.env.raft, blob)).cloned().collect()
     }
 
+    /// Returns the bucket's URL in the committed state.
+    pub fn committed_url(&self) -> Option<String> {
+        let record = self.env.raft.read_committed(|tables| tables.document(&DocumentId::of::<BucketUse>("")))?;
+        BucketUse::of(&record.document).map(|bucket| bucket.url.clone())
+    }
+
     pub fn committed_record(&self, digest: &Digest) -> Option<BlobRecord> {
         self.env.raft.read_committed(|tables: Tables<'_>| tables.blob(digest))
     }
@@ -124,8 +140,18 @@ impl World {
 
     /// Returns whether the object that the committed state names has the blob's bytes.
     pub fn has_intact_object(&self, blob: &Push) -> bool {
-        let objects = self.setup().server.memory().objects();
-        self.object_name(&blob.digest).is_some_and(|name| objects.get(&name) == Some(&blob.bytes))
+        let place = self.committed_url().zip(self.object_name(&blob.digest));
+        place.and_then(|(url, name)| self.setup().server.object(&url, &name)).is_some_and(|bytes| bytes == blob.bytes)
+    }
+
+    /// Returns whether any object has the blob's bytes, and no DELETE is on its way to it. A push takes the object out
+    /// of the blob's record, so a node that has not applied the push relies on one that the state no longer names.
+    pub fn has_any_object(&self, blob: &Push) -> bool {
+        let (server, Some(url)) = (&self.setup().server, self.committed_url()) else { return false };
+        let mut objects = server.memory().objects().clone().into_iter();
+        objects.any(|(name, bytes)| {
+            bytes == blob.bytes && server.is_visible(&url, &name) && !server.state().deleted.contains(&name)
+        })
     }
 
     /// Returns whether a fault has damaged the object that the committed state names.

@@ -43,11 +43,11 @@ fn two_regions_behave_like_the_model() {
 
 #[test]
 fn a_cluster_with_a_bucket_behaves_like_the_model() {
-    assert_passes(plan::BUCKET_SEEDS);
+    assert_passes(1_002);
 }
 
-/// Runs a short seed. The seeds in CI were chosen to cover a clock jump, a promotion and a rollback between them, so
-/// choose them again after a change to [`plan`].
+/// Runs a short seed. The seeds in CI were chosen to cover a clock jump, a promotion, a rollback and both faults
+/// of the bucket between them, so choose them again after a change to [`plan`].
 fn assert_passes(seed: u64) {
     let Some(tools) = Tools::find() else { return };
     let outcome = run::run(&tools, &Plan::new(seed, QUICK_STEPS));

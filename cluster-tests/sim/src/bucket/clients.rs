@@ -1,13 +1,13 @@
 //! What users do in a world with a bucket. They push, pull and delete a fixed set of images, so the same blob often
 //! returns after its deletion. Each image has one blob, and a repository of its own.
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
-use flotilla_oci::{MediaType, Name};
+use flotilla_oci::{Digest, MediaType, Name};
 use flotilla_state::{Op, PushBlob, PushImage};
-use flotilla_storage::{EvictionGoal, EvictionRequest};
+use flotilla_storage::{BlobSelection, EvictionGoal, EvictionRequest};
 
 use crate::{
     World,
@@ -41,7 +41,6 @@ async fn push_image(process: &Process, home: &str, blob: &Push) -> Result<(), Bo
     let mut upload = blobs.upload(blobs.start_upload(Vec::new()).await?).await?;
     upload.write(blob.bytes.clone()).await?;
     upload.publish(&digest).await?;
-    transfer.doubt_object(&digest);
     let copies = transfer.reach_write_quorum(&digest, size).await?.ok_or("no second node stores it")?;
     let home = home.to_owned();
     let push = PushBlob { repository: repository.clone(), incarnation, digest, size, home, copies, from: None };
@@ -77,13 +76,13 @@ impl World {
         tokio::spawn(async move { drop(consensus.propose(op).await) });
     }
 
-    /// Makes `node` evict all that it may, as `flotilla cache evict --to 0%` does.
-    pub(super) fn start_eviction(&self, node: NodeId) {
+    /// Makes `node` evict all that it may, as `flotilla cache evict --to 0%` does, or `only` one blob.
+    pub(super) fn start_eviction(&self, node: NodeId, only: Option<Digest>) {
         let Some(process) = self.serving(node).cloned() else { return };
         process.tasks.clone().spawn("eviction", async move {
             let eviction = EvictionRequest {
                 goal: EvictionGoal::Everything,
-                selection: None,
+                selection: only.map(|digest| -> BlobSelection { Arc::new(move |offer| offer(&[digest])) }),
                 is_dry_run: false,
                 prefers_used_once: false,
                 time_limit: Duration::from_secs(2),

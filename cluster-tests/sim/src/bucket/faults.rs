@@ -29,7 +29,7 @@ impl World {
     /// Damages all disk copies of a random blob, if the bucket has it and every node still asks for the bucket.
     pub(super) fn damage_all_copies(&mut self) {
         let blob = self.rng.pick(&self.pushes).clone();
-        if self.setup().is_on && self.is_configuration_read() && self.has_intact_object(&blob) {
+        if self.is_configuration_in_force() && self.has_intact_object(&blob) {
             self.damage_copies(blob.digest, blob.bytes.len(), self.intact_copies(&blob.digest, &blob.bytes));
         }
     }

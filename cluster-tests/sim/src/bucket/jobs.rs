@@ -18,7 +18,6 @@ use crate::{
     node::{Environment, Process, blob_config},
 };
 
-const URL: &str = "s3://bucket/flotilla";
 /// The time between two sweeps of the bucket.
 pub const SWEEP_INTERVAL: Duration = MIN_BLOB_GRACE;
 
@@ -93,7 +92,7 @@ impl BucketNode {
         let policy = EvictionPolicy::new(view.clone()).for_node(node).with_caught_up(has_caught_up);
         let (raft, evictions) = (env.raft.clone(), setup.evictions.clone());
         let policy = Arc::new(WatchedPolicy { node, policy, view: view.clone(), caught_up, raft, evictions });
-        let url = (is_near && setup.is_on).then(|| URL.to_owned());
+        let url = setup.url.filter(|_| is_near).map(str::to_owned);
         Some(Self { blob_config, policy, url, open: setup.server.opener_for(node) })
     }
 

@@ -10,7 +10,10 @@ use flotilla_runtime::Bucket;
 use flotilla_state::{Op, Promotion};
 use flotilla_transfer::keep_lists;
 
-use super::{jobs::Evictions, scenario::Run};
+use super::{
+    jobs::{Evictions, SWEEP_INTERVAL},
+    scenario::Run,
+};
 use crate::{
     World,
     network::Network,
@@ -19,14 +22,14 @@ use crate::{
     world::CLUSTER,
 };
 
-/// The nodes that join the promoted one. With two regions, both are in the first.
-const NEW_NODES: [u64; 2] = [11, 13];
+/// The nodes that join the promoted one. Each region gets two.
+const NEW_NODES: [u64; 4] = [11, 12, 13, 14];
 
 impl Run<'_> {
     /// Cuts a node off for a while, and promotes it. From then on, `self.world` is the promoted side.
     pub(super) async fn promote(&mut self) -> Result<(), String> {
         self.world.heal_with_bucket().await;
-        self.pass(Duration::from_secs(3)).await?;
+        self.push_all().await?;
         let survivor = self.world.any_node();
         let promoted = self.world.split_off(survivor);
         self.pass(self.world.rng.millis(0, 10_000)).await?;
@@ -44,9 +47,20 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Switches the majority off for good, and deletes its keep list, as the operator must.
-    pub(super) async fn retire_majority(&mut self) {
-        let Some(mut majority) = self.majority.take() else { return };
+    /// Lets each side delete and sweep, without faults, the images that the other keeps. Then switches the majority off
+    /// for good, and deletes its keep list, as the operator must.
+    pub(super) async fn retire_majority(&mut self) -> Result<(), String> {
+        if self.majority.is_none() {
+            return Ok(());
+        }
+        for (side, world) in self.worlds().enumerate() {
+            world.heal_with_bucket().await;
+            for blob in world.pushes.iter().skip(side).step_by(2) {
+                world.start_proposal(world.any_node(), world.deletion(blob));
+            }
+        }
+        self.pass(5 * SWEEP_INTERVAL).await?;
+        let Some(mut majority) = self.majority.take() else { return Ok(()) };
         majority.trace.note("the majority is gone for good");
         majority.nodes.values_mut().for_each(|node| node.kill(&majority.env));
         let server = &majority.setup().server;
@@ -55,6 +69,7 @@ impl Run<'_> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         server.memory().delete(&keep_lists::of_cluster(CLUSTER, Epoch(1))).await.expect("a bucket in memory");
+        Ok(())
     }
 }
 
@@ -95,7 +110,7 @@ impl World {
                 self.must_propose(survivor, self.deletion(&blob)).await;
             }
         }
-        for number in NEW_NODES {
+        for number in NEW_NODES.into_iter().take(2 * self.env.layout.regions.len()) {
             self.add_node(number).await;
             self.must_propose(survivor, Op::PutNode(Box::new(self.env.layout.record(number)))).await;
         }

@@ -8,7 +8,7 @@ use flotilla_state::Op;
 use flotilla_transfer::keep_lists;
 use tokio::time::{Instant, sleep};
 
-use super::{Backups, server::Weather};
+use super::{Backups, URLS, server::Weather};
 use crate::{World, invariants, push::Push};
 
 /// The number of images that clients choose from. Together they are more than twice as large as a disk.
@@ -53,6 +53,11 @@ impl World {
 
     async fn step_with_bucket(&mut self) {
         let plot = self.setup().plot;
+        // Faults would otherwise pile up, until no push and no sweep succeeds.
+        if self.rng.chance(0.1) {
+            self.setup().server.state().weather = Weather::default();
+            self.heal().await;
+        }
         if plot.faults.network && self.rng.chance(0.3) {
             match self.rng.below(8) {
                 0..=2 => self.inject_network_fault(),
@@ -78,15 +83,17 @@ impl World {
                 0..=4 => self.start_push(node, &blob),
                 5..=8 => drop(self.start_pull(node, blob.pull_request())),
                 9 | 10 => self.start_proposal(node, self.deletion(&blob)),
-                _ => self.start_eviction(node),
+                _ => self.start_eviction(node, None),
             }
         }
     }
 
     /// Restarts one node that runs with an older configuration, or now and then changes the configuration.
     async fn maybe_switch(&mut self) {
-        if self.rng.chance(if self.setup().is_on { 0.05 } else { 0.12 }) {
-            self.configure(!self.setup().is_on, true);
+        if self.rng.chance(if self.setup().url.is_some() { 0.06 } else { 0.12 }) {
+            let mut others = vec![None, None, Some(URLS[0]), Some(URLS[1])];
+            others.retain(|url| *url != self.setup().url);
+            self.configure(*self.rng.pick(&others), self.rng.chance(0.5));
         }
         if let Some(node) = self.outdated.first().copied().filter(|_| self.rng.chance(0.7)) {
             self.restart(node).await;
@@ -94,14 +101,15 @@ impl World {
     }
 
     /// Changes the configuration, which each node reads at its next start.
-    pub(super) fn configure(&mut self, is_on: bool, has_small_disks: bool) {
-        self.trace.note(format_args!("the bucket is on: {is_on}, the disks are small: {has_small_disks}"));
-        (self.setup_mut().is_on, self.setup_mut().has_small_disks) = (is_on, has_small_disks);
+    pub(super) fn configure(&mut self, url: Option<&'static str>, has_small_disks: bool) {
+        self.trace.note(format_args!("the bucket is {url:?}, the disks are small: {has_small_disks}"));
+        (self.setup_mut().url, self.setup_mut().has_small_disks) = (url, has_small_disks);
         self.outdated = self.nodes.keys().copied().collect();
     }
 
-    pub(super) fn is_configuration_read(&self) -> bool {
-        self.outdated.is_empty()
+    /// Returns whether all nodes have read the configuration, and the state has its URL.
+    pub(super) fn is_configuration_in_force(&self) -> bool {
+        self.outdated.is_empty() && self.committed_url().as_deref() == self.setup().url
     }
 
     pub(super) async fn restart(&mut self, id: NodeId) {
@@ -124,7 +132,7 @@ impl World {
 }
 
 impl Run<'_> {
-    fn worlds(&mut self) -> impl Iterator<Item = &mut World> {
+    pub(super) fn worlds(&mut self) -> impl Iterator<Item = &mut World> {
         [&mut *self.world].into_iter().chain(&mut self.majority)
     }
 
@@ -134,22 +142,22 @@ impl Run<'_> {
                 world.step_with_bucket().await;
             }
             if self.world.rng.chance(0.08) {
-                self.change_backups().await;
+                if self.backups.len() > 1 { self.delete_oldest_backup().await } else { self.back_up().await }
             }
             self.pass(self.world.rng.millis(0, 3_500)).await?;
         }
         Ok(())
     }
 
-    /// Makes a backup into the bucket, of which only the keep list matters here, or deletes the oldest.
-    pub(super) async fn change_backups(&mut self) {
+    pub(super) async fn delete_oldest_backup(&mut self) {
+        let Some((name, _)) = self.backups.pop_first() else { return };
+        self.world.trace.note(format_args!("{name} is deleted"));
+        self.world.setup().server.memory().delete(&name).await.expect("a bucket in memory");
+    }
+
+    /// Makes a backup into the bucket, of which only the keep list matters here.
+    pub(super) async fn back_up(&mut self) {
         let (world, bucket) = (&*self.world, self.world.setup().server.memory());
-        if self.backups.len() > 1
-            && let Some((name, _)) = self.backups.pop_first()
-        {
-            world.trace.note(format_args!("{name} is deleted"));
-            return bucket.delete(&name).await.expect("a bucket in memory");
-        }
         let object = |blob: &Push| Some((blob.digest, world.committed_record(&blob.digest)?.intact_object()?.id));
         let objects: Vec<_> = world.needed_blobs().iter().filter_map(object).collect();
         let name = format!("{}/backup-{:08}", keep_lists::FOLDER, world.trace.len());

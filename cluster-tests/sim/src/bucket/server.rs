@@ -40,7 +40,8 @@ pub struct Weather {
     pub cut_off: BTreeSet<NodeId>,
 }
 
-/// The bucket that all nodes share. Clones share the state.
+/// The storage that all nodes share. A blob's object is visible only under the URL that it was sent to, and any other
+/// object under all. Clones share the state.
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
 
@@ -63,6 +64,8 @@ pub struct State {
     pub sent: BTreeMap<String, usize>,
     /// The number of calls that have yet to take effect.
     pub pending: usize,
+    /// The URL that each blob's object was sent to.
+    urls: BTreeMap<String, Arc<str>>,
     /// What the next read of an object returns instead of its content, for [`Flaw::SkipsReadBack`].
     echoes: BTreeMap<String, Bytes>,
 }
@@ -82,8 +85,16 @@ impl Server {
     }
 
     pub fn opener_for(&self, node: NodeId) -> OpenBucket {
-        let client: Arc<dyn Bucket> = Arc::new(Client { server: self.clone(), node });
-        Arc::new(move |_| Ok(client.clone()))
+        let server = self.clone();
+        Arc::new(move |url| Ok(Arc::new(Client { server: server.clone(), node, url: url.into() })))
+    }
+
+    pub fn is_visible(&self, url: &str, name: &str) -> bool {
+        self.state().urls.get(name).is_none_or(|own| **own == *url)
+    }
+
+    pub fn object(&self, url: &str, name: &str) -> Option<Bytes> {
+        self.memory().objects().get(name).filter(|_| self.is_visible(url, name)).cloned()
     }
 
     /// Removes the object, truncates it or flips one of its bytes.
@@ -137,7 +148,7 @@ impl Server {
 /// Shortens the name of a blob's object for the trace.
 pub fn short(name: &str) -> String {
     match ObjectId::parse(name) {
-        Some((digest, id)) => format!("{digest:.14}/{}-{:04x}", id.epoch.0, id.nonce >> 48),
+        Some((digest, id)) => format!("{:.14}/{}-{:04x}", digest.to_string(), id.epoch.0, id.nonce >> 48),
         None => name.to_owned(),
     }
 }
@@ -147,6 +158,7 @@ pub fn short(name: &str) -> String {
 struct Client {
     server: Server,
     node: NodeId,
+    url: Arc<str>,
 }
 
 fn unavailable() -> BucketError {
@@ -215,8 +227,10 @@ impl Client {
     /// Returns the names below `prefix` that follow `after`, as far as they fit into a page.
     fn page(&self, prefix: &str, after: &str) -> Vec<ListedObject> {
         let objects = self.server.memory().objects();
-        let is_hidden =
-            |name: &str| name.starts_with(keep_lists::FOLDER) && self.server.has_flaw(Flaw::IgnoresKeepLists);
+        let is_hidden = |name: &str| {
+            !self.server.is_visible(&self.url, name)
+                || name.starts_with(keep_lists::FOLDER) && self.server.has_flaw(Flaw::IgnoresKeepLists)
+        };
         let listed =
             objects.iter().filter(|(name, _)| name.starts_with(prefix) && ***name > *after && !is_hidden(name));
         listed
@@ -231,7 +245,7 @@ impl Bucket for Client {
         Box::pin(async move {
             self.ask().await?;
             let echo = self.server.state().echoes.remove(name);
-            let stored = echo.or_else(|| self.server.memory().objects().get(name).cloned());
+            let stored = echo.or_else(|| self.server.object(&self.url, name));
             let mut bytes = stored.ok_or_else(|| BucketError::NotFound(name.to_owned()))?;
             if ObjectId::parse(name).is_some() {
                 let is_garbled = self.server.happens(|weather| weather.garble_rate);
@@ -264,6 +278,7 @@ impl Bucket for Client {
                 }
                 bytes = self.server.garble(&bytes);
             }
+            self.server.state().urls.extend(ObjectId::parse(name).map(|_| (name.to_owned(), self.url.clone())));
             self.change(name, Some(bytes)).await
         })
     }

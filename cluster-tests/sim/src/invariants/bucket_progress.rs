@@ -1,7 +1,6 @@
 //! Invariant 17 with a bucket: what must become true some time after the last fault. Each check fails with a
 //! description of what is still missing.
 
-use flotilla_registry::document::{BucketUse, DocumentId};
 use flotilla_state::OBJECT_FOLDER;
 use flotilla_transfer::{COPIES, DURABLE_COPIES};
 
@@ -29,8 +28,11 @@ pub fn no_orphans(world: &World, backups: &Backups) -> Result<(), String> {
     if server.state().pending > 0 {
         return Err("17: the nodes never stop changing the bucket".into());
     }
-    let objects = server.memory().objects();
-    let orphan = objects.keys().find(|name| name.starts_with(OBJECT_FOLDER) && !kept.contains(name));
+    let (objects, url) = (server.memory().objects(), world.committed_url().unwrap_or_default());
+    let orphan = objects
+        .keys()
+        .filter(|name| server.is_visible(&url, name))
+        .find(|name| name.starts_with(OBJECT_FOLDER) && !kept.contains(name));
     orphan.map_or(Ok(()), |name| Err(format!("17: the orphan {name} stays in the bucket")))
 }
 
@@ -39,7 +41,7 @@ pub async fn on_the_disks(world: &World) -> Result<(), String> {
     for blob in world.needed_blobs() {
         world.env.layout.regions.iter().try_for_each(|region| has_copies(world, &blob, region, DURABLE_COPIES))?;
     }
-    let bucket = world.env.raft.read_committed(|tables| tables.document(&DocumentId::of::<BucketUse>("")));
+    let bucket = world.committed_url();
     if bucket.is_some() || !world.object_names().is_empty() {
         return Err(format!("17: the state still has {bucket:?} and the objects {:?}", world.object_names()));
     }

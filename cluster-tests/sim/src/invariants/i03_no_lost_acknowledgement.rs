@@ -34,12 +34,12 @@ pub fn on_disks(world: &World) -> Result<(), String> {
     }
 }
 
-/// Checks that the blob of every image has an intact copy on a disk, or in the object that the state names. Only damage
-/// to that object excuses a loss.
+/// Checks that the blob of every image has an intact copy on a disk, or in the bucket. Only damage to the object
+/// that the state names excuses a loss.
 pub fn on_disks_or_in_the_bucket(world: &World) -> Result<(), String> {
     let is_lost = |blob: &Push| {
         let is_explained = world.has_intact_object(blob) || world.has_damaged_object(&blob.digest);
-        !is_explained && world.intact_copies(&blob.digest, &blob.bytes).is_empty()
+        !is_explained && world.intact_copies(&blob.digest, &blob.bytes).is_empty() && !world.has_any_object(blob)
     };
     match world.needed_blobs().into_iter().find(is_lost) {
         Some(Push { digest, .. }) => {

@@ -1,4 +1,4 @@
-//! Invariant 7 with a bucket: a node evicts a durable blob only if the state names a verified object, or if two other
+//! Invariant 7 with a bucket: a node evicts a durable blob only if the bucket has a verified object, or if two other
 //! nodes have intact copies.
 
 use flotilla_transfer::COPIES;
@@ -23,7 +23,7 @@ pub fn check(world: &World) -> Result<(), String> {
             continue;
         }
         world.trace.note(format_args!("{node} has evicted {digest:.14}, which {copies:?} have"));
-        let has_object = trusts_object && world.object_name(&digest).is_some();
+        let has_object = trusts_object && (world.object_name(&digest).is_some() || world.has_any_object(blob));
         if !has_object && copies.len() < COPIES && !world.damaged.contains(&digest) {
             return Err(format!("7: {node} evicted {digest}, which has no object and is only on {copies:?}"));
         }

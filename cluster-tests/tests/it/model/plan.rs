@@ -11,7 +11,7 @@ use super::{
 const TAGS: u64 = 5;
 
 /// The first seed whose cluster has a bucket.
-pub const BUCKET_SEEDS: u64 = 1_000;
+const BUCKET_SEEDS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
