@@ -181,10 +181,13 @@ impl Rules {
         credential_arn: Option<String>,
         custom_role_arn: Option<String>,
     ) -> Result<CacheRule, ServiceError> {
-        self.get(prefix).await?;
+        let stored = self.get(prefix).await?;
         self.check_secret(permit, credential_arn.as_deref()).await?;
-        // The role is checked whatever the rule is now, because the rule can be replaced before the update is applied.
-        self.check_role(permit, custom_role_arn.as_deref().filter(|_| credential_arn.is_none())).await?;
+        let updated = CacheRule { credential_arn, custom_role_arn, ..stored };
+        // An allowed role is checked whatever the rule's host is, because the rule can be replaced meanwhile.
+        let allowed = updated.custom_role_arn.as_deref().filter(|arn| self.origins.allows_role(arn));
+        self.check_role(permit, updated.role().or(allowed.filter(|_| updated.credential_arn.is_none()))).await?;
+        let CacheRule { credential_arn, custom_role_arn, .. } = updated;
         let update =
             CacheRuleUpdate { prefix: prefix.clone(), credential_arn, custom_role_arn, revalidate_after: None };
         match self.proposer.propose(permit, Op::UpdateCacheRule(update)).await? {
@@ -358,10 +361,10 @@ impl Rules {
         }
     }
 
-    /// Checks that the caller may pass the role `arn`. A role that the operator has not allowed needs no permission,
-    /// because the rule cannot use it.
+    /// Checks that the caller may pass the role `arn`. That includes a role that the operator has not allowed,
+    /// because allowing it later would enable the rule.
     async fn check_role(&self, permit: Permit<'_>, arn: Option<&str>) -> Result<(), ServiceError> {
-        let Some(arn) = arn.filter(|arn| self.origins.allows_role(arn)) else { return Ok(()) };
+        let Some(arn) = arn else { return Ok(()) };
         self.access.allow(permit.caller(), PASS_ROLE, &Resource::Role(arn.to_owned())).await.map(drop)
     }
 

@@ -102,7 +102,9 @@ fn a_rule_gets_the_rights_of_an_allowed_role_and_never_those_of_the_node() {
 
     caller.ecr("CreatePullThroughCacheRule", &rule("bare", None));
     assert_dead(&cache, "bare", "secret");
-    caller.ecr("CreatePullThroughCacheRule", &rule("admin", Some("arn:aws:iam::000000000000:role/admin")));
+    let not_allowed = rule("admin", Some("arn:aws:iam::000000000000:role/admin"));
+    assert_eq!(caller.ecr_refusal("CreatePullThroughCacheRule", &not_allowed), "AccessDeniedException");
+    root.ecr("CreatePullThroughCacheRule", &not_allowed);
     assert_dead(&cache, "admin", "aws.allowed_roles");
     root.ecr("CreatePullThroughCacheRule", &rule("gone", Some(&format!("{ROLE}-gone"))));
     assert_dead(&cache, "gone", "STS does not let this node assume");
