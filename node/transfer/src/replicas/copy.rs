@@ -55,7 +55,7 @@ impl Transfer {
         // Try a quick search before asking every node. It ends as soon as it finds a copy in this region.
         if self.is_in_bucket(digest)
             || self.holds(digest).await.unwrap_or(true)
-            || !self.core.cluster.holders(digest).await.is_empty()
+            || self.core.cluster.holders(digest).await.iter().any(|holder| holder.is_complete())
         {
             return false;
         }
