@@ -8,7 +8,10 @@ mod strays;
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use flotilla_base::{ByteLen, NodeId};
@@ -52,6 +55,8 @@ pub(crate) struct BucketClient {
     current: Mutex<Option<(String, Arc<dyn Bucket>)>>,
     report: Mutex<Option<BucketReport>>,
     doubted: Mutex<BTreeSet<Digest>>,
+    /// Whether an object has ever seemed damaged. The cause may have been a wrong BLAKE3 root in the state.
+    distrusts_roots: AtomicBool,
     has_doubts: Notify,
     read_failed: Notify,
 }
@@ -183,8 +188,15 @@ impl Core {
         record.size.zip(record.object().copied())
     }
 
+    /// Returns the BLAKE3 root with which a fill from the bucket can skip the slower digest.
+    pub(crate) fn root_for_object(&self, digest: &Digest) -> Option<[u8; 32]> {
+        let root = self.cluster.view.load().tables().blob_root(digest).ok().flatten();
+        root.filter(|_| !self.bucket.distrusts_roots.load(Ordering::Relaxed))
+    }
+
     /// Asks for a check of the blob's object, if it has one.
     pub(crate) fn doubt_object(&self, digest: &Digest) {
+        self.bucket.distrusts_roots.store(true, Ordering::Relaxed);
         if self.object_of(digest).is_some() && self.talks_to_bucket() {
             let mut doubted = self.bucket.doubted.lock();
             if doubted.len() < MAX_DOUBTED {

@@ -87,6 +87,12 @@ impl FillTask<'_> {
         {
             partial.verify_by_root(root);
         }
+        // An object was checked against the digest after its upload, so it cannot pass on a wrong root.
+        if read.source == Source::Bucket
+            && let Some(root) = self.core.root_for_object(&fill.digest)
+        {
+            partial.verify_by_root(root);
+        }
         let copied = self.copy(read, download, partial, &mut signals).await?;
         copied.or_else(|error| {
             // The store has deleted the partial file.
