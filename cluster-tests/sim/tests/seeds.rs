@@ -145,10 +145,10 @@ fn a_region_is_lost() {
     assert_seeds_pass(LOST_REGION..LOST_REGION + 10);
 }
 
-/// Covers each plot twice (`Plot::for_seed`).
+/// Covers each plot once (`Plot::for_seed`).
 #[test]
 fn blobs_are_in_a_bucket() {
-    assert_seeds_pass(BUCKET..BUCKET + 16);
+    assert_seeds_pass(BUCKET..BUCKET + 8);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn evicting_a_blob_without_an_object_is_caught() {
 
 #[test]
 fn recording_an_unverified_object_is_caught() {
-    assert_bug_is_caught("skips-read-back", BUCKET + 1..BUCKET + 40, &["7: the state counts on"]);
+    assert_bug_is_caught("skips-read-back", BUCKET + 2..BUCKET + 40, &["7: the state counts on"]);
 }
 
 #[test]

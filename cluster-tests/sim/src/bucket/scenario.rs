@@ -141,7 +141,8 @@ impl Run<'_> {
             for world in self.worlds() {
                 world.step_with_bucket().await;
             }
-            if self.world.rng.chance(0.08) {
+            // A backup would protect the objects that only the two sides' keep lists should protect.
+            if self.world.rng.chance(0.08) && !self.world.setup().plot.promotes {
                 if self.backups.len() > 1 { self.delete_oldest_backup().await } else { self.back_up().await }
             }
             self.pass(self.world.rng.millis(0, 3_500)).await?;
