@@ -137,7 +137,7 @@ fn assert_damage_is_never_served(cluster: &Cluster, server: &ObjectServer, image
     wait_for("the damage to be reported", WAIT_TIMEOUT, || gauge(cluster, 0, "damaged_blobs") == 3.0);
     let node = push::root(cluster, 0);
     for layer in image.layers() {
-        wait_for("HEAD to ask for the lost layer", WAIT_TIMEOUT, || node.head(&blob_path(APP, layer)).status == 404);
+        assert_eq!(node.head(&blob_path(APP, layer)).status, 404, "a push must not skip a lost layer");
         push::blob(&node, APP, layer);
     }
     wait_for("the push to repair the objects", WAIT_TIMEOUT, || gauge(cluster, 0, "damaged_blobs") == 0.0);
