@@ -264,7 +264,8 @@ pub enum Op {
     /// different one is refused.
     RecordRoots(Vec<(Digest, [u8; 32])>),
     /// Records that these blobs have reached all the nodes that must keep them permanently. The copies that other nodes
-    /// held in the meantime are then no longer needed, and neither is the object in a bucket that is off. Takes at most [`MAX_BLOBS`] blobs.
+    /// held in the meantime are then no longer needed, and neither is the object in a bucket that is off. Takes at most
+    /// [`MAX_BLOBS`] blobs.
     PlaceBlobs(Vec<Digest>),
     /// Marks blobs for deletion from every disk. Skips any blob that is still referenced or whose grace period is not
     /// over. Takes at most [`MAX_BLOBS`] blobs.

@@ -83,8 +83,8 @@ impl Transfer {
         *self.core.bucket.report.lock() = report;
     }
 
-    /// Returns the node that uploads the blob, if possible one of `copies`. Nodes that disagree about this cause only an
-    /// orphan.
+    /// Returns the node that uploads the blob, if possible one of `copies`. Nodes that disagree about this cause only
+    /// an orphan.
     pub fn uploader(&self, view: &View, digest: &Digest, copies: &[NodeId]) -> Option<NodeId> {
         self.core.bucket_users(view, digest).into_iter().min_by_key(|node| !copies.contains(node))
     }

@@ -17,7 +17,14 @@ const RESTORED_NODE: NodeId = NodeId(8);
 
 fn refounding() -> Refounding {
     let node = NodeRecord { name: "n8".into(), ..founding(RESTORED_NODE).node };
-    Refounding { cluster: ClusterId(10), node, root_key: None, cluster_key: None, bucket: None, missing_objects: [].into() }
+    Refounding {
+        cluster: ClusterId(10),
+        node,
+        root_key: None,
+        cluster_key: None,
+        bucket: None,
+        missing_objects: [].into(),
+    }
 }
 
 fn restore(machine: &Machine, from: &dyn File) -> Result<(), RefoundError> {

@@ -1,4 +1,5 @@
-//! The sweep, which one node runs for the cluster. It deletes the objects that nothing needs, and notices those that have disappeared.
+//! The sweep, which one node runs for the cluster. It deletes the objects that nothing needs, and notices those that
+//! have disappeared.
 //!
 //! Invariant 8: an object is deleted only if two sweeps in a row find all of this:
 //! - The state does not name it, and never will, because its upload began before the bucket's `cutoff`.
@@ -129,7 +130,8 @@ impl BucketJob {
         stream::iter(absent).map(check).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
     }
 
-    /// Makes sure that none of `found` can be recorded any more, and returns those that the current state does not need.
+    /// Makes sure that none of `found` can be recorded any more, and returns those that the current state does not
+    /// need.
     async fn confirm(&self, began: &View, found: Objects) -> Result<Objects, RunError> {
         let (view, Some((first, _))) = (self.replicas.view.load(), found.first()) else { return Ok(found) };
         // A node that is out of reach may have been promoted, and may not have reached the bucket yet.

@@ -52,8 +52,8 @@ impl Applier<'_, '_> {
         // the client has pushed the manifest.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
-            // The old copies of a condemned blob may be gone, and an object may have been damaged unnoticed. Forget them
-            // by resetting the placement to `Cached`, which lists no copies. The new copies are added below.
+            // The old copies of a condemned blob may be gone, and an object may have been damaged unnoticed. Forget
+            // them by resetting the placement to `Cached`, which lists no copies. The new copies are added below.
             let replaces_object = from.is_none() && !copies.is_empty() && blob.object().is_some();
             if std::mem::take(&mut blob.condemned) || replaces_object {
                 blob.placement = Placement::Cached;

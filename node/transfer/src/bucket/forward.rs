@@ -12,8 +12,8 @@ use crate::{Transfer, TransferError, core::Core};
 /// Maximum number of nodes that are asked for one object.
 const MAX_NODES_TRIED: usize = 2;
 
-/// Asks a node for a blob's plain bytes from the bucket, starting at an offset. It starts no fill, so it cannot wait for
-/// the requester's.
+/// Asks a node for a blob's plain bytes from the bucket, starting at an offset. It starts no fill, so it cannot wait
+/// for the requester's.
 pub(crate) struct ReadObject;
 
 impl Protocol for ReadObject {

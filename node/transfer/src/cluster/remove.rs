@@ -15,7 +15,8 @@
 //! - Every owner has verified its own copy.
 //! - After the blob was hidden here, every owner has confirmed that it still has its copy.
 //!
-//! A blob that only the bucket or other regions must store is treated like a cached blob. It stays until its space is needed.
+//! A blob that only the bucket or other regions must store is treated like a cached blob. It stays until its space is
+//! needed.
 
 use std::{collections::BTreeMap, time::Duration};
 

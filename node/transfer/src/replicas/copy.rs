@@ -1,5 +1,5 @@
-//! Lets a node locate and copy the blobs that it must keep, independently of client pulls. Only other nodes and the bucket
-//! are contacted, never an upstream.
+//! Lets a node locate and copy the blobs that it must keep, independently of client pulls. Only other nodes and the
+//! bucket are contacted, never an upstream.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -32,8 +32,8 @@ impl Transfer {
         self.core.cluster.survey(digests, SurveyScope::AllNodes).await
     }
 
-    /// Returns the blobs of which no complete copy was found. Checks this node, the bucket's records, and the nodes that
-    /// [`Transfer::survey`] asks.
+    /// Returns the blobs of which no complete copy was found. Checks this node, the bucket's records, and the nodes
+    /// that [`Transfer::survey`] asks.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -49,8 +49,8 @@ impl Transfer {
         Ok(nowhere.map(|(digest, _)| digest).collect())
     }
 
-    /// Returns whether it is certain that the blob has no copy: all nodes have answered, and neither they nor the bucket
-    /// have one. Cancel safe.
+    /// Returns whether it is certain that the blob has no copy: all nodes have answered, and neither they nor the
+    /// bucket have one. Cancel safe.
     pub async fn is_missing_everywhere(&self, digest: &Digest) -> bool {
         // Try a quick search before asking every node. It ends as soon as it finds a copy in this region.
         if self.is_in_bucket(digest)
@@ -140,8 +140,8 @@ impl Transfer {
         self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
     }
 
-    /// Copies a blob from other nodes or the bucket, even if the replicated state has no record of it. For example, a disaster
-    /// recovery can lose the record of a pushed layer while its file remains.
+    /// Copies a blob from other nodes or the bucket, even if the replicated state has no record of it. For example, a
+    /// disaster recovery can lose the record of a pushed layer while its file remains.
     ///
     /// Returns the blob's length, or `None` if no reachable node has it. Also marks the blob as just used, so that
     /// garbage collection leaves it alone for a while. Cancel safe.
