@@ -32,12 +32,26 @@ impl Client {
         let path = self.path(name)?;
         let mut parts = Parts { body, len, part_len: part_len(len), read: 0, rest: Bytes::new() };
         if len <= PART_BYTES {
-            return self.store.put(&path, parts.next().await?.into()).await.map(drop).map_err(bucket_error);
+            return self.send_whole(&path, parts.next().await?).await;
         }
         let id = self.store.create_multipart(&path).await.map_err(bucket_error)?;
         let sent = self.send_parts(&path, &id, parts);
         // Azure has no uploads to abort. It drops the parts of unfinished objects after a week.
         if id.is_empty() { sent.await } else { Unfinished::new(self, name, &id).during(sent).await }
+    }
+
+    async fn send_whole(&self, path: &Path, bytes: Bytes) -> Result<(), BucketError> {
+        let Err(error) = self.store.put(path, bytes.into()).await else { return Ok(()) };
+        let failure = Failure::of(&error);
+        // A server that refuses a request may close the connection before it has read the body, so that its answer is
+        // lost. A request without a body gets that answer.
+        if failure.kind == Kind::Transient
+            && let Err(cause) = self.open(path, 0, None).await
+            && matches!(cause.kind, Kind::Denied | Kind::Other)
+        {
+            return Err(cause.into_error());
+        }
+        Err(failure.into_error())
     }
 
     async fn send_parts(&self, path: &Path, id: &MultipartId, parts: Parts) -> Result<(), BucketError> {
