@@ -27,7 +27,7 @@ pub const BUCKET: u64 = 30_000;
 /// The buckets that the operator chooses from.
 const URLS: [&str; 2] = ["s3://first/flotilla", "s3://second/flotilla"];
 
-/// What happens in a world with a bucket.
+/// The faults and changes of one run with a bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Plot {
     pub layout: Layout,

@@ -49,7 +49,7 @@ pub struct BucketAccess {
     pub credentials_file: Option<PathBuf>,
 }
 
-/// What the store of any provider is built from.
+/// The settings from which each provider's store is built.
 struct Settings<'a> {
     upstreams: &'a Upstreams,
     access: &'a BucketAccess,

@@ -1,4 +1,4 @@
-//! What users do in a world with a bucket. They push, pull and delete a fixed set of images, so the same blob often
+//! The users of a world with a bucket. They push, pull and delete a fixed set of images, so the same blob often
 //! returns after its deletion. Each image has one blob, and a repository of its own.
 
 use std::{error::Error, sync::Arc, time::Duration};

@@ -66,7 +66,7 @@ pub struct State {
     pub pending: usize,
     /// The URL that each blob's object was sent to.
     urls: BTreeMap<String, Arc<str>>,
-    /// What the next read of an object returns instead of its content, for [`Flaw::SkipsReadBack`].
+    /// The bytes that replace an object's content in its next read, for [`Flaw::SkipsReadBack`].
     echoes: BTreeMap<String, Bytes>,
 }
 

@@ -318,7 +318,7 @@ const FAULTS: &[Propose<Fault>] = &[
     |it, _| Fault::Promotion(it.layout.nodes() - 1),
 ];
 
-/// What seeds with a bucket propose in addition.
+/// The additional operations of seeds with a bucket.
 const BUCKET_OPERATIONS: &[Propose<Vec<Operation>>] = &[
     |_, _| vec![Operation::Evict],
     |_, model| vec![Operation::SetBucket { is_on: !model.is_bucket_on }],

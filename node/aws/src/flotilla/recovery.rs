@@ -115,7 +115,7 @@ shapes! {
         /// nodes have it, or its only node. Absent if too few nodes answered.
         changes_behind: u64,
         /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
-        /// Those in `bucket_blobs` are left out.
+        /// The blobs that `bucket_blobs` counts are left out.
         blobs_behind: u64,
         /// The total size of the blobs counted in `blobs_behind`.
         bytes_behind: u64,

@@ -1,5 +1,5 @@
-//! What a restore and a drill do with the objects that a backup names. Neither copies them, because they may exceed
-//! any disk.
+//! Protects the objects that a backup names for a restore, and checks them for a drill. Neither copies them, because
+//! they may exceed any disk.
 
 use std::{
     cell::RefCell,

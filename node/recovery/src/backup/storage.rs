@@ -26,7 +26,7 @@ const SLOT_BYTES: u64 = 4 << 20;
 /// Maximum depth of the folders in a listing, which ends any loop of symbolic links.
 const MAX_DEPTH: usize = 3;
 
-/// What the commands and the schedule need from their process.
+/// The resources that the commands and the schedule get from their process.
 #[derive(Clone)]
 pub(super) struct Machine {
     pub(super) host: Host,

@@ -59,7 +59,7 @@ pub(crate) struct ExpiringKeys {
     pub(crate) expires: Timestamp,
 }
 
-/// What all identities of a node share.
+/// Fetches AWS credentials for all identities of a node.
 pub(crate) struct Fetcher {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) profile: ClientProfile,

@@ -44,7 +44,7 @@ pub(super) struct Transport {
     pub(super) profile: ClientProfile,
     /// The bucket's name, for messages.
     pub(super) bucket: String,
-    /// What to tell a user whose credentials the server refuses.
+    /// The advice for a user whose credentials the server refuses.
     pub(super) advice_if_denied: Option<&'static str>,
     /// The source of an S3 bucket's keys. It renews those that the server refuses.
     pub(super) identity: Option<AwsIdentity>,

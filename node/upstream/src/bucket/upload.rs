@@ -88,7 +88,7 @@ struct Parts {
     part_len: u64,
     /// The size of the parts that were returned.
     read: u64,
-    /// What is left of the body's last chunk.
+    /// The unread part of the body's last chunk.
     rest: Bytes,
 }
 

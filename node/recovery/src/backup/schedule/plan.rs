@@ -19,7 +19,7 @@ const MAX_FAILURES: u32 = 3;
 /// The difference between two nodes' clocks that a recorded time may show without counting as wrong.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 
-/// What this node's configuration asks for.
+/// The schedule in this node's configuration.
 #[derive(Clone)]
 pub(super) struct Setting {
     pub(super) to: Location,
