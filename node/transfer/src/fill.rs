@@ -16,7 +16,7 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::Drain;
 use flotilla_upstream::{Download, Priority, SharedPriority};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use self::{plan::Origins, urgency::Urgency};
 use crate::{
@@ -65,6 +65,8 @@ pub(crate) struct Fill {
     lease_status: watch::Sender<FillLeaseStatus>,
     /// Other nodes that have the start of the blob, with its length. A node reports that when it asks for the rest.
     offers: Mutex<Vec<(NodeId, u64)>>,
+    /// The time at which another node last asked for a copy of the partial file.
+    pub copied_at: Mutex<Option<Instant>>,
     /// The upstream's unread response, if the store has no room. One follower of that origin can pass it through.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     pub head_hashes: HeadHashes,
@@ -140,6 +142,7 @@ impl Fill {
             taken_over: watch::Sender::new(false),
             lease_status: watch::Sender::new(FillLeaseStatus::Undecided),
             offers: Mutex::default(),
+            copied_at: Mutex::default(),
             unstored_download: Mutex::default(),
             head_hashes: HeadHashes::default(),
             shared: Mutex::new(FillState {

@@ -317,6 +317,7 @@ async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBl
             fill.preempt();
             return Err(End::NotHere);
         }
+        *fill.copied_at.lock() = Some(Instant::now());
         if let Some(opened) = follow_lease_holder(transfer, fill, flight, &request).await? {
             return Ok(opened);
         }

@@ -12,6 +12,7 @@
 
 mod failures;
 mod fetcher;
+mod neighbour;
 mod parents;
 mod proof;
 mod requester;
@@ -25,7 +26,13 @@ use flotilla_peer::Health;
 use flotilla_placement::{Owners, Rank};
 use flotilla_registry::cache_rule::Origin;
 
-use self::{fetcher::Fetcher, parents::Parents, proof::Proof, requester::Requester};
+use self::{
+    fetcher::Fetcher,
+    neighbour::{MAX_NEIGHBOUR_TRIES, Neighbour},
+    parents::Parents,
+    proof::Proof,
+    requester::Requester,
+};
 use super::source::{Interruption, KnownCopy, Read, Source};
 use crate::cluster::{protocol::WantMode, relay::Place};
 
@@ -171,6 +178,9 @@ struct History {
     avoided: Vec<NodeId>,
     corrupt: Vec<Source>,
     file: FileSources,
+    /// Set while the fill copies from a neighbour instead of another region.
+    neighbour: Option<Neighbour>,
+    neighbour_tries: u8,
     /// Whether a file from several sources has failed the digest. Partial copies are then no longer used.
     has_refetched: bool,
     /// Whether a node has reported that its own fill, which it may have forwarded here, failed the digest.
@@ -229,6 +239,9 @@ impl Plan {
 
     /// Chooses the next step in the current role, or moves on to the next role.
     fn choose(&mut self, facts: &Facts) -> Action {
+        if let Some(neighbour) = &self.history.neighbour {
+            return Action::Read(Read::copy(Source::Peer(neighbour.node)));
+        }
         if self.history.parents.is_guest() {
             let mode = if self.is_proof() { WantMode::FromOrigin } else { WantMode::Copy };
             match self.history.ask_parent(mode, facts) {
@@ -310,6 +323,13 @@ impl Plan {
     /// for a guest.
     pub(crate) fn may_defer(&self) -> bool {
         !self.history.has_made_way && !self.is_proof() && !self.history.parents.is_guest()
+    }
+
+    /// Returns whether `read` may be given up for a neighbour's partial copy. After wrong bytes, none is trusted.
+    pub(crate) fn may_turn_to_neighbour(&self, read: &Read) -> bool {
+        let History { neighbour_tries, has_refetched, corrupt, .. } = &self.history;
+        let is_plain_copy = read.mode == WantMode::Copy && read.rollout.is_none();
+        is_plain_copy && *neighbour_tries < MAX_NEIGHBOUR_TRIES && !has_refetched && corrupt.is_empty()
     }
 
     /// Returns whether a later fill may continue the partial file.

@@ -68,6 +68,11 @@ pub(crate) enum Interruption {
     SlowParent {
         faster: NodeId,
     },
+    /// A neighbour has more of the blob than this download from another region, which had `own_rate` bytes a second.
+    Overtaken {
+        by: NodeId,
+        own_rate: u64,
+    },
     /// A guest may no longer wait for its parent.
     Stalled,
     TakenOver,

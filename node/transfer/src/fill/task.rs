@@ -3,6 +3,7 @@
 mod claim;
 mod decide;
 mod guest;
+mod neighbour;
 mod read_source;
 mod resumed_file;
 mod sources;

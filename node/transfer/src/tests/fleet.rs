@@ -3,7 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::Pin,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -38,7 +41,7 @@ pub(super) struct Fleet {
     hub: MemoryNetwork,
     dead: DeadNodes,
     old: OldNodes,
-    pace: Arc<OnceLock<Pace>>,
+    slow_link: Arc<OnceLock<Arc<SlowLink>>>,
     map: ClusterMap,
 }
 
@@ -96,8 +99,8 @@ impl Fleet {
     /// Starts the nodes without waiting for their warm-up, so no node grants a lease yet.
     pub(super) async fn without_warm_up(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
         let (hub, dead, map) = (MemoryNetwork::default(), DeadNodes::default(), map(1, nodes));
-        let (old, pace) = (OldNodes::default(), Arc::default());
-        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, old, pace, map };
+        let (old, slow_link) = (OldNodes::default(), Arc::default());
+        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, old, slow_link, map };
         for (id, _) in nodes {
             let node = fleet.start(*id, room(*id)).await;
             fleet.nodes.push(node);
@@ -120,8 +123,8 @@ impl Fleet {
         let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let (health, lives) = Publisher::new(Health::default());
         let (view, views) = Publisher::new(view_of(self.map.clone()));
-        let (dead, old, pace) = (self.dead.clone(), self.old.clone(), self.pace.clone());
-        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old, pace });
+        let (dead, old, slow_link) = (self.dead.clone(), self.old.clone(), self.slow_link.clone());
+        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old, slow_link });
         let peers = Peers::new(network, views.clone());
         let cluster = ClusterHandle::new(id, host.clone(), peers.clone(), lives, views.clone());
         let transfer =
@@ -218,7 +221,14 @@ impl Fleet {
 
     /// Slows all later response bodies down.
     pub(super) fn set_pace(&self, pace: Pace) {
-        self.pace.set(pace).unwrap();
+        self.slow_down(&self.nodes.iter().map(|node| node.id).collect::<Vec<_>>(), pace);
+    }
+
+    /// Slows the later response bodies of `senders` down, each on its own.
+    pub(super) fn slow_down(&self, senders: &[NodeId], pace: Pace) -> Arc<SlowLink> {
+        let link = Arc::new(SlowLink { senders: senders.to_vec(), pace, sent_bytes: AtomicUsize::new(0) });
+        assert!(self.slow_link.set(link.clone()).is_ok(), "a fleet has only one slow link");
+        link
     }
 
     /// Waits up to a minute for the node to store the complete blob, and returns whether it did. An owner that did not
@@ -271,18 +281,26 @@ type OldNodes = Arc<Mutex<BTreeSet<NodeId>>>;
 /// Returns how many bytes of a body arrive in the next 100 ms, given how many have arrived so far.
 pub(super) type Pace = fn(usize) -> usize;
 
-fn paced(body: ByteStream, pace: Option<Pace>) -> ByteStream {
-    let Some(pace) = pace else { return body };
-    let next = move |(mut body, mut rest, arrived): (ByteStream, Bytes, usize)| async move {
+pub(super) struct SlowLink {
+    senders: Vec<NodeId>,
+    pace: Pace,
+    pub sent_bytes: AtomicUsize,
+}
+
+fn paced(body: ByteStream, link: Option<Arc<SlowLink>>) -> ByteStream {
+    let Some(link) = link else { return body };
+    let pace = link.pace;
+    let next = move |(mut body, mut rest, arrived, link): (ByteStream, Bytes, usize, Arc<SlowLink>)| async move {
         if rest.is_empty() {
             rest = body.chunk().await?.ok()?;
         }
         let packet = rest.split_to(rest.len().min(pace(arrived)));
         tokio::time::sleep(Duration::from_millis((100 * packet.len() / pace(arrived)) as u64)).await;
         let arrived = arrived + packet.len();
-        Some((Ok(packet), (body, rest, arrived)))
+        link.sent_bytes.fetch_add(packet.len(), Ordering::Relaxed);
+        Some((Ok(packet), (body, rest, arrived, link)))
     };
-    ByteStream::new(futures_util::stream::unfold((body, Bytes::new(), 0), next))
+    ByteStream::new(futures_util::stream::unfold((body, Bytes::new(), 0, link), next))
 }
 
 /// A network port whose response bodies stall when the sending node is killed, as on a real network.
@@ -291,7 +309,7 @@ struct KillablePort {
     node: NodeId,
     dead: DeadNodes,
     old: OldNodes,
-    pace: Arc<OnceLock<Pace>>,
+    slow_link: Arc<OnceLock<Arc<SlowLink>>>,
 }
 
 struct KillableBody {
@@ -320,7 +338,8 @@ impl PeerNetwork for KillablePort {
             }
             let response = self.inner.exchange(to, request).await?;
             let fade = |body| ByteStream::new(KillableBody { body, sender: to, dead: self.dead.clone() });
-            Ok(response.map(|(head, body)| (head, fade(paced(body, self.pace.get().copied())))))
+            let link = self.slow_link.get().filter(|link| link.senders.contains(&to)).cloned();
+            Ok(response.map(|(head, body)| (head, fade(paced(body, link)))))
         })
     }
 

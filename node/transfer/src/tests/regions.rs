@@ -1,6 +1,9 @@
 //! Tests that a blob stored in another region crosses the link between the regions only once, for all local nodes.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
@@ -11,7 +14,7 @@ use tokio::{task::JoinHandle, time::Instant};
 use super::{
     LEN, expect_local,
     fake::{Reply, blob_of, read_all, store_blob},
-    fleet::{Fleet, Node},
+    fleet::{Fleet, Node, SlowLink},
     pull_blob, wanted,
 };
 use crate::{StoreOutcome, Supplier};
@@ -234,4 +237,56 @@ async fn a_reader_reports_the_supplier_of_its_blob() {
         assert_eq!(supplier(&fleet, bytes, 2).await, seen);
     }
     assert_eq!(fleet.fetch.opened().len(), 1);
+}
+
+const MIB: usize = 1 << 20;
+const LARGE_LEN: usize = 48 * MIB;
+
+/// Stores a large blob in the remote region, from where each download gets 2 MiB a second.
+async fn with_large_far_blob() -> (Fleet, Digest, Arc<SlowLink>) {
+    let (fleet, bytes) = (two_regions().await, blob_of(20, LARGE_LEN));
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
+    let link = fleet.slow_down(&FAR, |_| 2 * MIB / 10);
+    (fleet, wanted(&bytes, "a").digest, link)
+}
+
+/// Starts a copy straight from the remote region, as a node does that stands in for its region head.
+fn start_direct_copy(node: &Node, digest: Digest, rate: Option<ByteLen>) -> JoinHandle<()> {
+    let (transfer, len) = (node.transfer.clone(), ByteLen(LARGE_LEN as u64));
+    tokio::spawn(async move { transfer.copy_from_holders(&digest, len, &[FAR[0]], false, rate).await.unwrap() })
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_nodes_that_copy_from_another_region_at_once_soon_share_one_download() {
+    for (first, second, head_start) in [(0, 1, 0), (0, 1, 10), (1, 0, 1), (1, 0, 10)] {
+        let (fleet, digest, link) = with_large_far_blob().await;
+        let order = fleet.candidates(&digest);
+        let (began, early) = (Instant::now(), start_direct_copy(fleet.node(order[first]), digest, None));
+        tokio::time::sleep(Duration::from_secs(head_start)).await;
+        start_direct_copy(fleet.node(order[second]), digest, None).await.unwrap();
+        early.await.unwrap();
+        let extra = link.sent_bytes.load(Ordering::Relaxed) - LARGE_LEN;
+        assert!(extra < 8 * MIB, "{extra} B crossed twice after node {first} had a head start of {head_start} s");
+        // The link takes 24 s. The nodes would need longer if each waited for the other.
+        assert!(began.elapsed() < Duration::from_secs(26), "{:?} with a head start of {head_start} s", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_from_another_region_does_not_wait_for_a_neighbour_that_is_slow_or_dies() {
+    for dies in [false, true] {
+        let (fleet, digest, _) = with_large_far_blob().await;
+        let order = fleet.candidates(&digest);
+        let neighbour = start_direct_copy(fleet.node(order[0]), digest, (!dies).then_some(ByteLen::kib(256)));
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let (began, copy) = (Instant::now(), start_direct_copy(fleet.node(order[1]), digest, None));
+        if dies {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            fleet.kill(order[0]);
+        }
+        copy.await.unwrap();
+        neighbour.abort();
+        // The link alone takes 24 s, and the slow neighbour more than three minutes.
+        assert!(began.elapsed() < Duration::from_secs(40), "{:?}, dies: {dies}", began.elapsed());
+    }
 }

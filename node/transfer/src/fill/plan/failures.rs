@@ -3,7 +3,10 @@
 
 use flotilla_base::NodeId;
 
-use super::{Action, Claim, Facts, GiveUp, History, LEASE_RETRY_DELAY, Note, Origins, Plan, Proof, Requester, Role};
+use super::{
+    Action, Claim, Facts, GiveUp, History, LEASE_RETRY_DELAY, Note, Origins, Plan, Proof, Requester, Role,
+    neighbour::{NEIGHBOUR_PAUSE, Neighbour},
+};
 use crate::{
     cluster::{failure_reason::FailureReason, protocol::WantMode, want::PeerDownloadError},
     fill::source::{Interruption, Read, Source, SourceFailure},
@@ -15,6 +18,10 @@ const MAX_CORRUPT_COPIES: usize = 4;
 impl Plan {
     pub(super) fn on_interruption(&mut self, read: Read, reason: Interruption, facts: &Facts) -> Option<Action> {
         let history = &mut self.history;
+        history.neighbour.take_if(|neighbour| !neighbour.keeps_pace(&reason, facts));
+        if history.neighbour.is_some() {
+            return Some(Action::Wait(NEIGHBOUR_PAUSE));
+        }
         match reason {
             // The facts already reflect these.
             Interruption::SlowOrigin
@@ -23,12 +30,12 @@ impl Plan {
             | Interruption::BecameUrgent => {}
             Interruption::SlowParent { faster } => history.parents.skip_to(faster),
             Interruption::NotStorable | Interruption::Stalled => history.parents.leave(),
-            Interruption::Outdated => match (&mut self.role, read.source) {
-                (_, Source::Origin(_)) => {}
-                (Role::Replica(holders), Source::Peer(node)) => holders.insert(0, node),
-                (Role::Fetcher(fetcher), source) => fetcher.repeat(source),
-                _ => {}
-            },
+            Interruption::Outdated => self.repeat(read.source),
+            Interruption::Overtaken { by, own_rate } => {
+                history.neighbour = Some(Neighbour::new(by, own_rate));
+                history.neighbour_tries += 1;
+                self.repeat(read.source);
+            }
             Interruption::Redirected { head } => match &mut self.role {
                 Role::Requester(requester) => return requester.return_to(head, history, facts),
                 _ => history.parents.leave(),
@@ -54,6 +61,16 @@ impl Plan {
             Interruption::Rejected => return history.blame_file(),
         }
         None
+    }
+
+    /// Makes the copy at `source` count as untried.
+    fn repeat(&mut self, source: Source) {
+        match (&mut self.role, source) {
+            (_, Source::Origin(_)) => {}
+            (Role::Replica(holders), Source::Peer(node)) => holders.insert(0, node),
+            (Role::Fetcher(fetcher), source) => fetcher.repeat(source),
+            _ => {}
+        }
     }
 
     /// Returns whether the failures of origins that a node has reported count for this fill too. A parent passes on the
@@ -115,6 +132,7 @@ impl Plan {
 
 impl History {
     pub(super) fn on_mismatch(&mut self) -> Option<Action> {
+        self.neighbour = None;
         let is_mixed = self.file.sources.len() + usize::from(self.file.is_resumed) > 1;
         if self.file.has_unverified_parent {
             // The parent only passed on what it got. Outside the rollout, a node sends the last piece only if the

@@ -6,6 +6,7 @@ use flotilla_placement::Rollout;
 
 use super::{
     Action::{CheckHead, ClaimLease, FindCopies, MakeWay, Wait},
+    neighbour::{NEIGHBOUR_PAUSE, PACE_WINDOW},
     requester::{RETURN_DELAY, RETURN_PERIOD},
     *,
 };
@@ -404,4 +405,23 @@ fn a_proof_fill_takes_bytes_only_from_its_origin() {
         ("lost relays do not cut off clients", relays(|facts| facts.is_streaming = true, want(OTHER, FromOrigin))),
     ];
     check(FillRole::Requester, true, rows);
+}
+
+#[test]
+fn a_fill_copies_from_a_neighbour_only_while_that_keeps_pace() {
+    let caught_up = || Ends(Interruption::Failed(SourceFailure::Peer(PeerDownloadError::Incomplete(HEAD))));
+    let after_turning = |rest: Vec<_>| {
+        let overtaken = Ends(Interruption::Overtaken { by: HEAD, own_rate: 100 });
+        let start = [(Ready, copy(OTHER)), (overtaken, copy(HEAD))];
+        start.into_iter().chain([(caught_up(), Wait(NEIGHBOUR_PAUSE)), (Ready, copy(HEAD))]).chain(rest).collect()
+    };
+    let fast = caught_up().with(|facts| (facts.age, facts.offset) = (PACE_WINDOW, 200));
+    let slow = caught_up().with(|facts| (facts.age, facts.offset) = (PACE_WINDOW, 100));
+    let rows = vec![
+        ("a fast neighbour is kept", after_turning(vec![(fast, Wait(NEIGHBOUR_PAUSE)), (Ready, copy(HEAD))])),
+        ("a slow neighbour is left", after_turning(vec![(slow, copy(OTHER))])),
+        ("a silent neighbour is left", after_turning(vec![(Silence, copy(OTHER))])),
+        ("wrong bytes are fetched again from the first source", after_turning(vec![(WrongBytes, copy(OTHER))])),
+    ];
+    check(FillRole::Replica([OTHER].into_iter().collect()), false, rows);
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, Interval};
 use super::{
     FillError, FillTask,
     ReadOutcome::{self, Incomplete},
-    Stopped, guest,
+    Stopped, guest, neighbour,
     sources::{body_failure, open, supplier, want_request},
     speed_test::SpeedTest,
 };
@@ -209,6 +209,13 @@ impl FillTask<'_> {
                 () = guest::stalled(&core.cluster, &fill.digest, host, &position) => Interruption::Stalled,
             }
         });
+        let crossing = match (&download, source) {
+            (SourceDownload::Peer(remote), Source::Peer(node)) if !core.cluster.is_in_region(*node) => {
+                self.plan.may_turn_to_neighbour(read).then(|| remote.body.position())
+            }
+            _ => None,
+        };
+        let mut overtaken = Box::pin(neighbour::overtaken(&core.cluster, fill, crossing.as_deref()));
         let has_background_parent = self.plan.parents().may_pause(source);
         let is_background = self.plan.parents().is_background();
         // The source itself slows a background copy only while it feeds an agent, which shows as silence.
@@ -243,6 +250,7 @@ impl FillTask<'_> {
                     break Interruption::Deferred;
                 }
                 reason = &mut bad_parent => break reason,
+                reason = &mut overtaken => break reason,
                 part = body.next_part() => part,
             };
             let part = match part.transpose() {

@@ -16,6 +16,9 @@ fn results(action: &Action) -> Vec<Happening> {
             let mut results =
                 vec![Silence, Cut, WrongBytes, Silence.with(origins_failed), Ends(Interruption::Outdated)];
             results.push(Ends(Interruption::LeaseExpired).with(|facts| facts.has_lease = false));
+            if *read == Read::copy(Source::Peer(OTHER)) {
+                results.push(Ends(Interruption::Overtaken { by: HEAD, own_rate: 100 }));
+            }
             if read.rollout.is_some() {
                 results.extend([Placed(vec![OTHER, HEAD]), Ends(Interruption::Redirected { head: HEAD })]);
             }
