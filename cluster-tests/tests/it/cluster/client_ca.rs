@@ -165,7 +165,7 @@ fn no_pull_fails_while_the_client_ca_is_replaced() {
         keep_pulling();
         let next = fact(&run(&mut over_tls(&START)), "next");
         assert_eq!(fact(&admin(nodes[1], &START), "next"), next, "a second start must change nothing");
-        assert!(admin(nodes[2], &["status"]).contains("--finish"), "status must remind of the second step");
+        wait_for("a reminder of the second step", WAIT_TIMEOUT, || admin(nodes[2], &["status"]).contains("--finish"));
         keep_pulling();
 
         let early = over_tls(&FINISH).output().unwrap();
@@ -183,6 +183,9 @@ fn no_pull_fails_while_the_client_ca_is_replaced() {
         run(&mut over_tls(&["ca", "export", "-o", file_name]));
         assert_eq!(fs::read_to_string(&file).unwrap(), new);
         keep_pulling();
+        // The agent reads its file once a second, and would otherwise miss the change that is undone below.
+        let has_reloaded = || agent.log().iter().any(|line| line.contains("reloaded the trusted certificates"));
+        wait_for("the agent to read the new authority", WAIT_TIMEOUT, has_reloaded);
         new
     });
     let audited = admin(nodes[0], &["audit", "--action", "HttpAuthorityRotation"]);
