@@ -289,6 +289,15 @@ groups:
           summary: "The vulnerability database is more than three days old."
           runbook_url: docs/troubleshooting.md#flotillascandatabaseold
 
+      - alert: FlotillaImageReportsOutdated
+        expr: min without (instance, pod) (flotilla_image_reporters_outdated) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A Kubernetes cluster has stopped reporting all its images."
+          runbook_url: docs/troubleshooting.md#flotillaimagereportsoutdated
+
       - alert: FlotillaEventsLost
         expr: |
           sum without (result) (increase(flotilla_event_deliveries_total{result="dead"}[1h])) > 0

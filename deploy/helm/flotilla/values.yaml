@@ -195,6 +195,18 @@ agent:
   resources:
     requests: {cpu: 10m, memory: 64Mi}
 
+# A CronJob that reports the images of all pods and workloads, so that retention spares them. See docs/in-use.md.
+reporter:
+  enabled: false
+  # Required: the name under which this Kubernetes cluster appears. Each needs its own.
+  cluster: ""
+  # Required: a Secret whose key `credentials` holds the key of a user who may call flotilla:ReportImagesInUse.
+  loginSecret: ""
+  # The URL of a Flotilla that runs elsewhere. Default: the Service.
+  endpoint: ""
+  # A Secret whose key `ca.crt` holds the CA of that URL, unless it is a public one.
+  caSecret: ""
+
 # The Jobs that apply the rules, and that drain and remove nodes.
 hooks:
   # A URL that the certificate covers. Default: the Service.

@@ -1,7 +1,7 @@
 //! The steps of the Helm chart's Jobs that need Kubernetes' API. They take over what Helm does itself when it installs
 //! the chart, and cannot do in `helm template`: look at what exists, and put changes in order.
 
-mod api;
+pub(crate) mod api;
 mod secrets;
 
 use clap::Subcommand;

@@ -3,6 +3,7 @@
 //!
 //! Invariant: the following are never deleted.
 //! - An image that was pushed or archived, or that an index references.
+//! - An image that is in use, with its indexes and attachments.
 //! - An image that its upstream could no longer supply.
 //! - A repository whose settings were customized.
 
@@ -92,21 +93,28 @@ async fn delete_unused_images<G: Propose + ?Sized>(
     retention: Duration,
 ) -> Result<usize, RunError> {
     let (mut after, mut deleted): (Option<Digest>, _) = (None, 0);
+    let in_use = view.load().tables().images_in_use(repository)?;
     loop {
         let now = view.load();
         let page = now.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
         let Some(last) = page.last() else { return Ok(deleted) };
         after = Some(last.digest);
         let mut images = Vec::new();
-        for image in &page {
+        for image in page.iter().filter(|image| !in_use.contains(&image.digest)) {
             if is_old(image, now.meta.time, retention) && is_abandoned(now.tables(), repository, image)? {
-                images.push(ImageId { digest: Some(image.digest), tag: None });
+                images.push(image.digest);
             }
         }
+        let knows_uses = now.meta.knows_teams();
         drop(now);
         if !images.is_empty() {
-            let count = images.len();
-            let op = Op::DeleteImages { repository: repository.clone(), images };
+            let (count, repository) = (images.len(), repository.clone());
+            let op = if knows_uses {
+                Op::ExpireImages { repository, images }
+            } else {
+                let images = images.into_iter().map(|digest| ImageId { digest: Some(digest), tag: None }).collect();
+                Op::DeleteImages { repository, images }
+            };
             deleted += if was_applied(group.propose(op).await)? { count } else { 0 };
         }
     }

@@ -76,6 +76,8 @@ fn wrong_values_are_refused_with_their_name() {
         ("agent: {cacheDir: /var}", "/agent/cacheDir"),
         ("agent: {enabled: true, port: null}", "--reset-then-reuse-values"),
         ("region: {join: ['a.example.com:5100']}", "needs existingSecret"),
+        ("reporter: {enabled: true, cluster: prod}", "reporter.loginSecret"),
+        ("reporter: {cluster: 'a b'}", "/reporter/cluster"),
         ("region: {dr: true}", "needs region.join"),
         ("service: {nodePort: 30500}", "need service.type NodePort"),
         ("service: {loadBalancerSourceRanges: [10.0.0.0/8]}", "needs service.type=LoadBalancer"),
@@ -124,6 +126,17 @@ fn a_rendering_is_repeatable_and_other_values_give_the_jobs_other_names() {
         let changed = jobs(&text(values));
         assert!(changed.len() == 4 && changed.is_disjoint(&jobs(&first)), "{values}: {changed:?}");
     }
+}
+
+#[test]
+fn a_reporter_for_another_cluster_may_only_list_and_needs_nothing_of_the_release() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let values = "reporter: {enabled: true, cluster: prod, loginSecret: mine, endpoint: 'https://cache.example.com'}";
+    let text = rendered(&tool, values, "reporter.yaml");
+    let ends_of = |key| BTreeSet::from_iter(text.lines().filter_map(|line| Some(line.split_once(key)?.1)));
+    assert_eq!(ends_of("verbs: "), ["[list]}"].into());
+    assert_eq!(ends_of("secretName: "), [r#""mine""#].into());
+    assert!(text.contains("https://cache.example.com"), "{text}");
 }
 
 #[test]

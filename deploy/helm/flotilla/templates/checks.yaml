@@ -58,6 +58,10 @@
 {{- if and $hasDaemonSet (not $values.anonymousPull.enabled) (not $values.mirror.loginSecret) -}}
   {{- fail "the nodes would refuse the mirror's pulls: set mirror.loginSecret, or anonymousPull.enabled=true" -}}
 {{- end -}}
+{{- $reporter := $values.reporter | default dict -}}
+{{- if and $reporter.enabled (not (and $reporter.cluster $reporter.loginSecret)) -}}
+  {{- fail "reporter.enabled needs reporter.cluster and reporter.loginSecret: see docs/in-use.md" -}}
+{{- end -}}
 {{- range $key, $instead := dict
   "node.data_dir" "persistence" "node.name" "fullnameOverride" "node.region" "region.name" "node.dr" "region.dr"
   "peer.advertise" "region.peerDomain" "http.tls" "tls"

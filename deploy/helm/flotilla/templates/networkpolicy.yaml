@@ -2,6 +2,7 @@
 {{- $policy := .Values.networkPolicy }}
 {{- $nodes := dict "matchLabels" (include "flotilla.selector" (list . "node") | fromYaml) }}
 {{- $hooks := dict "matchLabels" (include "flotilla.selector" (list . "hook") | fromYaml) }}
+{{- $reporter := dict "matchLabels" (include "flotilla.selector" (list . "reporter") | fromYaml) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -15,7 +16,7 @@ spec:
       from: {{ append $policy.peers (dict "podSelector" $nodes) | toJson }}
     - ports: [{port: 5000}, {port: 5001}]
       {{- with $policy.clients }}
-      from: {{ append . (dict "podSelector" $hooks) | toJson }}
+      from: {{ concat . (list (dict "podSelector" $reporter) (dict "podSelector" $hooks)) | toJson }}
       {{- end }}
     - ports: [{port: 9100}]
       from: {{ $policy.monitoring | default (list (dict "namespaceSelector" dict)) | toJson }}

@@ -1,4 +1,4 @@
-//! Image references that operators type into `explain`, `cache warm` and `rule check`.
+//! Image references that operators type into `explain`, `cache warm` and `rule check`, and those of pods.
 //!
 //! The host in a reference is either a name of this cluster (`cache.internal:5000/docker-hub/library/nginx`) or the
 //! registry that the image comes from (`docker.io/library/nginx`). In the second case, the cache rule that mirrors that
@@ -7,6 +7,7 @@
 use flotilla_aws::validate::InvalidParameter;
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::{mapping::Namespace, upstream};
+use flotilla_service::PodImageName;
 
 use super::{Call, Failure, repository};
 
@@ -26,10 +27,7 @@ impl ImageName {
     pub(super) fn parse(call: Call<'_>, member: &'static str, text: &str) -> Result<Self, Failure> {
         let (host, name) = split_host(text);
         let name = repository(member, name)?;
-        let is_own = |host: &str| {
-            call.context.public_url.authority.eq_ignore_ascii_case(host) || call.context.ecr_hosts.contains(host)
-        };
-        let other = host.filter(|host| !is_own(host));
+        let other = host.filter(|host| !is_own(call, host));
         let registry = match other.and_then(upstream::parse_host) {
             Some(host) if call.services().pull.is_other_registry(&host, &name)? => Some(host),
             _ => None,
@@ -40,6 +38,20 @@ impl ImageName {
     pub(super) fn namespace(&self) -> Namespace<'_> {
         self.registry.as_deref().map_or(Namespace::Own, Namespace::Other)
     }
+}
+
+/// Parses the image of a Kubernetes container, in which a name without a host is one of Docker Hub.
+pub(super) fn of_pod(call: Call<'_>, image: &str) -> Option<PodImageName> {
+    let (host, name) = split_host(image);
+    let host = match host.unwrap_or(upstream::DOCKER_HUB) {
+        host if is_own(call, host) => None,
+        host => upstream::parse_host(host),
+    };
+    Some(PodImageName { host, name: name.parse().ok()?, reference: reference(image).ok()? })
+}
+
+fn is_own(call: Call<'_>, host: &str) -> bool {
+    call.context.public_url.authority.eq_ignore_ascii_case(host) || call.context.ecr_hosts.contains(host)
 }
 
 /// Splits a reference into its host, if it has one, and its name without tag and digest.

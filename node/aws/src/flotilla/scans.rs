@@ -1,5 +1,6 @@
 //! The operations on vulnerability scans that ECR does not have.
 
+use super::ImageUse;
 use crate::{
     ecr::ImageInput,
     operation::operation,
@@ -52,6 +53,8 @@ shapes! {
         platform: String,
         + /// The operating system and its release, such as `debian 12.1`.
         operating_system: String,
+        + /// The first uses that `ListImageUses` lists. Absent if the caller may not call it, or no cluster reports.
+        uses: Vec<ImageUse>,
     }
 
     VulnerablePackage {

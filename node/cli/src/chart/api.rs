@@ -1,4 +1,4 @@
-//! Sends requests to Kubernetes' API from inside a pod.
+//! Sends requests to Kubernetes' API from inside a pod, or through `kubectl proxy`.
 
 use std::{error::Error, path::Path, time::Duration};
 
@@ -20,15 +20,15 @@ use crate::{
 const ACCOUNT_FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Api {
+pub(crate) struct Api {
     transport: Transport,
-    token: String,
+    token: Option<String>,
     namespace: String,
 }
 
 impl Api {
-    pub(super) fn of_pod(environment: &Environment) -> Result<Self, CliError> {
-        let outside = || CliError::Usage("this command runs only in the Jobs of the Helm chart".to_owned());
+    pub(crate) fn of_pod(environment: &Environment) -> Result<Self, CliError> {
+        let outside = || CliError::Usage("this command finds Kubernetes' API only in a pod; see its --help".to_owned());
         let host = environment.get("KUBERNETES_SERVICE_HOST").ok_or_else(outside)?;
         let port = environment.get("KUBERNETES_SERVICE_PORT").ok_or_else(outside)?;
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -36,7 +36,12 @@ impl Api {
         let folder = Path::new(ACCOUNT_FOLDER);
         let read = |name| input::read(&folder.join(name), input::DOCUMENT_LIMIT).map(|text| text.trim().to_owned());
         let transport = Transport::new(endpoint, Some(&folder.join("ca.crt")))?;
-        Ok(Self { transport, token: read("token")?, namespace: read("namespace")? })
+        Ok(Self { transport, token: Some(read("token")?), namespace: read("namespace")? })
+    }
+
+    /// Uses a proxy that adds the credentials. The namespace is Kubernetes' default one.
+    pub(crate) fn behind_proxy(proxy: Endpoint) -> Result<Self, CliError> {
+        Ok(Self { transport: Transport::new(proxy, None)?, token: None, namespace: "default".to_owned() })
     }
 
     /// Returns the path of `resource` in this pod's namespace. `group` is like `api/v1`.
@@ -45,7 +50,7 @@ impl Api {
     }
 
     /// Sends a request, and returns the object in its answer. The body of a PATCH is a JSON merge patch.
-    pub(super) async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
+    pub(crate) async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, CliError> {
         let answer = self.send_if_found(method, path, body).await?;
         answer.ok_or_else(|| CliError::Outcome(format!("Kubernetes has no {path}")))
     }
@@ -57,12 +62,17 @@ impl Api {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Option<Value>, CliError> {
-        let failed = |reason: String| CliError::Outcome(format!("{method} {path} at Kubernetes' API failed: {reason}"));
+        let resource = path.split('?').next().unwrap_or(path);
+        let failed =
+            |reason: String| CliError::Outcome(format!("{method} {resource} at Kubernetes' API failed: {reason}"));
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = Request::builder()
+        let mut request = Request::builder();
+        if let Some(token) = &self.token {
+            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let request = request
             .method(&method)
             .uri(format!("{}{path}", self.transport.endpoint()))
-            .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
             .header(header::CONTENT_TYPE, kind)
             .body(Full::new(Bytes::from(body.map(Value::to_string).unwrap_or_default())))
             .map_err(|error| failed(error.to_string()))?;

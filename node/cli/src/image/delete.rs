@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::name::ImageName;
 use crate::{
     error::CliError,
+    in_use,
     output::plain,
     session::{Report, Session},
 };
@@ -18,6 +19,8 @@ const BATCH: usize = 100;
 #[derive(Default, Serialize)]
 struct Deletions {
     repositories: Vec<Deletion>,
+    #[serde(skip)]
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -48,6 +51,7 @@ pub(super) async fn run(images: &[String], session: &Session) -> Result<Report, 
     let outcome = delete(by_repository, &mut done, session).await;
     let mut report = session.report(&done, || done.text());
     report.outcome = outcome.and_then(|()| done.outcome());
+    report.notes.extend(done.warnings);
     Ok(report)
 }
 
@@ -57,10 +61,18 @@ async fn delete(
     session: &Session,
 ) -> Result<(), CliError> {
     for (name, ids) in by_repository {
+        let has_uses = !in_use::first_uses(session, &name, &ImageIdentifier::default()).await.is_empty();
         for ids in ids.chunks(BATCH) {
+            let mut uses = Vec::new();
+            for id in ids.iter().filter(|_| has_uses) {
+                uses.push((id, in_use::first_uses(session, &name, id).await));
+            }
             let input =
                 BatchDeleteImageInput { repository_name: name.clone(), registry_id: None, image_ids: ids.to_vec() };
             let output = session.call::<BatchDeleteImage>(&input).await?;
+            uses.retain(|(id, _)| output.failures.iter().all(|failure| failure.image_id != **id));
+            done.warnings
+                .extend(uses.iter().filter_map(|(id, uses)| in_use::deletion_warning(&image_name(&name, id), uses)));
             match done.repositories.last_mut().filter(|last| last.repository_name == name) {
                 Some(last) => {
                     last.output.image_ids.extend(output.image_ids);
@@ -75,14 +87,17 @@ async fn delete(
 
 impl Deletions {
     fn text(&self) -> String {
-        let deleted = self.repositories.iter().flat_map(|one| one.output.image_ids.iter().map(|id| one.name(id)));
+        let deleted = self
+            .repositories
+            .iter()
+            .flat_map(|one| one.output.image_ids.iter().map(|id| image_name(&one.repository_name, id)));
         deleted.map(|name| format!("deleted {name}\n")).collect()
     }
 
     fn outcome(&self) -> Result<(), CliError> {
         let failures = self.repositories.iter().flat_map(|one| {
             one.output.failures.iter().map(|failure| {
-                let name = one.name(&failure.image_id);
+                let name = image_name(&one.repository_name, &failure.image_id);
                 format!("cannot delete {name}: {} ({})", failure.failure_reason, failure.failure_code)
             })
         });
@@ -91,12 +106,10 @@ impl Deletions {
     }
 }
 
-impl Deletion {
-    fn name(&self, id: &ImageIdentifier) -> String {
-        let tag = id.image_tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
-        let digest = id.image_digest.as_ref().map(|digest| format!("@{digest}")).unwrap_or_default();
-        plain(&format!("{}{tag}{digest}", self.repository_name))
-    }
+fn image_name(repository: &str, id: &ImageIdentifier) -> String {
+    let tag = id.image_tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
+    let digest = id.image_digest.as_ref().map(|digest| format!("@{digest}")).unwrap_or_default();
+    plain(&format!("{repository}{tag}{digest}"))
 }
 
 #[cfg(test)]
@@ -108,6 +121,7 @@ mod tests {
         run::tests::{calls, execute_line},
     };
 
+    const NO_USES: (u16, &str) = (200, "{}");
     const DELETED: &str = r#"{"imageIds": [{"imageDigest": "sha256:ab", "imageTag": "v1"}]}"#;
 
     #[tokio::test]
@@ -115,14 +129,15 @@ mod tests {
         let digest = format!("sha256:{}", "cd".repeat(32));
         let missing = r#"{"failures": [{"imageId": {"imageTag": "v2"}, "failureCode": "ImageNotFound",
             "failureReason": "Requested image not found"}]}"#;
-        let node = FakeNode::start(&[(200, DELETED), (200, missing)]).await;
+        let older_node = (400, r#"{"__type": "UnknownOperationException"}"#);
+        let node = FakeNode::start(&[older_node, (200, DELETED), NO_USES, (200, missing)]).await;
         let line = ["image", "delete", "ab:v1", "cd:v2", &format!("ab@{digest}"), "ab:v1"];
         let report = execute_line(&node, &line).await.unwrap();
         assert_eq!(report.text, "deleted ab:v1@sha256:ab\n");
         let error = report.outcome.unwrap_err();
         assert_eq!(error.to_string(), "cannot delete cd:v2: Requested image not found (ImageNotFound)");
         assert_eq!(error.code(), 1);
-        let sent: Value = serde_json::from_str(&calls(&node)[0].1).unwrap();
+        let sent: Value = serde_json::from_str(&calls(&node)[1].1).unwrap();
         assert_eq!(sent, json!({"repositoryName": "ab", "imageIds": [{"imageTag": "v1"}, {"imageDigest": digest}]}));
     }
 
@@ -136,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn batches_are_merged_and_reported_even_if_a_later_call_fails() {
         let unknown = (400, r#"{"__type": "RepositoryNotFoundException", "message": "no cd"}"#);
-        let node = FakeNode::start(&[(200, DELETED), (200, DELETED), unknown]).await;
+        let node = FakeNode::start(&[NO_USES, (200, DELETED), (200, DELETED), unknown, unknown]).await;
         let images: Vec<String> = (0..101).map(|tag| format!("ab:{tag}")).collect();
         let line = ["image", "delete", "--json", "cd:v1"].into_iter().chain(images.iter().map(String::as_str));
         let report = execute_line(&node, &line.collect::<Vec<_>>()).await.unwrap();

@@ -4,7 +4,7 @@ use aws_lc_rs::digest;
 
 /// A validated `sha256:…` or `sha512:…` digest. Validation makes it safe to use in file paths and URLs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Digest(String);
+pub(crate) struct Digest(String);
 
 /// Hashes a stream of bytes incrementally.
 pub(super) struct Hasher(digest::Context);

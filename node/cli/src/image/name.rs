@@ -3,16 +3,16 @@ use crate::error::CliError;
 
 /// A repository name with an optional tag and an optional digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ImageName {
-    pub(super) repository: String,
-    pub(super) tag: Option<String>,
-    pub(super) digest: Option<Digest>,
+pub(crate) struct ImageName {
+    pub(crate) repository: String,
+    pub(crate) tag: Option<String>,
+    pub(crate) digest: Option<Digest>,
 }
 
 impl ImageName {
     /// Parses an image name in the form that `docker pull` accepts. `authority` is the node's own host and port. If the
     /// name begins with it, that part is removed.
-    pub(super) fn parse(text: &str, authority: &str) -> Result<Self, CliError> {
+    pub(crate) fn parse(text: &str, authority: &str) -> Result<Self, CliError> {
         let name = text.strip_prefix(authority).and_then(|rest| rest.strip_prefix('/')).unwrap_or(text);
         Self::read(name).ok_or_else(|| CliError::Usage(format!("'{text}' is not an image: REPOSITORY[:TAG|@DIGEST]")))
     }

@@ -10,6 +10,7 @@ use flotilla_base::{ByteLen, text};
 use super::scan::image_input;
 use crate::{
     error::CliError,
+    in_use,
     output::{age, short_digest, table},
     session::{Paged, Report, Session, json},
 };
@@ -68,7 +69,14 @@ pub(super) async fn affected(vulnerability_id: String, session: &Session) -> Res
         ]
     };
     let header = ["REPOSITORY", "TAGS", "DIGEST", "LAST PULL", "SEVERITY", "PACKAGES", "PLATFORM"];
-    let mut report = session.report(&found, || table(header, found.images.iter().map(row)));
+    let place = |image: &VulnerableImage| {
+        Some([image.repository_name.clone(), short_digest(&image.image_digest), in_use::summary(image.uses.as_ref()?)?])
+    };
+    let mut report = session.report(&found, || {
+        let (images, places) =
+            (table(header, found.images.iter().map(row)), Vec::from_iter(found.images.iter().filter_map(place)));
+        if places.is_empty() { images } else { images + "\n" + &table(["REPOSITORY", "DIGEST", "IN USE"], places) }
+    });
     let (searched, unknown) = (found.searched, found.unknown);
     report.notes.push(format!(
         "images searched: {searched}; without a complete scan: {unknown}; those never scanned are not counted"

@@ -52,6 +52,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     Ok(page
         .add(durability::cards(cx, &status))
         .add(replication::lag(cx).await?)
+        .add(super::image_uses::reporters(cx).await?)
         .add(cx.allows::<GetRecoveryStatus>(Scope::Cluster).then_some(recovery))
         .into())
 }

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use flotilla_oci::{Digest, MediaType};
 use flotilla_registry::{cache_rule::Origin, repository::Mutability};
-use flotilla_state::{ImportImage, Op, TagUpdate};
+use flotilla_state::{ImageMark, ImportImage, MarkChange, MarkChanges, Op, TagUpdate};
+use flotilla_storage::Evictable;
+use flotilla_transfer::EvictionPolicy;
 
 use super::{fleet::digest_of, *};
 use crate::retention::{DeletedCounts, delete_unused};
@@ -72,4 +74,21 @@ async fn unused_untagged_images_are_deleted_along_with_emptied_repositories() {
     fleet.advance_clock(HOUR);
     assert_eq!(run().await, DeletedCounts::default());
     assert!(fleet.is_image("last", &last));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_image_in_use_keeps_its_record_and_its_blobs() {
+    let fleet = Fleet::founded(RepairConfig::default()).await;
+    let (running, idle) = (fleet.import("running", None), fleet.import("idle", None));
+    let policy = EvictionPolicy::new(fleet.world().views.clone());
+    let configs = [digest_of(b"runningNone"), digest_of(b"idleNone")];
+    assert_eq!(policy.in_use(&configs), [false, false]);
+    let changes = vec![("hub/running".parse().unwrap(), running, MarkChange::Put(ImageMark::default()))];
+    let report = MarkChanges { cluster: "prod".into(), by: String::new(), completes: true, changes };
+    fleet.run(Op::ChangeMarks(Box::new(report)));
+    assert_eq!(policy.in_use(&configs), [true, false]);
+    fleet.advance_clock(HOUR);
+    let deleted = delete_unused(&**fleet.world(), &fleet.world().views, HOUR).await.unwrap();
+    assert_eq!(deleted, DeletedCounts { images: 1, repositories: 1 });
+    assert!(fleet.is_image("running", &running) && !fleet.is_image("idle", &idle));
 }

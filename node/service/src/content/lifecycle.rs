@@ -353,9 +353,10 @@ fn evaluate(
             });
         }
     }
-    let decisions = policy.evaluate(&images, now);
+    // An image in use still counts towards a rule's limit, so that a mark never makes another image expire.
+    let (decisions, in_use) = (policy.evaluate(&images, now), tables.images_in_use(name)?);
     let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
-        let decision = decision?;
+        let decision = decision.filter(|_| !in_use.contains(&image.digest))?;
         let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;
         Some(AffectedImage { digest, tags, pushed_at, is_archived: archived_at.is_some(), decision })
     });

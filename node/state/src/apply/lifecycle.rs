@@ -1,5 +1,7 @@
-//! Applies the result of a lifecycle policy, which some node evaluated a moment ago. Images that have changed since are
-//! skipped.
+//! Applies the result of a lifecycle policy, which some node evaluated a moment ago. Images that have changed since, or
+//! have come into use, are skipped.
+
+use std::collections::BTreeSet;
 
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
@@ -20,9 +22,10 @@ impl Applier<'_, '_> {
         if images.len() > MAX_LIFECYCLE_IMAGES {
             return Err(Refusal::Limit { what: "images at once".into(), limit: MAX_LIFECYCLE_IMAGES as u64 }.into());
         }
+        let in_use = if images.is_empty() { BTreeSet::new() } else { self.tables().images_in_use(&name)? };
         let mut done = Vec::new();
         for image in images {
-            if self.is_unchanged(&name, &image)? && self.retire(&name, &image)? {
+            if !in_use.contains(&image.digest) && self.is_unchanged(&name, &image)? && self.retire(&name, &image)? {
                 done.push(image.digest);
             }
         }

@@ -5,6 +5,7 @@
 //! 1. Edge copies.
 //! 2. Blobs that were used once.
 //! 3. All others.
+//! 4. The blobs of images in use, but only as far as usage is above the high watermark.
 //!
 //! Invariant: a blob is evicted only if it can be fetched again. It is never evicted while it is being read or written,
 //! or just after it was used.
@@ -106,8 +107,8 @@ pub struct EvictionOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionEnd {
     Reached,
-    /// No remaining blob may be evicted. Each one must be kept permanently, is in use, or has no source to fetch it
-    /// from again.
+    /// No remaining blob may be evicted. Each one must be kept permanently, is being read, belongs to an
+    /// image in use, or has no source to fetch it from again.
     NothingLeft,
     /// The goal was not reached in time. Another eviction with the same goal continues the work.
     OutOfTime,
@@ -177,8 +178,9 @@ impl BlobStore {
 /// The sort key for eviction. Blobs with a lower rank are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    is_in_use: bool,
     is_replica: bool,
-    is_protected: bool,
+    class: LruClass,
     used_s: u32,
     digest: Digest,
 }
@@ -254,6 +256,13 @@ impl Inner {
             EvictionGoal::Freed(len) => len.0,
             EvictionGoal::Everything => u64::MAX,
         };
+        let urgent_bytes = match (eviction.goal, &eviction.selection) {
+            (EvictionGoal::Percent(_), None) => {
+                let usage = self.disk_usage()?;
+                self.space().bytes_above(self.config.watermarks.high_percent, &self.config, usage)
+            }
+            _ => 0,
+        };
         self.recheck_unevictable_if_due();
         let stored_bytes = self.space().complete_bytes;
         self.lru().demote(stored_bytes);
@@ -262,9 +271,17 @@ impl Inner {
         let spares_protected = eviction.prefers_used_once && self.lru().has_recent_probation(self.lru_now_s());
         let mut resume_after = None;
         while evicted.bytes() < need_bytes {
-            let left = need_bytes - evicted.bytes();
-            let candidates =
-                self.candidates(left, resume_after.as_ref(), eviction.selection.as_ref(), spares_protected);
+            let (left, selection) = (need_bytes - evicted.bytes(), eviction.selection.as_ref());
+            let mut candidates = self.candidates(left, resume_after.as_ref(), selection, spares_protected);
+            // The blobs in use sort last. They must wait while other blobs may soon be evictable.
+            let is_last_resort = !spares_protected && !self.evictable.is_deciding();
+            let mut excess = if is_last_resort { urgent_bytes.saturating_sub(evicted.bytes()) } else { 0 };
+            let has_others = candidates.first().is_some_and(|(rank, _)| !rank.is_in_use);
+            candidates.retain(|(rank, len)| {
+                let is_taken = !rank.is_in_use || !has_others && excess > 0;
+                excess = excess.saturating_sub(*len);
+                is_taken
+            });
             let Some((last, _)) = candidates.last() else {
                 evicted.end = match eviction.goal {
                     _ if spares_protected || self.evictable.is_deciding() => EvictionEnd::OutOfTime,
@@ -301,8 +318,7 @@ impl Inner {
                 self.lru().mark_unevictable(&rank.digest);
                 continue;
             }
-            let class = if rank.is_protected { LruClass::Protected } else { LruClass::Probation };
-            let freed = if is_dry_run { Some(*len) } else { self.evict(&rank.digest, class) };
+            let freed = if is_dry_run { Some(*len) } else { self.evict(&rank.digest, rank.class) };
             let Some(bytes) = freed else { continue };
             let (amount, copy) =
                 if rank.is_replica { (&mut evicted.replicas, "replica") } else { (&mut evicted.edge_copies, "edge") };
@@ -333,10 +349,12 @@ impl Inner {
             });
             let digests: Vec<Digest> = page.iter().map(|entry| entry.digest).collect();
             let is_edge_copy = self.evictable.edge_copies(&digests).unwrap_or_default();
+            let is_in_use = self.evictable.in_use(&digests);
             for (at, entry) in page.into_iter().enumerate() {
                 let rank = Rank {
+                    is_in_use: is_in_use.get(at) == Some(&true),
                     is_replica: is_edge_copy.get(at) != Some(&true),
-                    is_protected: entry.class == LruClass::Protected,
+                    class: entry.class,
                     used_s: entry.used_s,
                     digest: entry.digest,
                 };

@@ -8,6 +8,7 @@ use flotilla_state::View;
 use flotilla_storage::Evictable;
 use parking_lot::Mutex;
 
+use super::blobs_in_use::BlobsInUse;
 use crate::{
     Handovers,
     cluster::{
@@ -30,6 +31,7 @@ pub struct EvictionPolicy {
     /// This node's id, which identifies its edge copies. Those are evicted first.
     node: Option<NodeId>,
     without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
+    in_use: BlobsInUse,
     handovers: Arc<Handovers>,
     /// Whether the node has caught up with the log since it started. `None` if there is no cluster to catch up with.
     caught_up: Option<Published<bool>>,
@@ -57,7 +59,14 @@ const PAGE_SIZE: usize = 1_000;
 
 impl EvictionPolicy {
     pub fn new(view: Published<View>) -> Self {
-        Self { view, node: None, without_upstream: Mutex::default(), handovers: Arc::default(), caught_up: None }
+        Self {
+            view,
+            node: None,
+            without_upstream: Mutex::default(),
+            in_use: BlobsInUse::default(),
+            handovers: Arc::default(),
+            caught_up: None,
+        }
     }
 
     /// Sets the node whose disk this policy applies to. The policy then prefers to evict edge copies, and allows no
@@ -163,6 +172,12 @@ impl Evictable for EvictionPolicy {
             tracing::error!(error = %error, "failed to read the replicated state, evicting nothing");
             vec![false; digests.len()]
         })
+    }
+
+    fn in_use(&self, digests: &[Digest]) -> Vec<bool> {
+        let in_use = self.in_use.get(&self.view.load());
+        let in_use = in_use.inspect_err(|error| tracing::error!(%error, "failed to read which images are in use"));
+        digests.iter().map(|digest| in_use.as_ref().map_or(true, |in_use| in_use.contains(digest))).collect()
     }
 
     fn is_deciding(&self) -> bool {

@@ -51,6 +51,7 @@ mirror:
   priorityClassName: system-node-critical
   resources: {limits: {memory: 64Mi}}
 agent: {enabled: true, port: 5005, cacheDir: /mnt/fast/flotilla, cacheSize: 50GiB}
+reporter: {enabled: true, cluster: prod, loginSecret: reporter}
 nodeSelector: {pool: storage}
 tolerations: [{key: storage, operator: Exists}]
 priorityClassName: important

@@ -424,3 +424,15 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="FlotillaBucketObjectsDamaged", job="bad"}', value: 1}
+
+  - name: a reporter of images stays silent
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_image_reporters_outdated{job="silent", instance="a"}', values: '1x16'}
+      - {series: 'flotilla_image_reporters_outdated{job="back", instance="a"}', values: '1x5 0x10'}
+    promql_expr_test:
+      - {expr: *by_job, eval_time: 14m, exp_samples: []}
+      - expr: *by_job
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FlotillaImageReportsOutdated", job="silent"}', value: 1}

@@ -1,11 +1,13 @@
 //! Starts the scan of an image, and returns its findings.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use flotilla_aws::{ErrorCode, Operation, ecr::*};
 use flotilla_registry::{
     document::ScanType,
     scan::{FindingContext, FindingKey},
 };
-use flotilla_service::{ImageFinding, ImageFindings, NotStarted, ScanStatus};
+use flotilla_service::{FoundUse, ImageFinding, ImageFindings, NotStarted, ScanStatus};
 
 use super::usage::FoundImage;
 use crate::aws::{
@@ -87,8 +89,19 @@ async fn findings(
     match scan_type {
         ScanType::Basic => findings.findings = groups.iter().map(|group| basic_shape(&found, &group[0])).collect(),
         ScanType::Enhanced => {
-            let region = call.region();
-            let shapes = groups.iter().map(|group| enhanced_shape(&image, &region, &found, group));
+            let (region, mut uses) = (call.region(), BTreeMap::new());
+            for digest in found.images.iter().map(|scanned| scanned.record.digest) {
+                let visible =
+                    call.services().image_uses.visible(call.permit, &image.repository, &digest, usize::MAX)?;
+                uses.extend(visible.map(|visible| (digest, visible)));
+            }
+            let shapes = groups.iter().map(|group| {
+                let mut json = enhanced_shape(&image, &region, &found, group);
+                if let Some(uses) = uses.get(&group[0].image.record.digest) {
+                    add_uses(&mut json["resources"][0]["details"]["awsEcrContainerImage"], uses);
+                }
+                json
+            });
             findings.enhanced_findings = Some(shapes.collect());
         }
     }
@@ -160,6 +173,16 @@ fn basic_shape(found: &ImageFindings, listed: &ImageFinding<'_>) -> ImageScanFin
         attributes,
         description: Some(finding.description),
         uri: finding.url,
+    }
+}
+
+/// Adds the number of clusters that use an image, and the time of its last use, to the image's `details`.
+fn add_uses(details: &mut serde_json::Value, uses: &[FoundUse]) {
+    let clusters: BTreeSet<&String> =
+        uses.iter().filter(|it| it.mark.ended_at.is_none()).map(|it| &it.cluster).collect();
+    details["inUseCount"] = clusters.len().into();
+    if let Some(at) = uses.iter().map(|it| it.last_in_use_at).max() {
+        details["lastInUseAt"] = at.seconds().into();
     }
 }
 

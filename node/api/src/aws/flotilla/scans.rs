@@ -14,11 +14,15 @@ use flotilla_registry::{
 };
 use flotilla_service::{AffectedByVulnerability, ScanningOverview};
 
+use super::image_uses::use_shape;
 use crate::aws::{
     Call, Failure, Handle, OpenTo,
     page::{Page, invalid_token, token},
     repository_resource,
 };
+
+/// Maximum number of uses that a search shows for one image. It allows one for each cluster.
+const MAX_USES: usize = flotilla_state::MAX_REPORTERS;
 
 impl Handle for GetImageSbom {
     const ACTION: Action = Action("flotilla:GetImageSbom");
@@ -50,7 +54,7 @@ impl Handle for FindVulnerableImages {
         let after = read_position::<Self>(call, input.next_token.as_deref())?;
         let page = call.services().scans.search(call.permit, &input.vulnerability_id, after).await?;
         Ok(FindVulnerableImagesOutput {
-            images: page.images.into_iter().map(image_shape).collect(),
+            images: page.images.into_iter().map(|image| image_shape(call, image)).collect::<Result<_, _>>()?,
             searched: page.searched,
             unknown: page.unknown,
             next_token: position_token::<Self>(call, page.next)?,
@@ -77,7 +81,8 @@ pub(super) fn position_token<O: Operation>(
     Ok(position.map(|(digest, name)| token::<O>(call, &format!("{digest} {name}"))).transpose()?)
 }
 
-fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {
+fn image_shape(call: Call<'_>, image: AffectedByVulnerability) -> Result<VulnerableImage, Failure> {
+    let uses = call.services().image_uses.visible(call.permit, &image.repository, &image.digest, MAX_USES)?;
     let severity = image.findings.iter().map(|finding| finding.severity).max().unwrap_or_default();
     let packages = image.findings.into_iter().map(|finding| VulnerablePackage {
         name: finding.package.name,
@@ -85,16 +90,17 @@ fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {
         fixed_in_version: finding.package.fixed_version,
         file_path: finding.package.path,
     });
-    VulnerableImage {
+    Ok(VulnerableImage {
         repository_name: image.repository.to_string(),
         image_digest: image.digest.to_string(),
         image_tags: image.tags.iter().map(ToString::to_string).collect(),
         severity: severity.name(ScanType::Basic).to_owned(),
         packages: packages.collect(),
         platform: image.platform,
+        uses: uses.map(|uses| uses.into_iter().map(use_shape).collect()),
         operating_system: image.os,
         last_recorded_pull_time: image.last_pulled_at.map(|at| at.seconds()),
-    }
+    })
 }
 
 pub(super) fn status_shape(overview: ScanningOverview) -> ScanningStatus {

@@ -32,10 +32,13 @@ const MAX_SCANNED_SLOTS: usize = 8_192;
 /// The slot index that marks the end of a list.
 const NONE: u32 = u32::MAX;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The list that a blob is in. The classes are in the order of eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::blob) enum LruClass {
     Probation,
     Protected,
+    /// The blob belongs to an image that is in use. It is rechecked together with the unevictable blobs.
+    InUse,
     /// Eviction skips the blob, because there is nowhere to fetch it from again. That can change, so such blobs are
     /// rechecked from time to time.
     Unevictable,
@@ -93,7 +96,7 @@ pub(in crate::blob) struct SegmentedLru {
     /// second is left out, and so is never evicted.
     index: HashMap<[u8; 8], u32>,
     sha512_tails: BTreeMap<u32, [u8; 32]>,
-    lists: [List; 3],
+    lists: [List; 4],
     ghosts: GhostList,
     /// The blobs removed while the startup scan is running. The scan may already have seen them, and must not add them
     /// back. `None` once the scan has finished.
@@ -127,7 +130,7 @@ impl SegmentedLru {
             free: Vec::new(),
             index: HashMap::new(),
             sha512_tails: BTreeMap::new(),
-            lists: [List { oldest: NONE, newest: NONE, bytes: 0 }; 3],
+            lists: [List { oldest: NONE, newest: NONE, bytes: 0 }; 4],
             ghosts: GhostList::default(),
             removed_during_scan: Some(HashSet::new()),
         }
@@ -178,7 +181,7 @@ impl SegmentedLru {
         }
         let first = !std::mem::replace(&mut slot.used_twice, true);
         slot.used_s = now_s;
-        let class = if slot.class == LruClass::Unevictable { LruClass::Unevictable } else { LruClass::Protected };
+        let class = slot.class.max(LruClass::Protected);
         self.detach(at);
         self.attach_newest(at, class);
         Some(first || since_s >= 60)
@@ -255,16 +258,23 @@ impl SegmentedLru {
     /// Protects a blob from eviction until [`SegmentedLru::reconsider_unevictable`] is called. Use this for a blob that
     /// cannot be fetched again.
     pub(in crate::blob) fn mark_unevictable(&mut self, digest: &Digest) {
+        self.mark(digest, LruClass::Unevictable);
+    }
+
+    /// Moves a blob to the end of the list `class`.
+    pub(in crate::blob) fn mark(&mut self, digest: &Digest, class: LruClass) {
         if let Some(at) = self.find(digest) {
             self.detach(at);
-            self.attach_newest(at, LruClass::Unevictable);
+            self.attach_newest(at, class);
         }
     }
 
-    /// Removes the "unevictable" mark from all blobs, so that eviction checks them again. Each blob returns to its
-    /// original list, where it is among the first to be evicted.
+    /// Removes the marks "unevictable" and "in use" from all blobs, so that eviction checks them again. Each blob
+    /// returns to its original list, where it is among the first to be evicted.
     pub(in crate::blob) fn reconsider_unevictable(&mut self) {
-        while self.unmark(self.lists[LruClass::Unevictable as usize].newest) {}
+        for class in [LruClass::InUse, LruClass::Unevictable] {
+            while self.unmark(self.lists[class as usize].newest) {}
+        }
     }
 
     /// Removes the "unevictable" mark from one blob.
@@ -274,7 +284,7 @@ impl SegmentedLru {
 
     /// Returns whether the slot `at` had the mark.
     fn unmark(&mut self, at: u32) -> bool {
-        let marked = self.slots.get(at as usize).filter(|slot| slot.class == LruClass::Unevictable);
+        let marked = self.slots.get(at as usize).filter(|slot| slot.class >= LruClass::InUse);
         let Some(slot) = marked else { return false };
         let class = if slot.used_twice { LruClass::Protected } else { LruClass::Probation };
         self.detach(at);
@@ -285,8 +295,9 @@ impl SegmentedLru {
     /// Chooses at most `limit` blobs to evict to make room for a new blob. Returns them in eviction order, and whether
     /// they free enough to meet `need`.
     ///
-    /// Blobs that were used once come first. Blobs that were used repeatedly are chosen only if the new blob has been
-    /// requested before too (`is_repeat_request`). Blobs in `pinned` and blobs that were just used are never chosen.
+    /// Blobs that were used once come first. Blobs that were used repeatedly, and after them the blobs in use, are
+    /// chosen only if the new blob has been requested before too (`is_repeat_request`). Blobs in `pinned` and blobs
+    /// that were just used are never chosen.
     ///
     /// `stored_bytes` is the total size of all complete blobs.
     pub(in crate::blob) fn victims(
@@ -300,8 +311,11 @@ impl SegmentedLru {
     ) -> (Vec<Victim>, bool) {
         self.demote(stored_bytes);
         let (mut victims, mut bytes, mut blobs) = (Vec::new(), 0u64, 0u64);
-        let classes: &[LruClass] =
-            if is_repeat_request { &[LruClass::Probation, LruClass::Protected] } else { &[LruClass::Probation] };
+        let classes: &[LruClass] = if is_repeat_request {
+            &[LruClass::Probation, LruClass::Protected, LruClass::InUse]
+        } else {
+            &[LruClass::Probation]
+        };
         for class in classes {
             let mut at = self.lists[*class as usize].oldest;
             for _ in 0..MAX_SCANNED_SLOTS {

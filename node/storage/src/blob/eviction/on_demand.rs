@@ -2,7 +2,7 @@
 //! background.
 //!
 //! Abandoned partial files are deleted first, and edge copies next. Other cached blobs follow, in the order that the
-//! `lru` module chooses.
+//! `lru` module chooses. The blobs of images in use go last.
 //!
 //! Invariants:
 //! - A blob is evicted only if it can be fetched again. [`Evictable`] decides that.
@@ -51,6 +51,12 @@ pub trait Evictable: Send + Sync + 'static {
     /// Such copies are evicted first. Returns `None` if the cluster has no other nodes.
     fn edge_copies(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
+    }
+
+    /// Returns, for each digest in order, whether the blob belongs to an image that is in use. Such a blob is evicted
+    /// only from a full disk, and after all others. If the result is shorter than `digests`, the rest are not in use.
+    fn in_use(&self, _digests: &[Digest]) -> Vec<bool> {
+        Vec::new()
     }
 
     /// Returns whether a background check is still running that may allow more blobs to be evicted. If the check finds
@@ -257,7 +263,8 @@ impl Inner {
             if !is_edge_copy.contains(&true) {
                 continue;
             }
-            let evictable = self.may_be_evicted(&digests);
+            let mut evictable = self.may_be_evicted(&digests);
+            evictable.iter_mut().zip(self.evictable.in_use(&digests)).for_each(|(answer, in_use)| *answer &= !in_use);
             let is_evictable =
                 is_edge_copy.into_iter().zip(evictable).map(|(is_edge_copy, evictable)| is_edge_copy && evictable);
             for (victim, _) in victims.iter().zip(is_evictable).filter(|(_, is_evictable)| *is_evictable) {
@@ -308,10 +315,14 @@ impl Inner {
                 return (enough || at_bound).then_some(victims);
             }
             checked += unchecked.len();
-            let answers = self.may_be_evicted(&unchecked);
+            let (answers, in_use) = (self.may_be_evicted(&unchecked), self.evictable.in_use(&unchecked));
             let mut lru = self.lru();
             for (at, digest) in unchecked.iter().enumerate() {
                 match answers.get(at) {
+                    // The blob comes up again if the blobs before it in its new place do not free enough.
+                    Some(true) if in_use.get(at) == Some(&true) && lru.class(digest) < Some(LruClass::InUse) => {
+                        lru.mark(digest, LruClass::InUse);
+                    }
                     Some(true) => drop(accepted.insert(*digest)),
                     _ => lru.mark_unevictable(digest),
                 }

@@ -6,8 +6,9 @@ use super::*;
 
 fn rank(n: u8) -> Rank {
     Rank {
+        is_in_use: n & 32 > 0,
         is_replica: n & 1 > 0,
-        is_protected: n & 2 > 0,
+        class: if n & 2 > 0 { LruClass::Protected } else { LruClass::Probation },
         used_s: u32::from(n >> 2 & 7),
         digest: Digest::Sha256([n; 32]),
     }

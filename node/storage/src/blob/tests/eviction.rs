@@ -17,11 +17,16 @@ const MAX: u64 = 2_000;
 struct TestPolicy {
     edge_copies: BTreeSet<Digest>,
     unevictable: BTreeSet<Digest>,
+    in_use: BTreeSet<Digest>,
 }
 
 impl Evictable for TestPolicy {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         digests.iter().map(|digest| !self.unevictable.contains(digest)).collect()
+    }
+
+    fn in_use(&self, digests: &[Digest]) -> Vec<bool> {
+        digests.iter().map(|digest| self.in_use.contains(digest)).collect()
     }
 
     fn edge_copies(&self, digests: &[Digest]) -> Option<Vec<bool>> {
@@ -90,7 +95,8 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         runtime.block_on(async move {
             let digests = |numbers: &BTreeSet<u8>| numbers.iter().map(|n| sha256(&blob(*n))).collect();
-            let policy = || TestPolicy { edge_copies: digests(&spare), unevictable: digests(&fixed) };
+            let policy =
+                || TestPolicy { edge_copies: digests(&spare), unevictable: digests(&fixed), in_use: [].into() };
             let store = open_with(policy(), &mut Registry::default()).await;
             let mut known: Vec<ModelBlob> = Vec::new();
             for (at, n) in pulls.iter().enumerate() {
@@ -201,4 +207,55 @@ async fn a_flood_of_new_blobs_does_not_evict_a_blob_used_twice() {
     advance_past_reuse_window().await;
     assert_eq!(store.evict(patient()).await.unwrap().replicas, BlobTotals { blobs: 4, bytes: 800 });
     assert!(is_stored(&store, &often).await);
+}
+
+/// Stores `count` blobs of 200 bytes, oldest first. The first `in_use` of them are in use, and also edge copies.
+async fn open_with_blobs_in_use(in_use: u8, count: u8) -> BlobStore {
+    let in_use: BTreeSet<Digest> = (0..in_use).map(|n| sha256(&content(200, n))).collect();
+    let policy = TestPolicy { edge_copies: in_use.clone(), in_use, ..TestPolicy::default() };
+    let store = open_with(policy, &mut Registry::default()).await;
+    for n in 0..count {
+        assert!(pull(&store, &content(200, n)).await);
+        advance_past_reuse_window().await;
+    }
+    store
+}
+
+async fn stored_numbers(store: &BlobStore) -> Vec<u8> {
+    let mut stored = Vec::new();
+    for n in 0..20 {
+        stored.extend(is_stored(store, &content(200, n)).await.then_some(n));
+    }
+    stored
+}
+
+#[tokio::test(start_paused = true)]
+async fn blobs_in_use_are_evicted_last_and_only_down_to_the_high_watermark() {
+    let store = open_with_blobs_in_use(8, 10).await;
+    store.evict(request_for(EvictionGoal::Freed(ByteLen(200)))).await.unwrap();
+    assert_eq!(stored_numbers(&store).await, [0, 1, 2, 3, 4, 5, 6, 7, 9]);
+    let evicted = store.evict(request_for(EvictionGoal::Percent(30))).await.unwrap();
+    assert_eq!(evicted.end, EvictionEnd::NothingLeft);
+    assert_eq!(stored_numbers(&store).await, [2, 3, 4, 5, 6, 7]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_budget_or_an_order_to_evict_everything_spares_blobs_in_use() {
+    for goal in [EvictionGoal::Freed(ByteLen(MAX)), EvictionGoal::Everything] {
+        let store = open_with_blobs_in_use(8, 10).await;
+        store.evict(request_for(goal)).await.unwrap();
+        assert_eq!(stored_numbers(&store).await, [0, 1, 2, 3, 4, 5, 6, 7], "{goal:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_is_full_of_blobs_in_use_still_makes_room() {
+    let store = open_with_blobs_in_use(9, 10).await;
+    assert!(pull(&store, &content(200, 10)).await);
+    assert_eq!(stored_numbers(&store).await, [0, 1, 2, 3, 4, 5, 6, 7, 8, 10]);
+    advance_past_reuse_window().await;
+    assert!(!pull(&store, &content(400, 11)).await, "a first request must not displace a blob in use");
+    advance_past_reuse_window().await;
+    assert!(pull(&store, &content(400, 11)).await);
+    assert_eq!(stored_numbers(&store).await, [1, 2, 3, 4, 5, 6, 7, 8]);
 }

@@ -19,7 +19,7 @@ use super::{
     agents::agents_shape,
     durability::{backups_shape, bucket_shape},
     nodes::node_shape,
-    scrub::integrity_shape,
+    scrub::integrity_shapes,
 };
 use crate::aws::{Call, Failure, Handle, flotilla::scans};
 
@@ -52,8 +52,10 @@ impl Handle for GetStatus {
         };
         let mut scanning = call.services().scans.overview(call.permit)?;
         let keys = call.services().keys.overview(call.permit, input.largest).await?;
-        let warnings =
+        let mut warnings =
             [overview.warnings, std::mem::take(&mut scanning.warnings), keys.warnings, silent_nodes].concat();
+        warnings
+            .extend(call.services().image_uses.reporters(call.permit)?.into_iter().filter_map(|(problem, _)| problem));
         let conversions = conversions.into_iter().map(conversion_shape).collect();
         Ok(GetStatusOutput {
             version: status.node.version.to_owned(),
@@ -103,7 +105,7 @@ impl Handle for GetStatus {
                 rebalance: overview.work.map(|work| progress_shape(work.rebalance)),
             },
             nodes: overview.nodes.into_iter().map(node_shape).collect(),
-            integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
+            integrity: integrity_shapes(call, overview.integrity)?,
             scanning: Some(scans::status_shape(scanning)),
             encryption: Some(EncryptionStatus { aes256: keys.aes256, keys: keys.keys, conversions }),
             agents: Some(agents_shape(agents)),

@@ -1,0 +1,95 @@
+//! Finds the stored images that the names in a report stand for.
+
+use flotilla_aws::flotilla::MAX_NAMED_WORKLOADS;
+use flotilla_oci::{Digest, Name, Reference};
+use flotilla_registry::mapping::Namespace;
+use flotilla_state::{ImageMark, View, Workload};
+
+use super::changes::Marks;
+use crate::{Permit, Pull, ServiceError, access::PolicyEngine};
+
+/// One image of a report. A part that could not be parsed is `None`.
+pub struct PodImage {
+    /// The image in the container's specification.
+    pub named: Option<PodImageName>,
+    /// The image that the container runs, if its status names one by a digest.
+    pub running: Option<PodImageName>,
+    pub workloads: Vec<Workload>,
+    pub more_workloads: u32,
+}
+
+pub struct PodImageName {
+    /// The registry's host in canonical form, or `None` if it is known to be this cluster.
+    pub host: Option<String>,
+    pub name: Name,
+    pub reference: Reference,
+}
+
+/// Returns the marks for `images`, and the positions of the images that are not stored. An image in a repository on
+/// which the caller lacks the permit's action counts as not stored.
+pub(super) fn resolve(
+    view: &View,
+    pull: &Pull,
+    policy: &PolicyEngine,
+    permit: Permit<'_>,
+    images: Vec<PodImage>,
+) -> Result<(Marks, Vec<usize>), ServiceError> {
+    let (tables, authorizer) = (view.tables(), policy.authorizer(permit.caller())?);
+    let find = |image: &PodImageName, reference: &Reference| -> Result<Option<(Name, Digest)>, ServiceError> {
+        let namespace = match &image.host {
+            Some(host) if pull.is_other_registry(host, &image.name)? => Namespace::Other(host),
+            _ => Namespace::Own,
+        };
+        let target = match pull.map(namespace, &image.name) {
+            Err(ServiceError::Unmapped(_)) => return Ok(None),
+            target => target?,
+        };
+        for repository in view.rules.spellings(&target.repository) {
+            let digest = match reference {
+                Reference::Tag(tag) => tables.tag(&repository, tag)?.map(|record| record.digest),
+                Reference::Digest(digest) => tables.image(&repository, digest)?.map(|record| record.digest),
+            };
+            if let (Some(digest), Some(stored)) = (digest, tables.repository(&repository)?)
+                && authorizer.is_allowed(permit.action(), &stored)?
+            {
+                return Ok(Some((repository, digest)));
+            }
+        }
+        Ok(None)
+    };
+    let (mut marks, mut unknown) = (Marks::new(), Vec::new());
+    for (at, PodImage { named, running, mut workloads, more_workloads }) in images.into_iter().enumerate() {
+        let mut found = None;
+        // A runtime that has pulled one digest under several names may put any of them into the status.
+        for image in named.iter().chain(&running) {
+            if found.is_none() {
+                found = find(image, &running.as_ref().unwrap_or(image).reference)?;
+            }
+        }
+        unknown.extend(found.is_none().then_some(at));
+        if let (None, Some(named), Some(_)) = (&found, &named, &running) {
+            // The digest that runs is not stored, but the workload's next pod would pull the name.
+            found = find(named, &named.reference)?;
+            workloads.iter_mut().for_each(|workload| workload.is_running = false);
+        }
+        if let Some(image) = found {
+            add_workloads(marks.entry(image).or_default(), workloads, more_workloads);
+        }
+    }
+    Ok((marks, unknown))
+}
+
+/// Adds workloads to a mark, which names each one once and in a fixed order.
+fn add_workloads(mark: &mut ImageMark, workloads: Vec<Workload>, more: u32) {
+    mark.workloads.extend(workloads);
+    mark.workloads.sort_unstable();
+    mark.workloads.dedup_by(|later, kept| {
+        let is_same = (&later.namespace, &later.kind, &later.name) == (&kept.namespace, &kept.kind, &kept.name);
+        kept.is_running |= is_same && later.is_running;
+        is_same
+    });
+    let left_out = mark.workloads.len().saturating_sub(MAX_NAMED_WORKLOADS) as u32;
+    mark.workloads.truncate(MAX_NAMED_WORKLOADS);
+    // A workload usually appears twice, with its template and with its pods. A sum would count it twice.
+    mark.more_workloads = mark.more_workloads.max(more).max(left_out);
+}
