@@ -2,12 +2,16 @@
 //! [`crate::query`]).
 
 use crate::{
+    flotilla::PERSON_MARK,
     operation::operation,
     query::Time,
     secretsmanager::Sensitive,
     shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
+
+/// Maximum length of an identity token. It fits about 1,800 groups with names of 36 characters. AWS's limit is 20,000.
+const MAX_IDENTITY_TOKEN_BYTES: usize = 100_000;
 
 operation!(
     /// Returns the identity of the caller. Requires no permission.
@@ -18,8 +22,8 @@ operation!(
     Sts::AssumeRole(AssumeRoleInput) -> AssumeRoleOutput, check = check_assume
 );
 operation!(
-    /// Issues temporary credentials for a role in exchange for an identity token. This is the only unsigned call; the
-    /// token authenticates the caller.
+    /// Issues temporary credentials for a role in exchange for an identity token. The call needs no signature, because
+    /// the token authenticates the caller.
     Sts::AssumeRoleWithWebIdentity(AssumeRoleWithWebIdentityInput) -> AssumeRoleWithWebIdentityOutput,
     check = check_web_identity
 );
@@ -123,11 +127,16 @@ fn check_assume(input: &AssumeRoleInput) -> Checked {
 fn check_web_identity(input: &AssumeRoleWithWebIdentityInput) -> Checked {
     check_role(&input.role_arn)?;
     if !input.role_session_name.is_empty() {
-        check_session_name(&input.role_session_name)?;
+        // A client may pass a person's own session name back. The server refuses such a name from anyone else.
+        check_session_name(&input.role_session_name.replace(PERSON_MARK, "-"))?;
     }
-    validate::required("WebIdentityToken", &input.web_identity_token.0)?;
-    validate::length("WebIdentityToken", &input.web_identity_token.0, 4, 20_000)?;
+    check_identity_token("WebIdentityToken", &input.web_identity_token)?;
     check_limits(input.policy.as_deref(), &input.policy_arns, input.duration_seconds)
+}
+
+pub(crate) fn check_identity_token(member: &'static str, token: &Sensitive) -> Checked {
+    validate::required(member, &token.0)?;
+    validate::length(member, &token.0, 4, MAX_IDENTITY_TOKEN_BYTES)
 }
 
 fn check_session(input: &GetSessionTokenInput) -> Checked {

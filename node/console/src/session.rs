@@ -5,10 +5,11 @@ use http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq;
 
 use crate::{
-    Credential, PageRequest, ROOT,
+    ConsoleSession, Credential, PageRequest, ROOT,
     context::Context,
     html::Html,
     page::{Outcome, Page, Reply},
+    sign_on,
     url::url,
 };
 
@@ -16,11 +17,15 @@ const COOKIE: &str = "flotilla_session";
 
 /// Returns the value of the session cookie.
 pub fn session_token(headers: &HeaderMap) -> Option<&str> {
+    read_cookie(headers, COOKIE)
+}
+
+pub(crate) fn read_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // Cookies are split as bytes, because another program on this host may have set one that is not ASCII.
     let cookies = headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     cookies
         .filter_map(|cookie| str::from_utf8(cookie).ok())
-        .find_map(|it| it.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+        .find_map(|it| it.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 /// Derives the token that the forms of a session carry. Another site cannot read the cookie, and so cannot know it.
@@ -56,17 +61,31 @@ struct SignIn<'a> {
     submits_itself: bool,
     key_id: &'a str,
     error: String,
+    /// The text and the address of each link to an identity provider.
+    providers: Vec<(String, String)>,
+}
+
+impl<'a> SignIn<'a> {
+    fn new(cx: &Context<'_>, error: String) -> Self {
+        Self {
+            action: url("/sign-in", &[("next", cx.query.get("next"))]),
+            is_private: cx.request.is_private,
+            link_token: "",
+            submits_itself: !cx.is_cross_origin && cx.request.principal.is_none(),
+            key_id: "",
+            error,
+            providers: sign_on::links(cx),
+        }
+    }
+
+    fn with_status(&self, status: StatusCode) -> Outcome {
+        Page { status, is_bare: true, ..Page::new("Sign in").add(Html::of(self)) }.into()
+    }
 }
 
 pub(crate) async fn sign_in(cx: &Context<'_>) -> Reply {
-    let mut page = SignIn {
-        action: url("/sign-in", &[("next", cx.query.get("next"))]),
-        is_private: cx.request.is_private,
-        link_token: if cx.submission.is_none() { cx.query.get("token") } else { "" },
-        submits_itself: !cx.is_cross_origin && cx.request.principal.is_none(),
-        key_id: "",
-        error: String::new(),
-    };
+    let mut page = SignIn::new(cx, String::new());
+    page.link_token = if cx.submission.is_none() { cx.query.get("token") } else { "" };
     let mut status = if cx.request.is_private { StatusCode::OK } else { StatusCode::FORBIDDEN };
     if let Some(form) = cx.submission.as_ref().filter(|_| cx.request.is_private) {
         page.key_id = form.get("accessKeyId");
@@ -74,20 +93,24 @@ pub(crate) async fn sign_in(cx: &Context<'_>) -> Reply {
             "" => Credential::Key { id: page.key_id, secret: form.get("secretAccessKey") },
             token => Credential::Link { token },
         };
-        match start_session(cx, credential).await {
-            Ok(outcome) => return Ok(outcome),
+        match cx.backend.sign_in(credential).await {
+            Ok(session) => return Ok(enter(cx, &session, cx.query.get("next"), None)),
             Err(error) => (status, page.error) = (error.status(), error.message),
         }
     }
-    Ok(Page { status, is_bare: true, ..Page::new("Sign in").add(Html::of(&page)) }.into())
+    Ok(page.with_status(status))
 }
 
-async fn start_session(cx: &Context<'_>, credential: Credential<'_>) -> Reply {
-    let session = cx.backend.sign_in(credential).await?;
-    let next = cx.query.get("next");
+/// Returns the sign-in page with the reason why a sign-in has failed.
+pub(crate) fn refusal(cx: &Context<'_>, status: StatusCode, reason: String) -> Outcome {
+    SignIn::new(cx, reason).with_status(status)
+}
+
+/// Hands the browser its new session, and sends it to the page `next`.
+pub(crate) fn enter(cx: &Context<'_>, session: &ConsoleSession, next: &str, other_cookie: Option<String>) -> Outcome {
     let location = if is_console_url(next) { next } else { ROOT };
-    let cookie = cookie(cx.request, &session.token, session.expires_at.since(cx.request.now).as_secs());
-    Ok(Outcome::Redirect { location: location.to_owned(), cookie: Some(cookie) })
+    let cookie = cookie(cx.request, COOKIE, &session.token, session.expires_at.since(cx.request.now).as_secs());
+    Outcome::Redirect { location: location.to_owned(), cookies: [cookie].into_iter().chain(other_cookie).collect() }
 }
 
 pub(crate) async fn sign_out(cx: &Context<'_>, token: &str) -> Reply {
@@ -97,16 +120,17 @@ pub(crate) async fn sign_out(cx: &Context<'_>, token: &str) -> Reply {
     // The browser forgets the session in any case, so that a shared computer is safe during an outage too.
     let is_revoked = !cx.request.is_isolated && cx.backend.sign_out(token).await.unwrap_or(false);
     let location = url("/sign-in", &[("done", if is_revoked { "signed-out" } else { "cookie-deleted" })]);
-    Ok(Outcome::Redirect { location, cookie: Some(cookie(cx.request, "", 0)) })
+    Ok(Outcome::Redirect { location, cookies: vec![cookie(cx.request, COOKIE, "", 0)] })
 }
 
-/// `SameSite=Lax` lets a link from a chat or an alert open the page that it names. No GET request changes anything.
-fn cookie(request: &PageRequest, token: &str, seconds: u64) -> String {
+/// `SameSite=Lax` lets a link from a chat or an alert open the page that it names, and lets an identity provider
+/// send the browser back. No GET request changes the registry.
+pub(crate) fn cookie(request: &PageRequest, name: &str, value: &str, seconds: u64) -> String {
     let secure = if request.scheme == "https" { "; Secure" } else { "" };
-    format!("{COOKIE}={token}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
+    format!("{name}={value}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 
-fn is_console_url(text: &str) -> bool {
+pub(crate) fn is_console_url(text: &str) -> bool {
     let Some(rest) = text.strip_prefix(ROOT) else { return false };
     let path = rest.split('?').next().unwrap_or_default();
     let is_plain = path.bytes().all(|byte| byte.is_ascii_lowercase() || b"/-".contains(&byte));

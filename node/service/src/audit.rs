@@ -212,6 +212,17 @@ impl Audit {
         }
     }
 
+    /// Records a sign-in with an identity token, or its refusal. `identity` names the token's issuer and subject. Like
+    /// the start of a console session, a success goes into the log of imports.
+    pub(crate) fn record_sign_on(&self, caller: &Caller, action: Action, identity: String, outcome: AuditOutcome) {
+        let record = || AuditRecord { outcome, ..self.caller_record(caller, action, identity) };
+        if outcome != AuditOutcome::Done {
+            self.record_refusal(|| CallerKey::new(caller.source_ip, &caller.principal.0), record);
+        } else if self.logs.is_some() {
+            self.enqueue(Log::Imports, record());
+        }
+    }
+
     /// Records that a caller was denied an action.
     pub(crate) fn record_denial(&self, caller: &Caller, action: Action, on: &Resource) {
         let caller_key = || CallerKey::new(caller.source_ip, &caller.principal.0);

@@ -39,6 +39,11 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("2016-11-15", "EC2 is not served here"),
 ];
 
+fn targeted(table: &'static [Row], headers: &HeaderMap) -> Option<&'static Row> {
+    let (service, name) = Service::of_target(headers.get("x-amz-target")?.to_str().ok()?)?;
+    Row::find(table, service, name)
+}
+
 impl Protocol {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let form = headers
@@ -82,9 +87,13 @@ impl Protocol {
 
     /// Returns the body size limit of the operation named in `X-Amz-Target`.
     pub(super) fn body_limit_bytes(self, table: &'static [Row], headers: &HeaderMap) -> usize {
-        let target = headers.get("x-amz-target").and_then(|target| target.to_str().ok());
-        let row = target.and_then(Service::of_target).and_then(|(service, name)| Row::find(table, service, name));
-        row.map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
+        targeted(table, headers).map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
+    }
+
+    /// Returns whether the request may be for an operation that needs no signature. A form names its operation only in
+    /// its body.
+    pub(super) fn may_be_unsigned(self, table: &'static [Row], headers: &HeaderMap) -> bool {
+        self == Self::Query || targeted(table, headers).is_some_and(|row| row.open_to == super::OpenTo::Unsigned)
     }
 
     pub(super) fn success(self, reply: Reply) -> Response<Body> {

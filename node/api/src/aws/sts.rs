@@ -101,14 +101,14 @@ impl Handle for AssumeRoleWithWebIdentity {
         };
         let sessions = &call.services().sessions;
         let assumed = sessions.assume_role_with_web_identity(call.permit, options, &input.web_identity_token.0).await;
-        let (assumed, provider) = assumed.map_err(web_identity_failure)?;
+        let (assumed, identity) = assumed.map_err(web_identity_failure)?;
         let (credentials, assumed_role_user) = assumed_role_shapes(assumed);
         Ok(AssumeRoleWithWebIdentityOutput {
             credentials,
             assumed_role_user,
-            subject_from_web_identity_token: provider.subject,
-            provider: provider.issuer,
-            audience: provider.audience,
+            subject_from_web_identity_token: identity.subject,
+            provider: identity.provider.issuer.clone(),
+            audience: identity.audience,
         })
     }
 }
@@ -185,16 +185,17 @@ fn denied(error: ServiceError, principal: &str, role_arn: &str) -> Failure {
     }
 }
 
-fn web_identity_failure(error: WebIdentityError) -> Failure {
+pub(super) fn web_identity_failure(error: WebIdentityError) -> Failure {
     let code = match error {
         WebIdentityError::Service(ServiceError::Denied { .. }) => {
             let text = "Not authorized to perform sts:AssumeRoleWithWebIdentity";
             return AwsError::new(ErrorCode::ACCESS_DENIED, text).into();
         }
         WebIdentityError::Service(error) => return error.into(),
-        WebIdentityError::Malformed | WebIdentityError::Issuer(_) | WebIdentityError::Signature => {
-            ErrorCode::INVALID_IDENTITY_TOKEN
-        }
+        WebIdentityError::Malformed
+        | WebIdentityError::Issuer(_)
+        | WebIdentityError::Signature
+        | WebIdentityError::ClaimOverflow(_) => ErrorCode::INVALID_IDENTITY_TOKEN,
         WebIdentityError::Expired => ErrorCode::EXPIRED_IDENTITY_TOKEN,
         WebIdentityError::Keys => ErrorCode::IDP_COMMUNICATION,
     };

@@ -41,13 +41,13 @@ pub(super) fn keys_of(credentials: &sts::Credentials) -> Credentials {
 }
 
 /// Builds a trust policy for one principal, with a condition.
-fn trust(principal: &str, action: &str, condition: &str) -> String {
+pub(super) fn trust(principal: &str, action: &str, condition: &str) -> String {
     format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{principal},"Action":"{action}","Condition":{condition}}}]}}"#
     )
 }
 
-async fn role(world: &World, name: &str, trust: String) -> iam::Role {
+pub(super) async fn role(world: &World, name: &str, trust: String) -> iam::Role {
     let input = iam::CreateRoleInput {
         role_name: name.into(),
         assume_role_policy_document: trust,
@@ -257,15 +257,15 @@ async fn a_session_token_must_be_signed_and_sent_only_once() {
 }
 
 /// An OIDC token issuer whose public keys are in a JWKS file.
-struct Issuer {
+pub(super) struct Issuer {
     pair: EcdsaKeyPair,
     folder: tempfile::TempDir,
 }
 
-const ISSUER: &str = "https://kubernetes.example/cluster";
+pub(super) const ISSUER: &str = "https://kubernetes.example/cluster";
 
 impl Issuer {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new()).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, document.as_ref()).unwrap();
         let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
@@ -279,16 +279,16 @@ impl Issuer {
         Self { pair, folder }
     }
 
-    fn config(&self) -> OidcIssuer {
+    pub(super) fn config(&self) -> OidcIssuer {
         OidcIssuer {
             issuer: ISSUER.into(),
-            audience: "flotilla".into(),
-            jwks_url: None,
+            audience: Some("flotilla".into()),
             jwks_file: Some(self.folder.path().join("jwks.json")),
+            ..OidcIssuer::default()
         }
     }
 
-    fn token(&self, header: &serde_json::Value, claims: &serde_json::Value) -> String {
+    pub(super) fn token(&self, header: &serde_json::Value, claims: &serde_json::Value) -> String {
         let part = |part: &serde_json::Value| BASE64_URL_SAFE_NO_PAD.encode(part.to_string());
         let signed = format!("{}.{}", part(header), part(claims));
         let signature = self.pair.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();

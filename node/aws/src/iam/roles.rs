@@ -58,6 +58,13 @@ shapes! {
         /// The role's tags; omitted in listings.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         tags: Vec<Tag>,
+        + /// When the role was last assumed. Unlike in AWS, listings have this member too.
+        role_last_used: RoleLastUsed,
+    }
+
+    RoleLastUsed {
+        last_used_date: Time,
+        region: String,
     }
 
     ListRolesInput {

@@ -102,6 +102,13 @@ impl Condition {
                 let all = self.quantifier == Quantifier::All;
                 if all { each.min().unwrap_or(Truth::Yes) } else { each.max().unwrap_or(Truth::No) }
             }
+            (Lookup::List(values), _) => {
+                let each = values.iter().map(|value| test(Value::Text(value)));
+                // A plain `StringNotEquals` must exclude the members of a group, even if they are in other groups too.
+                let all = self.quantifier == Quantifier::All
+                    || (self.quantifier == Quantifier::One && self.test.is_negated());
+                if all { each.min().unwrap_or(Truth::Yes) } else { each.max().unwrap_or(Truth::No) }
+            }
         }
     }
 }

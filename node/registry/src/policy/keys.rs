@@ -37,9 +37,10 @@ pub(super) enum Lookup<'r> {
     Unknown,
     Absent,
     One(Value<'r>),
-    /// The names of the request's tags, for the condition key `aws:TagKeys`. This is the only condition key with
-    /// several values.
+    /// The names of the request's tags, for the condition key `aws:TagKeys`.
     Names(&'r Tags),
+    /// Two or more values of another key.
+    List(&'r [String]),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -133,6 +134,9 @@ impl Key {
             Self::TagKeys if context.request_tags.is_empty() => Lookup::Absent,
             Self::TagKeys => Lookup::Names(context.request_tags),
             Self::Other(name) => {
+                if let Some((_, values)) = context.lists.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
+                    return if values.len() > 1 { Lookup::List(values) } else { text(values.first().map(|it| &**it)) };
+                }
                 let other = context.others.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
                 other.map_or(Lookup::Unknown, |(_, value)| Lookup::One(Value::Text(value)))
             }

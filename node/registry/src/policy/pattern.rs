@@ -104,7 +104,9 @@ impl Pattern {
                     (Lookup::One(value), _) => bytes.extend_from_slice(value.text().as_bytes()),
                     (Lookup::Absent, Some(otherwise)) => bytes.extend_from_slice(otherwise.as_bytes()),
                     (Lookup::Absent, None) if !negated => return Truth::No,
-                    (Lookup::Absent | Lookup::Unknown | Lookup::Names(_), _) => return Truth::Unknown,
+                    (Lookup::Absent | Lookup::Unknown | Lookup::Names(_) | Lookup::List(_), _) => {
+                        return Truth::Unknown;
+                    }
                 },
             }
         }

@@ -74,13 +74,15 @@ pub struct ConditionContext<'a> {
     /// Additional condition keys with their values, such as `sts:ExternalId` or
     /// `token.actions.githubusercontent.com:sub`.
     pub others: &'a [(&'a str, &'a str)],
+    /// Additional condition keys that have any number of values, such as the groups in an identity token.
+    pub lists: &'a [(String, &'a [String])],
 }
 
 impl ConditionContext<'_> {
     /// Returns the context of a request about which only the time is known.
     pub fn at(now: Timestamp) -> Self {
         let (resource_tags, request_tags) = (Some(&NO_TAGS), &NO_TAGS);
-        Self { now, source_ip: None, secure: None, region: None, resource_tags, request_tags, others: &[] }
+        Self { now, source_ip: None, secure: None, region: None, resource_tags, request_tags, others: &[], lists: &[] }
     }
 }
 

@@ -1,5 +1,5 @@
 //! The sessions of the web console. A session is an encrypted token, so it works on every node and starts without a
-//! majority. It starts from an access key or from a one-time link.
+//! majority. It starts from an access key, from a one-time link or from single sign-on.
 //!
 //! A session ends after 12 hours, when its key or role is revoked, or at sign-out. The replicated state records the
 //! sessions that were signed out and the links that were opened, until they expire.
@@ -13,10 +13,10 @@ use flotilla_registry::{Refusal, access::Action};
 use flotilla_runtime::Entropy;
 use flotilla_state::Op;
 
-use self::attempts::AttemptLimiter;
+pub(crate) use self::attempts::AttemptLimiter;
 use super::{Access, Credential, IssuedToken, LOGIN_USER, Scope, SignInFailure, SignedIn};
 use crate::{
-    Audit, Caller, Parts, Permit, ServiceError,
+    Audit, AuditOutcome, Caller, Parts, Permit, ServiceError, SignedOn,
     iam::token::{self, Body, ConsoleClaims, Purpose},
 };
 
@@ -27,7 +27,7 @@ const MAX_TOKEN_BYTES: usize = 4_000;
 /// Number of access keys that are read at a time in the search for one of root.
 const KEY_PAGE_SIZE: usize = 1_000;
 
-const SIGN_IN: Action = Action("flotilla:ConsoleSignIn");
+pub(crate) const CONSOLE_SIGN_IN: Action = Action("flotilla:ConsoleSignIn");
 const SIGN_OUT: Action = Action("flotilla:ConsoleSignOut");
 
 #[derive(Debug, thiserror::Error)]
@@ -100,6 +100,19 @@ impl ConsoleSessions {
             Ok(self.start(visitor, link.signed_in, link.claims.access_key)?)
         })
         .await
+    }
+
+    /// Starts the session of a person whom an identity provider has identified, and returns its token.
+    ///
+    /// # Errors
+    /// Fails if this node cannot issue tokens, for example because its clock is wrong.
+    pub fn sign_on(&self, visitor: &Caller, person: SignedOn) -> Result<IssuedToken, ServiceError> {
+        // The end also binds the links and keys that the session creates, so that a leaver cannot prolong it.
+        let signed_in = SignedIn { ends_at: Some(self.access.clock.now().plus(person.lifetime)), ..person.signed_in };
+        let caller = self.caller(visitor, &signed_in, None);
+        let session = self.issue(Purpose::Console, signed_in, SESSION_TTL, None)?;
+        self.audit.record_sign_on(&caller, CONSOLE_SIGN_IN, person.resource, AuditOutcome::Done);
+        Ok(session)
     }
 
     /// Returns the caller of a session, or `None` if the token is foreign or the session has ended.
@@ -204,7 +217,7 @@ impl ConsoleSessions {
         if let (Some(id), Some(region), None) = (&caller.access_key, &caller.region, &caller.session) {
             self.access.key_uses.note(id, "console", region, session.issued_at);
         }
-        self.audit.record_console_session(&caller, SIGN_IN);
+        self.audit.record_console_session(&caller, CONSOLE_SIGN_IN);
         Ok(session)
     }
 

@@ -1,27 +1,39 @@
 //! Decides who gets temporary credentials, like AWS STS. A caller can assume a role whose trust policy allows it, and a
 //! user can start a session as itself. [`Access`] creates the credentials.
 
+mod cached;
+mod code_exchange;
+mod config;
+mod discovery;
+mod identity;
 mod issuers;
 mod keys;
+mod sign_on;
 mod token;
 mod trust;
+mod web_identity;
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_aws::flotilla::PersonArn;
 use flotilla_registry::{
     access::{Action, PrincipalArn, Resource},
     document::Role,
 };
 use flotilla_runtime::{Clock, Entropy, Published};
-use flotilla_state::View;
+use flotilla_state::{KeyUse, View};
+use flotilla_storage::Keyring;
 
-use self::{issuers::Issuers, trust::RoleRequester};
 pub use self::{
-    issuers::{OidcIssuer, WebIdentity},
+    config::OidcIssuer,
+    identity::WebIdentity,
+    sign_on::{RoleOffer, SignOnAnswer, SignOnError, SignOnStart, SignedOn},
     token::WebIdentityError,
 };
+use self::{issuers::Issuers, trust::RoleRequester};
 use crate::{
-    Access, Parts, Permit, ServiceError, SessionKeys, SignedIn,
+    Access, Audit, KeyUses, Parts, Permit, ServiceError, SessionKeys, SignedIn,
+    access::AttemptLimiter,
     iam::{
         principals::{ID_LETTERS, SECRET_LETTERS, letters},
         token::{Session, SessionKey},
@@ -45,6 +57,12 @@ pub struct Sessions {
     entropy: Entropy,
     proposer: Proposer,
     issuers: Issuers,
+    keyring: Arc<Keyring>,
+    audit: Arc<Audit>,
+    uses: Arc<KeyUses>,
+    /// Limits the codes that a client can make this node send to an issuer in vain. Sign-ins with keys have their own
+    /// limit, so that a faulty issuer does not lock administrators out.
+    attempts: AttemptLimiter,
 }
 
 /// The parameters of a request to assume a role.
@@ -68,7 +86,14 @@ pub struct AssumedRoleSession {
 }
 
 impl Sessions {
-    pub(crate) fn new(parts: &Parts, access: Arc<Access>, issuers: Vec<OidcIssuer>, proposer: Proposer) -> Self {
+    pub(crate) fn new(
+        parts: &Parts,
+        access: Arc<Access>,
+        issuers: Vec<OidcIssuer>,
+        audit: Arc<Audit>,
+        uses: Arc<KeyUses>,
+        proposer: Proposer,
+    ) -> Self {
         Self {
             access,
             view: parts.view.clone(),
@@ -76,10 +101,14 @@ impl Sessions {
             entropy: parts.host.entropy.clone(),
             proposer,
             issuers: Issuers::new(parts, issuers),
+            keyring: parts.keyring.clone(),
+            audit,
+            uses,
+            attempts: AttemptLimiter::new(),
         }
     }
 
-    /// Issues temporary credentials of a role to the caller.
+    /// Issues temporary credentials of a role to the caller. A person keeps their name in the new session.
     ///
     /// # Errors
     /// `Denied` if the caller may not assume the role, or if the role does not exist. `Invalid` if the requested
@@ -87,9 +116,12 @@ impl Sessions {
     pub async fn assume_role(
         &self,
         permit: Permit<'_>,
-        options: AssumeRoleOptions,
+        mut options: AssumeRoleOptions,
     ) -> Result<AssumedRoleSession, ServiceError> {
         let caller = permit.caller();
+        if let Some(person) = PersonArn::parse(&caller.principal.0) {
+            person.session_name.clone_into(&mut options.session_name);
+        }
         let role = self.role(&options.role_arn).await?;
         let requester = RoleRequester::Caller { caller, external_id: options.external_id.as_deref() };
         self.check_trust(&role, &requester).await?;
@@ -98,22 +130,12 @@ impl Sessions {
         self.start_role_session(&role, options, max_duration, signed_in)
     }
 
-    /// Issues temporary credentials for a role in exchange for an OIDC identity token.
+    /// Returns when a role was last assumed.
     ///
     /// # Errors
-    /// Fails if the token cannot be verified, the role does not exist, or the role's trust policy does not allow the
-    /// token's holder.
-    pub async fn assume_role_with_web_identity(
-        &self,
-        permit: Permit<'_>,
-        options: AssumeRoleOptions,
-        token: &str,
-    ) -> Result<(AssumedRoleSession, WebIdentity), WebIdentityError> {
-        let provider = self.issuers.verify(token, self.clock.now()).await?;
-        let role = self.role(&options.role_arn).await?;
-        self.check_trust(&role, &RoleRequester::WebIdentity { caller: permit.caller(), provider: &provider }).await?;
-        let assumed = self.start_role_session(&role, options, role.max_session, None)?;
-        Ok((assumed, provider))
+    /// Fails if the state cannot be read.
+    pub fn last_use(&self, _: Permit<'_>, role: &str) -> Result<Option<KeyUse>, ServiceError> {
+        Ok(self.view.load().tables().role_use(role)?)
     }
 
     /// Issues temporary credentials with the caller's own identity. They are meant for machines on which a long-term
@@ -169,14 +191,23 @@ impl Sessions {
             );
             return Err(ServiceError::Invalid { member: "DurationSeconds", why });
         }
-        let account_id = self.account_id();
         let name = &options.session_name;
-        let principal = PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{}/{name}", role.name));
-        let session =
-            Session { role: Some((role.name.clone(), role.id.clone())), policy: options.policy.map(Arc::from) };
-        let signed_in = SignedIn::for_assumed_role(requester, principal.clone(), session);
+        let signed_in = self.enter_role(role, name, options.policy, requester);
+        let principal = signed_in.principal.clone();
         let keys = self.access.session_keys(self.make_key(), signed_in, duration)?;
         Ok(AssumedRoleSession { keys, principal, id: format!("{}:{name}", role.id) })
+    }
+
+    /// Returns the identity of a new session of `role`, and notes the role's use.
+    fn enter_role(&self, role: &Role, name: &str, policy: Option<String>, requester: Option<SignedIn>) -> SignedIn {
+        let view = self.view.load();
+        let (account_id, region) = (&view.settings.account_id, &view.settings.home_region);
+        if view.meta.knows_teams() {
+            self.uses.note(&KeyUse::id_of_role(&role.name), "sts", region, self.clock.now());
+        }
+        let principal = PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{}/{name}", role.name));
+        let session = Session { role: Some((role.name.clone(), role.id.clone())), policy: policy.map(Arc::from) };
+        SignedIn::for_assumed_role(requester, principal, session)
     }
 
     fn make_key(&self) -> SessionKey {

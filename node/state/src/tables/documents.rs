@@ -10,6 +10,20 @@ use crate::{
     },
 };
 
+/// Roles share the table of key uses. No access key's id has a slash.
+const ROLE_PREFIX: &str = "role/";
+
+impl KeyUse {
+    /// Returns the id under which the uses of a role are recorded, from level 14 on.
+    pub fn id_of_role(name: &str) -> String {
+        format!("{ROLE_PREFIX}{name}")
+    }
+
+    pub(crate) fn role_in(id: &str) -> Option<&str> {
+        id.strip_prefix(ROLE_PREFIX)
+    }
+}
+
 impl Tables<'_> {
     pub fn document(&self, id: &DocumentId) -> Result<Option<DocumentRecord>, StoreError> {
         self.row(DOCUMENTS, &document_key(id))
@@ -63,5 +77,10 @@ impl Tables<'_> {
 
     pub fn key_use(&self, access_key_id: &str) -> Result<Option<KeyUse>, StoreError> {
         self.row(KEY_USES, access_key_id.as_bytes())
+    }
+
+    /// Returns when the role was last assumed.
+    pub fn role_use(&self, name: &str) -> Result<Option<KeyUse>, StoreError> {
+        self.key_use(&KeyUse::id_of_role(name))
     }
 }

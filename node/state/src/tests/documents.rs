@@ -81,6 +81,18 @@ fn an_attached_policy_and_a_user_with_keys_cannot_be_deleted() {
 }
 
 #[test]
+fn the_last_use_of_a_role_is_kept_until_the_role_is_deleted() {
+    let mut world = World::new();
+    let role = revision(put(&mut world, 0, Role { name: "ci".into(), path: "/".into(), ..Role::default() }));
+    let used = KeyUse { at: START, service: "sts".into(), region: "r".into() };
+    world.ok(Op::RecordKeyUses(["ci", "other"].map(|name| (KeyUse::id_of_role(name), used.clone())).into()));
+    assert_eq!(world.tables().role_use("ci").unwrap(), Some(used));
+    assert_eq!(world.tables().role_use("other").unwrap(), None, "a role that does not exist must get no row");
+    assert!(delete::<Role>(&mut world, "ci", role).is_ok());
+    assert_eq!(world.tables().role_use("ci").unwrap(), None);
+}
+
+#[test]
 fn a_robot_and_a_user_cannot_share_a_name() {
     let mut world = World::new();
     let create = || Op::CreateRobot { robot: Box::new(robot("ci")), key: Box::new(access_key()) };

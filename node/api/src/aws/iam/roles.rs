@@ -3,14 +3,15 @@ use std::time::Duration;
 use flotilla_aws::{
     iam::{
         self, CreateRole, DeleteRole, Done, GetRole, InstanceProfiles, ListInstanceProfilesForRole, ListRoles,
-        ListRolesOutput, RoleOutput, UpdateAssumeRolePolicy, UpdateRole, UpdateRoleDescription,
+        ListRolesOutput, RoleLastUsed, RoleOutput, UpdateAssumeRolePolicy, UpdateRole, UpdateRoleDescription,
     },
     query::PolicyText,
 };
 use flotilla_registry::document::Role;
-use flotilla_service::{DocumentEntry, RoleUpdate};
+use flotilla_service::{DocumentEntry, RoleUpdate, ServiceError};
 
 use super::{Kind, check_policy, page, serve, tag_map, tag_shapes, time};
+use crate::aws::Call;
 
 /// Default maximum session duration of a role, the same as in AWS.
 const DEFAULT_MAX_SESSION_SECONDS: i64 = 3600;
@@ -27,12 +28,12 @@ serve!(CreateRole, |call, input| {
         ..Role::default()
     };
     let entry = call.principals().create_role(call.permit, role).await?;
-    RoleOutput { role: shape(entry, &call.app.account_id()) }
+    RoleOutput { role: shape(call, entry)? }
 });
 
 serve!(GetRole, |call, input| {
     let entry = call.principals().find(call.permit, &input.role_name).await?;
-    RoleOutput { role: shape(entry, &call.app.account_id()) }
+    RoleOutput { role: shape(call, entry)? }
 });
 
 serve!(ListRoles, |call, input| {
@@ -41,8 +42,8 @@ serve!(ListRoles, |call, input| {
     all.retain(|role| role.value.path.starts_with(&prefix));
     let window = (input.marker.as_deref(), input.max_items);
     let (found, marker) = page::<Self, _>(call, all, window, |role| &role.name)?;
-    let account_id = call.app.account_id();
-    let roles = found.into_iter().map(|role| iam::Role { tags: Vec::new(), ..shape(role, &account_id) }).collect();
+    let without_tags = |role| shape(call, role).map(|role| iam::Role { tags: Vec::new(), ..role });
+    let roles = found.into_iter().map(without_tags).collect::<Result<_, _>>()?;
     ListRolesOutput { roles, is_truncated: marker.is_some(), marker }
 });
 
@@ -59,7 +60,7 @@ serve!(UpdateRole, |call, input| {
 serve!(UpdateRoleDescription, |call, input| {
     let update = RoleUpdate { description: input.description, ..RoleUpdate::default() };
     let entry = call.principals().update_role(call.permit, &input.role_name, update).await?;
-    RoleOutput { role: shape(entry, &call.app.account_id()) }
+    RoleOutput { role: shape(call, entry)? }
 });
 
 serve!(UpdateAssumeRolePolicy, |call, input| {
@@ -84,10 +85,11 @@ fn seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.unsigned_abs())
 }
 
-fn shape(entry: DocumentEntry<Role>, account_id: &str) -> iam::Role {
+fn shape(call: Call<'_>, entry: DocumentEntry<Role>) -> Result<iam::Role, ServiceError> {
     let DocumentEntry { value: role, created_at, .. } = entry;
-    iam::Role {
-        arn: role.arn(account_id),
+    let last_use = call.services().sessions.last_use(call.permit, &role.name)?;
+    Ok(iam::Role {
+        arn: role.arn(&call.app.account_id()),
         path: role.path,
         role_name: role.name,
         role_id: role.id,
@@ -96,5 +98,6 @@ fn shape(entry: DocumentEntry<Role>, account_id: &str) -> iam::Role {
         description: role.description,
         max_session_duration: i64::try_from(role.max_session.as_secs()).unwrap_or(i64::MAX),
         tags: tag_shapes(&role.tags),
-    }
+        role_last_used: last_use.map(|last| RoleLastUsed { last_used_date: time(last.at), region: last.region }),
+    })
 }

@@ -120,6 +120,7 @@ impl ParsedPolicies {
             resource_tags: Some(&said.resource_tags),
             request_tags: if said.request_tags.is_empty() { &NO_TAGS } else { &said.request_tags },
             others: &others,
+            lists: &[],
         };
         self.policy_set().evaluate(&Request { subject, action, resource: &resource, context }, ResourceScope::One)
     }

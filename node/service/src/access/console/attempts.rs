@@ -16,22 +16,22 @@ const WINDOW: Duration = Duration::from_secs(5 * 60);
 const MAX_CLIENTS: usize = 16_384;
 
 /// The end of each client's window, and the attempts in it. The lock makes reading and updating an entry one step.
-pub(super) struct AttemptLimiter(Mutex<TtlCache<Option<IpAddr>, (Instant, u32)>>);
+pub(crate) struct AttemptLimiter(Mutex<TtlCache<Option<IpAddr>, (Instant, u32)>>);
 
 /// An attempt that counts as failed unless it is given back.
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     client: Option<IpAddr>,
     window_end: Instant,
 }
 
 impl AttemptLimiter {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(Mutex::new(TtlCache::new(MAX_CLIENTS)))
     }
 
     /// Counts an attempt before it is checked, so that parallel attempts count too. Returns how long to wait if the
     /// client has none left.
-    pub(super) fn begin(&self, source: Option<IpAddr>) -> Result<Attempt, Duration> {
+    pub(crate) fn begin(&self, source: Option<IpAddr>) -> Result<Attempt, Duration> {
         let (client, now) = (source.map(client_network), Instant::now());
         let windows = self.0.lock();
         let (window_end, attempts) = windows.get(&client).unwrap_or((now + WINDOW, 0));
@@ -42,7 +42,7 @@ impl AttemptLimiter {
         Ok(Attempt { client, window_end })
     }
 
-    pub(super) fn give_back(&self, Attempt { client, window_end }: Attempt) {
+    pub(crate) fn give_back(&self, Attempt { client, window_end }: Attempt) {
         let windows = self.0.lock();
         match windows.get(&client).filter(|(end, _)| *end == window_end) {
             Some((_, 0 | 1)) => windows.remove(&client),

@@ -1,5 +1,5 @@
-//! Collects the last use of each access key, and writes the uses to the replicated state in the background, once a
-//! minute. A crash loses the last minute.
+//! Collects the last use of each access key and role, and writes the uses to the replicated state in the background,
+//! once a minute. A crash loses the last minute.
 
 use std::{sync::Arc, time::Duration};
 

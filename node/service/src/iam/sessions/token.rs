@@ -3,6 +3,7 @@
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_base::Timestamp;
 use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
 
 use crate::ServiceError;
 
@@ -22,6 +23,11 @@ pub enum WebIdentityError {
     Expired,
     #[error("the keys of the issuer cannot be read")]
     Keys,
+    #[error(
+        "the issuer left the claim '{0}' out of the token, because it has too many values; let it send only the groups \
+         that are assigned to this application"
+    )]
+    ClaimOverflow(String),
     #[error(transparent)]
     Service(#[from] ServiceError),
 }
@@ -47,6 +53,8 @@ pub(super) struct Claims {
     pub(super) aud: Audience,
     exp: f64,
     nbf: Option<f64>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
@@ -75,6 +83,23 @@ impl<'a> Unverified<'a> {
 }
 
 impl Claims {
+    pub(super) fn other(&self, name: &str) -> Option<&Value> {
+        self.others.get(name)
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
+        self.other(name)?.as_str().filter(|text| !text.is_empty())
+    }
+
+    /// Returns whether `client_id` asked for the token, rather than another client that may address it too.
+    pub(super) fn was_issued_to(&self, client_id: &str) -> bool {
+        match (self.other("azp"), &self.aud) {
+            (Some(party), _) => party == client_id,
+            (None, Audience::One(_)) => true,
+            (None, Audience::Many(all)) => all.iter().all(|one| one == client_id),
+        }
+    }
+
     /// Checks that the token is valid at `now`.
     ///
     /// # Errors

@@ -11,13 +11,13 @@ use flotilla_registry::{
 };
 use flotilla_state::View;
 
-use super::{ASSUME_ROLE, issuers::WebIdentity};
+use super::{ASSUME_ROLE, WebIdentity};
 use crate::{Access, Caller, ServiceError, SimulatedDecision};
 
 /// The party that wants to assume a role.
 pub(super) enum RoleRequester<'a> {
     Caller { caller: &'a Caller, external_id: Option<&'a str> },
-    WebIdentity { caller: &'a Caller, provider: &'a WebIdentity },
+    WebIdentity { caller: &'a Caller, identity: &'a WebIdentity },
 }
 
 /// Checks that `requester` may assume `role`.
@@ -32,32 +32,13 @@ pub(super) async fn check(
     now: Timestamp,
 ) -> Result<(), ServiceError> {
     let denied = || ServiceError::Denied { action: ASSUME_ROLE, resource: Resource::Cluster };
-    // The policy was valid when it was stored, but a later release may parse more strictly. Deny in that case.
-    let trust = Policies::one("trust", Policy::parse(&role.trust, Kind::Trust).map_err(|_| denied())?);
     let account_id = view.settings.account_id.as_str();
     match requester {
-        RoleRequester::WebIdentity { caller, provider } => {
-            let arn = format!("arn:aws:iam::{account_id}:oidc-provider/{}", provider.name());
-            let (subject_key, audience_key) = (format!("{}:sub", provider.name()), format!("{}:aud", provider.name()));
-            let others = [(subject_key.as_str(), provider.subject.as_str()), (&audience_key, &provider.audience)];
-            let subject = Subject {
-                kind: SubjectKind::Federated,
-                arn: &arn,
-                role_arn: None,
-                account: account_id,
-                id: None,
-                name: None,
-                tags: &NO_TAGS,
-            };
-            let context =
-                ConditionContext { source_ip: caller.source_ip, others: &others, ..ConditionContext::at(now) };
-            let action = "sts:AssumeRoleWithWebIdentity";
-            if allows(&trust, &Request { subject, action, resource: &role.arn(account_id), context }) {
-                return Ok(());
-            }
-            Err(denied())
+        RoleRequester::WebIdentity { caller, identity } => {
+            allows_identity(account_id, role, caller, identity, now).then_some(()).ok_or_else(denied)
         }
         RoleRequester::Caller { caller, external_id } => {
+            let trust = trust_of(role).ok_or_else(denied)?;
             let others: Vec<_> = external_id.iter().map(|id| ("sts:ExternalId", *id)).collect();
             let context = ConditionContext {
                 source_ip: caller.source_ip,
@@ -96,6 +77,38 @@ pub(super) async fn check(
             access.allow(caller, ASSUME_ROLE, &Resource::Cluster).await.map(drop)
         }
     }
+}
+
+/// Returns whether the role's trust policy allows the holder of an identity token, who calls as `caller`.
+pub(super) fn allows_identity(
+    account_id: &str,
+    role: &Role,
+    caller: &Caller,
+    identity: &WebIdentity,
+    now: Timestamp,
+) -> bool {
+    let key = |claim: &str| format!("{}:{claim}", identity.provider.name());
+    let (subject_key, audience_key) = (key("sub"), key("aud"));
+    let others = [(subject_key.as_str(), identity.subject.as_str()), (&audience_key, &identity.audience)];
+    let lists: Vec<_> = identity.claims.iter().map(|(claim, values)| (key(claim), values.as_slice())).collect();
+    let subject = Subject {
+        kind: SubjectKind::Federated,
+        arn: &identity.provider.arn(account_id),
+        role_arn: None,
+        account: account_id,
+        id: None,
+        name: None,
+        tags: &NO_TAGS,
+    };
+    let context =
+        ConditionContext { source_ip: caller.source_ip, others: &others, lists: &lists, ..ConditionContext::at(now) };
+    let (action, resource) = ("sts:AssumeRoleWithWebIdentity", &role.arn(account_id));
+    trust_of(role).is_some_and(|trust| allows(&trust, &Request { subject, action, resource, context }))
+}
+
+/// Parses the role's trust policy. It was valid when it was stored, but a later release may parse more strictly.
+fn trust_of(role: &Role) -> Option<Policies> {
+    Some(Policies::one("trust", Policy::parse(&role.trust, Kind::Trust).ok()?))
 }
 
 fn allows(trust: &Policies, request: &Request<'_>) -> bool {

@@ -9,7 +9,7 @@ use flotilla_registry::{
     access::PrincipalArn,
     document::{
         CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, DocumentType, Family,
-        IdentityPolicies, ManagedPolicy, ScanGate,
+        IdentityPolicies, ManagedPolicy, Role, ScanGate,
     },
     event::{BusRule, EventKind},
 };
@@ -72,6 +72,9 @@ impl Applier<'_, '_> {
         self.check_unused(&stored.document)?;
         if id.family == Family::EventRule {
             self.remove(EVENT_POSITIONS, id.name.clone().into_bytes())?;
+        }
+        if id.family == Family::Role && self.meta.knows_teams() {
+            self.remove(KEY_USES, KeyUse::id_of_role(&id.name).into_bytes())?;
         }
         self.remove(DOCUMENTS, document_key(&id))?;
         self.emit_block_event(&stored.document, true)?;
@@ -173,7 +176,11 @@ impl Applier<'_, '_> {
         }
         for (id, key_use) in uses {
             let is_newer = self.tables().key_use(&id)?.is_none_or(|stored| stored.at < key_use.at);
-            if is_newer && self.tables().access_key(&id)?.is_some() {
+            let exists = match KeyUse::role_in(&id).filter(|_| self.meta.knows_teams()) {
+                Some(name) => self.tables().document(&DocumentId::of::<Role>(name))?.is_some(),
+                None => self.tables().access_key(&id)?.is_some(),
+            };
+            if is_newer && exists {
                 self.put(KEY_USES, id.into_bytes(), &key_use)?;
             }
         }
