@@ -29,19 +29,23 @@ mod validate;
 use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
-use flotilla_aws::sts::{GetCallerIdentity, GetCallerIdentityInput};
+use flotilla_aws::{
+    other_accounts,
+    sts::{GetCallerIdentity, GetCallerIdentityInput},
+};
 
 pub use self::error::TemplateError;
 use self::{
     evaluate::DeployContext,
     execute::Executor,
     plan::Plan,
+    property::Shape,
     show::{PlanReport, stack},
 };
 use crate::{
     error::CliError,
     output::progress::Progress,
-    session::{Report, Session},
+    session::{Report, Session, WARNING},
     settings::Environment,
 };
 
@@ -99,6 +103,7 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
         region: session.client.region().to_owned(),
     };
     let mut plan = plan::plan(stacks, &context, options, session).await?;
+    let warnings = account_warnings(&plan, &context.account);
     let mut report = if options.drift {
         plan.keep_only_known();
         preview(&plan, options, session, "the cluster differs from the templates")
@@ -107,11 +112,24 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     } else {
         execute(&mut plan, &context, session).await
     };
+    report.notes.extend(warnings);
     if !plan.ignored.is_empty() {
         let ignored: Vec<String> = plan.ignored.into_iter().collect();
         report.notes.push(format!("skipped unsupported resource types: {}", ignored.join(", ")));
     }
     Ok(report)
+}
+
+/// Returns a warning for each policy in the templates that names another account than `own`.
+fn account_warnings(plan: &Plan, own: &str) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for step in plan.stacks.iter().flat_map(|stack| stack.groups.iter().flatten()) {
+        let documents = step.kind.properties.iter().filter(|property| matches!(property.shape, Shape::Document));
+        let policies = documents.filter_map(|property| step.wanted.get(property.name));
+        let found = policies.filter_map(|policy| other_accounts::warning(&policy.to_string(), own));
+        warnings.extend(found.map(|text| format!("{WARNING}{}: {text}", step.resource.logical_id)));
+    }
+    warnings
 }
 
 fn preview(plan: &Plan, options: &ApplyOptions, session: &Session, changes_message: &str) -> Report {

@@ -2,12 +2,14 @@ use clap::Subcommand;
 use flotilla_aws::{
     ecr::{GetAccountSetting, GetAccountSettingInput, setting},
     flotilla::{PolicyDecision, SimulatePolicy, SimulatePolicyInput, SimulatePolicyOutput},
+    other_accounts,
+    sts::{GetCallerIdentity, GetCallerIdentityInput},
 };
 
 use crate::{
     error::CliError,
     output::{facts, plain},
-    session::{Report, Session},
+    session::{Report, Session, WARNING},
 };
 
 #[derive(Subcommand, Clone, Debug)]
@@ -41,6 +43,17 @@ pub(crate) async fn run(command: PolicyCommand, session: &Session) -> Result<Rep
             Ok(session.report(&simulated, || text(&simulated)))
         }
     }
+}
+
+/// Adds a warning to `report` if `policy` names another account than the cluster's.
+pub(crate) async fn warn_of_other_accounts(mut report: Report, policy: &str, session: &Session) -> Report {
+    // The policy is stored by now, so a failure of this call must not fail the command.
+    if !other_accounts::named(policy).is_empty()
+        && let Ok(caller) = session.call::<GetCallerIdentity>(&GetCallerIdentityInput {}).await
+    {
+        report.notes.extend(other_accounts::warning(policy, &caller.account).map(|text| format!("{WARNING}{text}")));
+    }
+    report
 }
 
 /// Returns a hint with a sample policy that lets users pull images that are not cached yet.

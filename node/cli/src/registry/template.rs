@@ -11,6 +11,7 @@ use flotilla_base::Timestamp;
 
 use super::setting_options::{SettingOptions, Settings, convert_if_given};
 use crate::{
+    access::policy::warn_of_other_accounts,
     error::CliError,
     files::input,
     output::{age, plain, table},
@@ -111,7 +112,8 @@ pub(crate) async fn run(
                 image_scanning_configuration: fields.settings.scanning,
             };
             let output = session.call::<CreateRepositoryCreationTemplate>(&input).await?;
-            Ok(session.report(&output, || confirmation("added", &output.repository_creation_template)))
+            let report = session.report(&output, || confirmation("added", &output.repository_creation_template));
+            Ok(warn_of_other_accounts(report, input.repository_policy.as_deref().unwrap_or_default(), session).await)
         }
         TemplateCommand::List => {
             let input = DescribeRepositoryCreationTemplatesInput::default();
@@ -139,7 +141,8 @@ pub(crate) async fn run(
                 image_scanning_configuration: fields.settings.scanning,
             };
             let output = session.call::<UpdateRepositoryCreationTemplate>(&input).await?;
-            Ok(session.report(&output, || confirmation("updated", &output.repository_creation_template)))
+            let report = session.report(&output, || confirmation("updated", &output.repository_creation_template));
+            Ok(warn_of_other_accounts(report, input.repository_policy.as_deref().unwrap_or_default(), session).await)
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The policies of the registry and of repositories.
 
+use flotilla_aws::other_accounts;
+
 use super::{prelude::*, repositories};
 
 const REGISTRY_PATH: &str = "/registry/permissions";
@@ -16,6 +18,11 @@ fn editor(cx: &Context<'_>, policy: Option<&str>, example_statement: &str) -> (F
     (field, policy.is_none().then(|| card("There is no policy yet. Here is an example.", None, command(&example))))
 }
 
+/// Returns a warning if a policy names another account.
+pub(super) fn account_warning(cx: &Context<'_>, policy: &str) -> Option<Html> {
+    other_accounts::warning(policy, &cx.request.account_id).map(|warning| notice(Tone::Warning, warning))
+}
+
 pub(crate) async fn edit_registry(cx: &Context<'_>) -> Reply {
     let policy = cx.find::<GetRegistryPolicy>(&GetRegistryPolicyInput {}).await?.map(|it| it.policy_text);
     let statement = format!(
@@ -30,6 +37,7 @@ pub(crate) async fn edit_registry(cx: &Context<'_>) -> Reply {
     let page = Page::new("Permissions")
         .intro("The registry policy allows or denies actions in all repositories, beside each user's own policies.")
         .action(may_delete.then(|| button(Tone::Bad, "Delete policy", &url("/registry/permissions/delete", &[]))))
+        .add(account_warning(cx, form.get("policyText")))
         .add(example);
     let step = Step::new::<PutRegistryPolicy>(&input).about("policyText");
     form.finish(page, vec![step], &url(REGISTRY_PATH, &[]), "saved").await
@@ -59,7 +67,8 @@ pub(crate) async fn edit_repository(cx: &Context<'_>) -> Reply {
     };
     let may_delete = policy.is_some() && cx.allows::<DeleteRepositoryPolicy>(Scope::Repository(name));
     let delete = may_delete.then(|| button(Tone::Bad, "Delete policy", &repository_url("/permissions/delete", name)));
-    let page = repositories::repository_page(cx, name).action(delete).add(example);
+    let page = repositories::repository_page(cx, name).action(delete);
+    let page = page.add(account_warning(cx, form.get("policyText"))).add(example);
     let step = Step::new::<SetRepositoryPolicy>(&input).about("policyText");
     form.finish(page, vec![step], &cx.url_with(&[]), "saved").await
 }

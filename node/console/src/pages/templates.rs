@@ -1,6 +1,8 @@
 //! Repository creation templates.
 
-use super::{prelude::*, repository_fields as fields};
+use flotilla_aws::other_accounts;
+
+use super::{permissions::account_warning, prelude::*, repository_fields as fields};
 
 const PATH: &str = "/registry/templates";
 const TITLE: &str = "Repository creation templates";
@@ -31,10 +33,12 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         ];
         let settings: Html =
             settings.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| badge(Tone::Plain, name)).collect();
+        let policy = template.repository_policy.as_deref().unwrap_or_default();
+        let names_other = other_accounts::warning(policy, &cx.request.account_id).is_some();
         [
             text(&template.prefix) + template.description.as_ref().map(detail),
             applies.map(|(_, label)| badge(Tone::Accent, label)).collect(),
-            settings.or("Defaults"),
+            settings.or("Defaults") + names_other.then(|| badge(Tone::Warning, "Policy names another account")),
             Html::default()
                 + may_edit.then(|| button(Tone::Plain, "Edit", &to("/edit")))
                 + may_delete.then(|| button(Tone::Bad, "Delete", &to("/delete"))),
@@ -127,7 +131,8 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
     let shown = Step::new::<CreateRepositoryCreationTemplate>(&input);
     input.image_scanning_configuration = form.is_on("scanOnPush").then(|| fields::scanning(&form));
     let step = with_scanning(cx, &form, Step::new::<CreateRepositoryCreationTemplate>(&input), &shown);
-    form.finish(Page::new("Create template").below(TITLE, url(PATH, &[])), vec![step], &url(PATH, &[]), "created").await
+    let page = Page::new("Create template").add(account_warning(cx, form.get("repositoryPolicy")));
+    form.finish(page.below(TITLE, url(PATH, &[])), vec![step], &url(PATH, &[]), "created").await
 }
 
 pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
@@ -142,6 +147,7 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     input.image_scanning_configuration = form.has_changed(&["scanOnPush"]).then(|| fields::scanning(&form));
     let step = with_scanning(cx, &form, Step::new::<UpdateRepositoryCreationTemplate>(&input), &shown);
     let page = Page::new(format!("Edit template: {prefix}")).intro("Existing repositories keep their settings.");
+    let page = page.add(account_warning(cx, form.get("repositoryPolicy")));
     form.finish(page.below(TITLE, url(PATH, &[])), vec![step], &url(PATH, &[]), "saved").await
 }
 
