@@ -1,12 +1,16 @@
 //! The operation that checks whether images can be pulled without their upstream.
 
+use std::collections::BTreeMap;
+
+use super::ChildImage;
 use crate::{operation::operation, shape::shapes, validate};
 
 /// Maximum number of images in one call of [`CheckImages`].
 pub const MAX_CHECKED_IMAGES: usize = 100;
 
 operation!(
-    /// Reports which images have all their layers in the cluster. Requires the permission `ecr:DescribeImages`.
+    /// Reports which images have all their layers in the cluster, and which images the indexes list. Requires the
+    /// permission `ecr:DescribeImages`.
     Flotilla::CheckImages(CheckImagesInput) -> CheckImagesOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         validate::count("imageDigests", &input.image_digests, 1, MAX_CHECKED_IMAGES)
@@ -22,5 +26,7 @@ shapes! {
     CheckImagesOutput {
         /// Whether each image is complete, in the order of the requested digests.
         complete: Vec<bool>,
+        /// The first 256 images that each index among them lists, by the index's digest.
+        children: BTreeMap<String, Vec<ChildImage>>,
     }
 }

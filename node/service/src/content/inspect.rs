@@ -121,11 +121,7 @@ impl Inspector {
             image.is_truncated |= annotations.len() > MAX_ENTRIES;
             image.annotations = shortened(annotations);
         }
-        let platforms: BTreeMap<Digest, Platform> = Platform::of_index(&bytes).into_iter().collect();
-        for Descriptor { digest, .. } in children.into_iter().take(MAX_ENTRIES) {
-            let size = view.tables().image(repository, &digest)?.map(|child| child.size);
-            image.children.push(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size });
-        }
+        image.children = describe_children(&view, repository, &bytes, children)?;
 
         // A manifest can name any blob. Only a link shows that the blob is not another repository's (invariant 6).
         blobs.truncate(MAX_ENTRIES);
@@ -151,6 +147,32 @@ impl Inspector {
             image.blobs.push((blob, names));
         }
         Ok(image)
+    }
+
+    /// Returns the children of each stored index among `images`, or none if the repository's key closes it.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn children(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        images: &[Digest],
+    ) -> Result<Vec<(Digest, Vec<InspectedChild>)>, ServiceError> {
+        let (view, mut indexes) = (self.view.load(), Vec::new());
+        if self.servable.check_key(repository).await.is_err() {
+            return Ok(indexes);
+        }
+        for digest in images {
+            if let Some(record) = view.tables().image(repository, digest)?.filter(|it| it.media_type.is_index())
+                && let Some(bytes) = view.tables().manifest_bytes(digest)?
+                && let Ok(index) = Manifest::parse(Some(&record.media_type.0), &bytes)
+            {
+                indexes.push((*digest, describe_children(&view, repository, &bytes, index.children)?));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(indexes)
     }
 
     /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores.
@@ -192,6 +214,21 @@ impl Inspector {
         }
         Some(bytes)
     }
+}
+
+/// Describes the first of the `children` that the manifest `index` lists.
+fn describe_children(
+    view: &View,
+    repository: &Name,
+    index: &[u8],
+    children: Vec<Descriptor>,
+) -> Result<Vec<InspectedChild>, ServiceError> {
+    let platforms: BTreeMap<Digest, Platform> = Platform::of_index(index).into_iter().collect();
+    let describe = |Descriptor { digest, .. }| {
+        let size = view.tables().image(repository, &digest)?.map(|child| child.size);
+        Ok(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size })
+    };
+    children.into_iter().take(MAX_ENTRIES).map(describe).collect()
 }
 
 /// Returns the platform unless one of its parts is empty, very long or has unusual characters.

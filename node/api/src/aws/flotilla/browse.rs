@@ -10,6 +10,7 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_registry::access::{Action, Resource};
+use flotilla_service::InspectedChild;
 
 use crate::aws::{
     Call, Failure, Handle, OpenTo,
@@ -37,6 +38,15 @@ impl Handle for SearchRepositories {
     }
 }
 
+pub(super) fn child_shape(child: InspectedChild) -> ChildImage {
+    ChildImage {
+        image_digest: child.digest.to_string(),
+        stored: child.size.is_some(),
+        platform: child.platform.map(|platform| platform.to_string()),
+        size_bytes: child.size.map(|size| size.0),
+    }
+}
+
 impl Handle for DescribeImageContent {
     const ACTION: Action = Action("flotilla:DescribeImageContent");
     const OPEN_TO: OpenTo = OpenTo::Signers;
@@ -53,12 +63,7 @@ impl Handle for DescribeImageContent {
         let may_see_nodes = services.access.would_allow(caller, ListNodes::ACTION, &Resource::Cluster);
         let found = call.image(input).await?;
         let image = services.inspector.inspect(call.permit, &found.repository, &found.digest, may_read_blobs).await?;
-        let children = image.children.into_iter().map(|child| ChildImage {
-            image_digest: child.digest.to_string(),
-            stored: child.size.is_some(),
-            platform: child.platform.map(|platform| platform.to_string()),
-            size_bytes: child.size.map(|size| size.0),
-        });
+        let children = image.children.into_iter().map(child_shape);
         let blobs = image.blobs.into_iter().map(|(blob, node_names)| ImageBlob {
             digest: blob.digest.to_string(),
             media_type: blob.media_type.0,

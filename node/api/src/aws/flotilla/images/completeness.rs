@@ -7,7 +7,7 @@ use flotilla_aws::{
 use flotilla_oci::Digest;
 use flotilla_registry::access::{Action, Resource};
 
-use crate::aws::{Call, Failure, Handle, OpenTo, repository, repository_resource};
+use crate::aws::{Call, Failure, Handle, OpenTo, flotilla::browse::child_shape, repository, repository_resource};
 
 impl Handle for CheckImages {
     const ACTION: Action = Action("flotilla:CheckImages");
@@ -27,6 +27,10 @@ impl Handle for CheckImages {
         let permit = call.services().access.allow(call.permit.caller(), Action("ecr:DescribeImages"), &on).await?;
         let digests: Result<Vec<Digest>, _> = input.image_digests.iter().map(|digest| digest.parse()).collect();
         let digests = digests.map_err(|_| InvalidParameter::new("imageDigests", "must all be digests"))?;
-        Ok(CheckImagesOutput { complete: call.services().prefetch.are_complete(permit, &name, &digests).await? })
+        let complete = call.services().prefetch.are_complete(permit, &name, &digests).await?;
+        let indexes = call.services().inspector.children(permit, &name, &digests).await?.into_iter();
+        let children =
+            indexes.map(|(index, listed)| (index.to_string(), listed.into_iter().map(child_shape).collect()));
+        Ok(CheckImagesOutput { complete, children: children.collect() })
     }
 }
