@@ -27,7 +27,9 @@ async function assertRefused(page, name, values, label, reason) {
   const description = page.locator(`#${await refused.getAttribute("aria-describedby")}`);
   assert.match(await description.getByRole("alert").innerText(), reason);
   for (const [label, value] of Object.entries(values)) {
-    if (typeof value === "string") assert.equal(await field(page, label).inputValue(), value);
+    // A page never repeats a secret.
+    const kept = label === "Access token" ? "" : value;
+    if (typeof value === "string") assert.equal(await field(page, label).inputValue(), kept);
     else assert.equal(await page.getByLabel(new RegExp(`^\\s*${label}`)).isChecked(), value);
   }
 }
@@ -79,7 +81,7 @@ await run({
     const login = { "User name": input.login.username, "Access token": input.login.accessToken };
     const label = "Cache repository prefix";
     await assertRefused(page, "Add rule", { ...login, [label]: "Hub!", "Name of the secret": "hub" }, label, /form/);
-    const [rule] = await submitAndCompare(page, "Add rule", { [label]: "hub" }, {
+    const [rule] = await submitAndCompare(page, "Add rule", { ...login, [label]: "hub" }, {
       read,
       edit(command) {
         assert(!command.includes(input.login.accessToken), command);
@@ -225,7 +227,14 @@ await run({
       return { rules: [{ rulePriority: 1, selection, action: { type: "expire" } }] };
     };
     const label = "Lifecycle policy (JSON)";
-    await go(page, "Repositories", repositoryName, "Lifecycle policy");
+    await go(page, "Repositories", repositoryName, "Lifecycle policy", "Add rule");
+    assert.equal(await field(page, "Patterns or prefixes").isVisible(), false);
+    const tagged = { "Tagged, by wildcard": true, "Patterns or prefixes": "v*", "Image count": true };
+    await submit(page, "Preview", { ...tagged, "Number of days or images": "1" });
+    assert.equal(await row(page, "by rule").count(), 2);
+    await submit(page, "Add rule");
+    await confirm(page, link(row(page, "v*"), "Delete"), "Delete rule");
+    await follow(link(page, "Edit JSON"));
     await assertRefused(page, "Preview", { [label]: JSON.stringify(keep(0)) }, label, /\w/);
     await submit(page, "Preview", { [label]: JSON.stringify(keep(2)) });
     assert.match((await row(page, "Expire").allInnerTexts()).join("|"), /^[^|]*\bv1\b[^|]*$/);

@@ -21,6 +21,7 @@ impl Choice {
 
 pub(crate) enum Control {
     Text,
+    /// A text that is never written into a page.
     Password,
     /// A text area with this many lines.
     Lines(u8),

@@ -1,7 +1,13 @@
-//! A repository's lifecycle policy, and the preview of what it would do.
+//! A repository's lifecycle policy as JSON, and the preview of what it would do. `rules` has the forms for its rules.
+
+mod rule;
+pub(crate) mod rules;
 
 use super::{prelude::*, repositories};
 
+/// The paths of the list of rules and of the JSON editor, below `/repository`.
+const RULES_PATH: &str = "/lifecycle/rules";
+const JSON_PATH: &str = "/lifecycle";
 const FIELD: &str = "lifecyclePolicyText";
 const EXAMPLE: &str = r#"{"rules": [{
   "rulePriority": 1,
@@ -14,9 +20,18 @@ fn repository_input(name: &str) -> RepositoryInput {
     RepositoryInput { repository_name: name.to_owned(), registry_id: None }
 }
 
+async fn stored_policy(cx: &Context<'_>, name: &str) -> Result<Option<String>, ApiError> {
+    Ok(cx.find::<GetLifecyclePolicy>(&repository_input(name)).await?.map(|it| it.lifecycle_policy_text))
+}
+
+fn put(name: &str, lifecycle_policy_text: String) -> Step {
+    let input = PutLifecyclePolicyInput { repository_name: name.to_owned(), lifecycle_policy_text, registry_id: None };
+    Step::new::<PutLifecyclePolicy>(&input).about(FIELD)
+}
+
 pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
-    let policy = cx.find::<GetLifecyclePolicy>(&repository_input(name)).await?.map(|it| it.lifecycle_policy_text);
+    let policy = stored_policy(cx, name).await?;
     let field = Field::json(
         FIELD,
         "Lifecycle policy (JSON)",
@@ -24,21 +39,31 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         policy.as_deref().unwrap_or_default(),
     )
     .help("Preview shows the images that this text would expire or archive, without saving it.");
-    let mut form = Form::new(cx, "Save policy", vec![field]).with_preview("Preview");
+    let mut form = with_preview(cx, name, Form::new(cx, "Save policy", vec![field]));
     let may_delete = policy.is_some() && cx.allows::<DeleteLifecyclePolicy>(Scope::Repository(name));
     let delete = may_delete.then(|| button(Tone::Bad, "Delete policy", &repository_url("/lifecycle/delete", name)));
-    let mut page = repositories::repository_page(cx, name).action(delete);
-    if form.intent() == "preview" && form.can_change() {
-        match preview(cx, name, form.get(FIELD)).await {
-            Ok(preview) => page = page.add(preview),
-            Err(error) => form.report(&error, FIELD),
-        }
-    } else if policy.is_none() {
-        page = page.add(card("There is no policy yet. Here is an example.", None, command(EXAMPLE)));
+    let typed = form.get(FIELD).to_owned();
+    let example = || card("There is no policy yet. Here is an example.", None, command(EXAMPLE));
+    let above = requested_preview(cx, &mut form, name, &typed).await.or_else(|| policy.is_none().then(example));
+    let page = repositories::page_below("Lifecycle policy as JSON", name, RULES_PATH).action(delete).add(above);
+    form.finish(page, vec![put(name, typed)], &cx.url_with(&[]), "saved").await
+}
+
+fn may_preview(cx: &Context<'_>, name: &str) -> bool {
+    let scope = Scope::Repository(name);
+    cx.allows::<StartLifecyclePolicyPreview>(scope) && cx.allows::<GetLifecyclePolicyPreview>(scope)
+}
+
+fn with_preview<'a>(cx: &Context<'_>, name: &str, form: Form<'a>) -> Form<'a> {
+    if may_preview(cx, name) { form.with_preview("Preview") } else { form }
+}
+
+/// Returns the preview of `policy` if the user has pressed that button. The form shows a failure.
+async fn requested_preview(cx: &Context<'_>, form: &mut Form<'_>, name: &str, policy: &str) -> Option<Html> {
+    if form.intent() != "preview" || !form.can_change() {
+        return None;
     }
-    let lifecycle_policy_text = form.get(FIELD).to_owned();
-    let input = PutLifecyclePolicyInput { repository_name: name.to_owned(), lifecycle_policy_text, registry_id: None };
-    form.finish(page, vec![Step::new::<PutLifecyclePolicy>(&input).about(FIELD)], &cx.url_with(&[]), "saved").await
+    preview(cx, name, policy).await.inspect_err(|error| form.report(error, FIELD)).ok()
 }
 
 async fn preview(cx: &Context<'_>, name: &str, policy: &str) -> Result<Html, ApiError> {
@@ -74,7 +99,7 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
     let form =
         Form::confirm(cx, "Delete policy", &format!("The images of `{name}` will no longer expire."), Vec::new());
-    let page = repositories::page_below("Delete the lifecycle policy", name, "/lifecycle");
+    let page = repositories::page_below("Delete the lifecycle policy", name, RULES_PATH);
     let step = Step::new::<DeleteLifecyclePolicy>(&repository_input(name));
-    form.finish(page, vec![step], &repository_url("/lifecycle", name), "deleted").await
+    form.finish(page, vec![step], &repository_url(RULES_PATH, name), "deleted").await
 }

@@ -1,11 +1,13 @@
 //! Reads and changes gates and VEX documents.
 
+use std::borrow::Cow;
+
 use flotilla_base::codec;
 use flotilla_oci::Name;
 use flotilla_registry::{
     Refusal,
     cache_rule::CacheRule,
-    document::{DocumentId, Gate, MAX_BYTES, ScanGate, Vex},
+    document::{DocumentId, Gate, GateCondition, MAX_BYTES, ScanGate, Vex},
 };
 use serde::Serialize;
 
@@ -37,6 +39,22 @@ impl Gates {
         let documents = &self.view.load().documents;
         let scopes = documents.gate_scopes().into_iter().filter(|scope| Some(*scope) > after);
         scopes.take(limit).filter_map(|scope| Some(documents.gate(scope)?.into_owned())).collect()
+    }
+
+    /// Returns the gates that cover a repository, with only the acceptances that hold in it now.
+    pub fn covering(&self, _: Permit<'_>, repository: &Name) -> Vec<Gate> {
+        let view = self.view.load();
+        let (names, now) = (view.rules.spellings(repository), self.clock.now());
+        let mut gates: Vec<Gate> = view.documents.gates_of(&names).into_iter().map(Cow::into_owned).collect();
+        for GateCondition::Findings(condition) in gates.iter_mut().flat_map(|gate| &mut gate.conditions) {
+            *condition = condition.in_effect(&names, now);
+        }
+        gates
+    }
+
+    /// Returns why the cluster cannot scan at all, if that is so.
+    pub fn missing_scanner(&self, _: Permit<'_>) -> Option<String> {
+        missing_scanner(&self.view.load()).ok().flatten()
     }
 
     /// Creates or replaces a gate.

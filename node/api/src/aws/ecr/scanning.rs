@@ -22,7 +22,14 @@ calls! {
 /// The rule is not returned, so that Terraform reads back what it wrote.
 const IMPLIED_FILTER: &str = "";
 
-fn frequency_name(frequency: ScanFrequency) -> &'static str {
+pub(in crate::aws) fn type_name(scan_type: ScanType) -> &'static str {
+    match scan_type {
+        ScanType::Basic => "BASIC",
+        ScanType::Enhanced => "ENHANCED",
+    }
+}
+
+pub(in crate::aws) fn frequency_name(frequency: ScanFrequency) -> &'static str {
     match frequency {
         ScanFrequency::OnPush => "SCAN_ON_PUSH",
         ScanFrequency::Continuous => "CONTINUOUS_SCAN",
@@ -30,7 +37,7 @@ fn frequency_name(frequency: ScanFrequency) -> &'static str {
     }
 }
 
-fn filter(filter: &str) -> ScanningRepositoryFilter {
+pub(in crate::aws) fn filter(filter: &str) -> ScanningRepositoryFilter {
     let filter = if filter == IMPLIED_FILTER { "*" } else { filter };
     ScanningRepositoryFilter { filter: filter.to_owned(), filter_type: "WILDCARD".to_owned() }
 }
@@ -40,10 +47,7 @@ fn configuration_shape(scanning: &Scanning) -> RegistryScanningConfiguration {
         scan_frequency: frequency_name(rule.frequency).to_owned(),
         repository_filters: rule.filters.iter().map(|text| filter(text)).collect(),
     };
-    let scan_type = match scanning.scan_type {
-        ScanType::Basic => "BASIC",
-        ScanType::Enhanced => "ENHANCED",
-    };
+    let scan_type = type_name(scanning.scan_type);
     let sent = scanning.rules.iter().filter(|rule| rule.filters != [IMPLIED_FILTER]);
     RegistryScanningConfiguration { scan_type: scan_type.to_owned(), rules: sent.map(rule).collect() }
 }

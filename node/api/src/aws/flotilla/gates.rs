@@ -43,20 +43,28 @@ impl Handle for PutScanGate {
 
     async fn handle(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
         let (gates, scope) = (&call.services().gates, &input.repository_name);
-        let stored = match gates.get(call.permit, scope).await {
-            Err(ServiceError::Refused(Refusal::NoDocument(_))) => ScanGate::default(),
-            stored => gate_shape(&stored?),
+        let (stored, hidden) = match gates.get(call.permit, scope).await {
+            Err(ServiceError::Refused(Refusal::NoDocument(_))) => (ScanGate::default(), Vec::new()),
+            stored => split_hidden(call, stored?)?,
         };
+        // The caller could not read the hidden acceptances, so leaving them out does not revoke them.
+        let mut accepted = acceptances(&input, &stored)?;
+        for kept in hidden {
+            if !accepted.iter().any(|given| given.id == kept.id && given.repository == kept.repository) {
+                accepted.push(kept);
+            }
+        }
+        accepted.sort_by(|a, b| a.id.cmp(&b.id));
         let condition = FindingsCondition {
             severity: Severity::from_name(&input.severity).unwrap_or_default(),
             refuses_unchecked: input.refuse_unchecked.or(stored.refuse_unchecked).unwrap_or(ScanGate::is_prefix(scope)),
             ignores_unfixed: input.ignore_unfixed.or(stored.ignore_unfixed).unwrap_or_default(),
-            accepted: acceptances(&input, &stored)?,
+            accepted,
         };
         let is_report_only = input.report_only.or(stored.report_only).unwrap_or_default();
         let gate = Gate { scope: scope.clone(), is_report_only, conditions: vec![GateCondition::Findings(condition)] };
         gates.put(call.permit, gate.clone()).await?;
-        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..gate_shape(&gate) })
+        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..split_hidden(call, gate)?.0 })
     }
 }
 
@@ -70,7 +78,7 @@ impl Handle for GetScanGate {
     async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
         let (gates, scope) = (&call.services().gates, &input.repository_name);
         let gate = gates.get(call.permit, scope).await?;
-        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..gate_shape(&gate) })
+        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..split_hidden(call, gate)?.0 })
     }
 }
 
@@ -82,7 +90,8 @@ impl Handle for DeleteScanGate {
     }
 
     async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
-        Ok(gate_shape(&call.services().gates.delete(call.permit, &input.repository_name).await?))
+        let deleted = call.services().gates.delete(call.permit, &input.repository_name).await?;
+        Ok(split_hidden(call, deleted)?.0)
     }
 }
 
@@ -116,9 +125,24 @@ impl Handle for CheckFindings {
 
 async fn list_gates(call: Call<'_>, input: ListScanGatesInput) -> Result<ListScanGatesOutput, Failure> {
     let page = Page::read::<ListScanGates>(call, input.next_token.as_deref(), None)?;
-    let mut gates = call.services().gates.list(call.permit, page.after.as_deref(), page.fetch_count());
+    let visibility = call.services().access.visibility(call.permit)?;
+    let gates = call.services().gates.list(call.permit, page.after.as_deref(), usize::MAX).into_iter();
+    let mut gates: Vec<Gate> = gates.filter(|gate| visibility.shows_image(&gate.scope)).collect();
     let next_token = page.truncate::<ListScanGates, _>(call, &mut gates, |gate| gate.scope.clone())?;
-    Ok(ListScanGatesOutput { gates: gates.iter().map(gate_shape).collect(), next_token })
+    let gates = gates.into_iter().map(|gate| Ok(split_hidden(call, gate)?.0)).collect::<Result<_, Failure>>()?;
+    Ok(ListScanGatesOutput { gates, next_token })
+}
+
+/// Returns a gate as the caller may see it, and its acceptances in the repositories that a policy denies the caller.
+fn split_hidden(call: Call<'_>, mut gate: Gate) -> Result<(ScanGate, Vec<Acceptance>), Failure> {
+    let (visibility, mut hidden) = (call.services().access.visibility(call.permit)?, Vec::new());
+    let is_hidden = |acceptance: &mut Acceptance| {
+        acceptance.repository.as_ref().is_some_and(|name| name.as_str() != gate.scope && !visibility.shows(name))
+    };
+    for GateCondition::Findings(condition) in &mut gate.conditions {
+        hidden.extend(condition.accepted.extract_if(.., is_hidden));
+    }
+    Ok((gate_shape(&gate), hidden))
 }
 
 /// Combines the accepted ids of `input` with their details, as [`ScanGate`] describes.
@@ -146,7 +170,7 @@ fn acceptances(input: &ScanGate, stored: &ScanGate) -> Result<Vec<Acceptance>, I
     Ok(accepted)
 }
 
-fn gate_shape(gate: &Gate) -> ScanGate {
+pub(super) fn gate_shape(gate: &Gate) -> ScanGate {
     let condition = gate.findings().cloned().unwrap_or_default();
     let mut ids: Vec<String> = condition.accepted.iter().map(|acceptance| acceptance.id.clone()).collect();
     ids.dedup();

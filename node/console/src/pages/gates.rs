@@ -1,0 +1,171 @@
+//! The gates that refuse pulls of vulnerable images. `acceptances` has the forms for their accepted findings.
+
+pub(crate) mod acceptances;
+
+use super::prelude::*;
+
+const PATH: &str = "/registry/gates";
+const TITLE: &str = "Gates";
+const SCOPE: &str = "repositoryName";
+const SEVERITY: &str = "severity";
+/// The names of the checkboxes, which are those of the options of `flotilla repository gate`.
+const SWITCHES: [&str; 3] = ["refuse-unchecked", "ignore-unfixed", "report-only"];
+
+/// Returns the resource on which a gate's permissions are checked. A prefix's gate belongs to the registry.
+fn resource(scope: &str) -> Scope<'_> {
+    if ScanGate::is_prefix(scope) { Scope::Registry } else { Scope::Repository(scope) }
+}
+
+fn gate_url(page: &str, scope: &str) -> String {
+    url(&format!("{PATH}{page}"), &[("scope", scope)])
+}
+
+fn gate_input(scope: &str) -> ScanGateInput {
+    ScanGateInput { repository_name: scope.to_owned() }
+}
+
+/// Returns the gate that the URL names.
+async fn named_gate(cx: &Context<'_>) -> Result<ScanGate, ApiError> {
+    cx.call::<GetScanGate>(&gate_input(cx.query.get("scope"))).await
+}
+
+/// Returns the title and URL of a page that lists the gate of `scope`. The owner of a repository may not see all gates.
+fn parent(cx: &Context<'_>, scope: &str) -> (String, String) {
+    if cx.allows::<ListScanGates>(Scope::Registry) || scope.is_empty() || ScanGate::is_prefix(scope) {
+        (TITLE.to_owned(), url(PATH, &[]))
+    } else {
+        (scope.to_owned(), repository_url("/scanning", scope))
+    }
+}
+
+fn page_below_list(cx: &Context<'_>, title: impl Into<String>, scope: &str) -> Page {
+    let (text, href) = parent(cx, scope);
+    Page::new(title).below(text, href)
+}
+
+/// Returns a button that opens the form for a new gate, if the user may create it.
+pub(super) fn create_button(cx: &Context<'_>, scope: &str) -> Option<Html> {
+    cx.allows::<PutScanGate>(resource(scope)).then(|| button(Tone::Plain, "Add gate", &gate_url("/create", scope)))
+}
+
+pub(super) fn gate_table(cx: &Context<'_>, gates: &[ScanGate], empty: &str) -> Html {
+    let rows = gates.iter().map(|gate| {
+        let (scope, on) = (&gate.repository_name, resource(&gate.repository_name));
+        let fix = (gate.ignore_unfixed == Some(true)).then(|| detail("Only findings with a fix"));
+        let label = if cx.allows::<PutScanGate>(on) { "Edit" } else { "View" };
+        [
+            text(scope),
+            match gate.report_only {
+                Some(true) => badge(Tone::Warning, "Only reports"),
+                _ => badge(Tone::Accent, "Refuses"),
+            },
+            text(threshold(&gate.severity)) + fix,
+            text(if gate.refuse_unchecked == Some(true) { "Need a scan" } else { "Pass" }),
+            text(number(gate.acceptances.as_ref().map_or(0, Vec::len) as u64)),
+            Html::default()
+                + cx.allows::<GetScanGate>(on).then(|| button(Tone::Plain, label, &gate_url("/edit", scope)))
+                + cx.allows::<DeleteScanGate>(on).then(|| button(Tone::Bad, "Delete", &gate_url("/delete", scope))),
+        ]
+    });
+    table(["Scope", "Mode", "Severity", "Unchecked images", "Accepted", "Actions"], rows, empty)
+}
+
+fn threshold(severity: &str) -> String {
+    words(severity) + if severity == "CRITICAL" { "" } else { " or higher" }
+}
+
+pub(crate) async fn list(cx: &Context<'_>) -> Reply {
+    let found = cx.call::<ListScanGates>(&ListScanGatesInput { next_token: cx.query.optional("after") }).await?;
+    let may_create = cx.allows::<PutScanGate>(Scope::Registry);
+    Ok(Page::new(TITLE)
+        .intro("A gate refuses pulls of images with severe findings. An image must pass every gate that covers it.")
+        .action(may_create.then(|| button(Tone::Accent, "Add gate", &gate_url("/create", ""))))
+        .add(card("", None, gate_table(cx, &found.gates, "There are no gates yet.")))
+        .add(pager(cx, found.next_token.as_deref()))
+        .into())
+}
+
+fn setting_fields(gate: &ScanGate) -> Vec<Field> {
+    let severities = ["CRITICAL", "HIGH", "MEDIUM", "LOW"].map(|severity| Choice::new(severity, threshold(severity)));
+    vec![
+        Field::new(SEVERITY, "Refuse images with findings of severity", Control::Radios(severities.into()))
+            .value(&gate.severity)
+            .help("With basic scanning, only the packages of the operating system count."),
+        Field::checkbox(SWITCHES[0], "Refuse unchecked images", gate.refuse_unchecked == Some(true))
+            .help("A pull then waits for the image's scan, and is refused if that fails."),
+        Field::checkbox(SWITCHES[1], "Ignore findings without a fix", gate.ignore_unfixed == Some(true)),
+        Field::checkbox(SWITCHES[2], "Only report", gate.report_only == Some(true))
+            .help("All pulls pass. The log, a metric and an image's page say what the gate would refuse."),
+    ]
+}
+
+/// Returns the step that stores `gate`, shown as `flotilla repository gate` with these `options`.
+fn put(cx: &Context<'_>, gate: ScanGate, options: &[String]) -> Step {
+    // The ids follow from `acceptances` if they are absent.
+    let gate = ScanGate { accepted_vulnerabilities: None, warnings: None, ..gate };
+    let scope = Some(gate.repository_name.as_str()).filter(|scope| !scope.starts_with('-') && !scope.is_empty());
+    let words = ["repository", "gate", scope.unwrap_or("SCOPE")].into_iter().chain(options.iter().map(String::as_str));
+    Step::new::<PutScanGate>(&gate).shown_as_flotilla(cx, &words.collect::<Vec<_>>())
+}
+
+/// Returns the step that gives the form's settings to `gate`.
+fn put_settings(cx: &Context<'_>, form: &Form<'_>, gate: ScanGate) -> Step {
+    let severity = form.get(SEVERITY).to_owned();
+    let mut options = vec![format!("--severity={}", severity.to_lowercase())];
+    options.extend(SWITCHES.map(|name| format!("--{name}={}", form.is_on(name))));
+    let [refuse_unchecked, ignore_unfixed, report_only] = SWITCHES.map(|name| Some(form.is_on(name)));
+    put(cx, ScanGate { severity, refuse_unchecked, ignore_unfixed, report_only, ..gate }, &options)
+}
+
+pub(crate) async fn create(cx: &Context<'_>) -> Reply {
+    let suggested = cx.query.get("scope");
+    let scope = Field::text(SCOPE, "Scope")
+        .value(suggested)
+        .placeholder("docker-hub/")
+        .help("A repository, a prefix that ends in `/`, or `ROOT` for all. A prefix also covers future repositories.")
+        .blamed_for(&["RepositoryNotFoundException"]);
+    let refuse_unchecked = Some(suggested.is_empty() || ScanGate::is_prefix(suggested));
+    let defaults = ScanGate { severity: "HIGH".to_owned(), refuse_unchecked, ..Default::default() };
+    let mut form = Form::new(cx, "Add gate", [scope].into_iter().chain(setting_fields(&defaults)).collect());
+    let scope = form.get(SCOPE).to_owned();
+    // The API would replace an existing gate, and drop its acceptances.
+    if form.intent() == "save" && form.can_change() {
+        match cx.find::<GetScanGate>(&gate_input(&scope)).await {
+            Ok(None) => {}
+            Ok(Some(_)) => form.refuse(SCOPE, "This scope has a gate already."),
+            Err(error) if error.code == ErrorCode::REPOSITORY_NOT_FOUND => {
+                form.refuse(SCOPE, "There is no such repository. For a prefix, end the name with a slash.");
+            }
+            Err(error) => form.report(&error, SCOPE),
+        }
+    }
+    let step = put_settings(cx, &form, ScanGate { repository_name: scope.clone(), ..Default::default() });
+    // The gate's own page shows its warnings.
+    form.finish(page_below_list(cx, "Add gate", suggested), vec![step], &gate_url("/edit", &scope), "created").await
+}
+
+pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
+    let gate = named_gate(cx).await?;
+    let scope = &gate.repository_name;
+    let may_delete = cx.allows::<DeleteScanGate>(resource(scope));
+    let page = page_below_list(cx, format!("Gate: {scope}"), scope)
+        .action(may_delete.then(|| button(Tone::Bad, "Delete gate", &gate_url("/delete", scope))));
+    let warnings = gate.warnings.iter().flatten().map(|warning| notice(Tone::Warning, warning));
+    let page = warnings.fold(page, Page::add).add(acceptances::list(cx, &gate));
+    let form = Form::new(cx, "Save", setting_fields(&gate));
+    let step = put_settings(cx, &form, gate.clone());
+    form.finish(page, vec![step], &gate_url("/edit", scope), "saved").await
+}
+
+pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
+    let scope = cx.query.get("scope");
+    let step = Step::new::<DeleteScanGate>(&gate_input(scope));
+    // A link must not be able to put an option into the command.
+    if let Some(invalid) = step.invalid() {
+        return Err(invalid);
+    }
+    let step = step.shown_as_flotilla(cx, &["repository", "gate", scope, "--off"]);
+    let warning = format!("The gate `{scope}` will no longer refuse any pull. Its accepted findings are deleted too.");
+    let form = Form::confirm(cx, "Delete gate", &warning, Vec::new());
+    form.finish(page_below_list(cx, "Delete gate", scope), vec![step], &parent(cx, scope).1, "deleted").await
+}
