@@ -47,6 +47,11 @@ impl Kubernetes {
     /// Builds the image around the binary `flotilla`, and starts the cluster. Returns `None` if a program is missing or
     /// this process is not root.
     pub fn start(flotilla: &Path) -> Option<Self> {
+        Self::start_with(flotilla, |_| ())
+    }
+
+    /// Like [`Kubernetes::start`], but first calls `prepare` with the cluster's folder.
+    pub fn start_with(flotilla: &Path, prepare: impl FnOnce(&Path)) -> Option<Self> {
         let mut folders = Vec::new();
         for program in PROGRAMS {
             folders.extend(installed(program)?.0.parent().map(Path::to_owned));
@@ -57,6 +62,7 @@ impl Kubernetes {
         folders.extend(env::split_paths(&env::var_os("PATH")?).chain(["/usr/sbin", "/sbin"].map(PathBuf::from)));
         let search_path = env::join_paths(folders).ok()?.into_string().ok()?;
         let folder = TempDir::new().expect("a temporary folder");
+        prepare(folder.path());
         let mut cluster = Self { daemon: None, wire: Wire::open()?, search_path, folder };
         let image = cluster.path("image.tar");
         container::image_archive(flotilla, &image)?;

@@ -30,7 +30,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct Client {
     transport: Transport,
-    credentials: Credentials,
+    /// `None` for the few calls that need no signature.
+    credentials: Option<Credentials>,
     region: String,
 }
 
@@ -114,7 +115,24 @@ impl Client {
         region: impl Into<String>,
         ca_file: Option<&PathBuf>,
     ) -> Result<Self, TransportError> {
-        Ok(Self { transport: Transport::new(endpoint, ca_file)?, credentials, region: region.into() })
+        Ok(Self {
+            transport: Transport::new(endpoint, ca_file)?,
+            credentials: Some(credentials),
+            region: region.into(),
+        })
+    }
+
+    /// Creates a client that sends no signature until [`Client::sign_with`] gives it keys.
+    pub(crate) fn unsigned(
+        endpoint: Endpoint,
+        region: String,
+        ca_file: Option<&PathBuf>,
+    ) -> Result<Self, TransportError> {
+        Ok(Self { transport: Transport::new(endpoint, ca_file)?, credentials: None, region })
+    }
+
+    pub(crate) fn sign_with(&mut self, credentials: Credentials) {
+        self.credentials = Some(credentials);
     }
 
     /// Creates a client that uses a node's admin socket, which needs no access keys.
@@ -124,7 +142,7 @@ impl Client {
             secret_access_key: Secret::from(String::new()),
             session_token: None,
         };
-        Self { transport: Transport::by_socket(path), credentials, region }
+        Self { transport: Transport::by_socket(path), credentials: Some(credentials), region }
     }
 
     pub fn endpoint(&self) -> &Endpoint {
@@ -185,7 +203,9 @@ impl Client {
             .body(())
             .expect("an endpoint's authority and a target are valid header values");
         let (mut head, ()) = request.into_parts();
-        sigv4::sign(&mut head, &body, &self.credentials, &self.region, service.signing_name(), now())?;
+        if let Some(credentials) = &self.credentials {
+            sigv4::sign(&mut head, &body, credentials, &self.region, service.signing_name(), now())?;
+        }
         Ok(Request::from_parts(head, Full::new(body)))
     }
 

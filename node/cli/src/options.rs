@@ -13,8 +13,8 @@ pub struct ClientOptions {
     /// Node to talk to, such as http://127.0.0.1:5000
     ///
     /// The default is the first of these that is set: FLOTILLA_ENDPOINT, AWS_ENDPOINT_URL_ECR, AWS_ENDPOINT_URL, the
-    /// file ./flotilla-data/endpoint that `flotilla dev` writes, http://127.0.0.1:5000. `flotilla mirror` takes several
-    /// endpoints, in the order in which clients should try them.
+    /// file ./flotilla-data/endpoint that `flotilla dev` writes, the node of the latest `flotilla login`,
+    /// http://127.0.0.1:5000. `flotilla mirror` takes several endpoints, in the order in which clients should try them.
     #[arg(long, global = true, value_name = "URL")]
     pub endpoint: Vec<String>,
 

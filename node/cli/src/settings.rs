@@ -4,6 +4,7 @@
 mod credentials;
 mod endpoint;
 pub(crate) mod ini;
+pub(crate) mod login;
 
 use std::{
     collections::BTreeMap,
@@ -12,9 +13,12 @@ use std::{
 };
 
 pub use credentials::{CredentialsError, read as read_credentials};
-pub(crate) use credentials::{CredentialsSource, find as find_credentials};
+pub(crate) use credentials::{
+    CredentialsSource, find as find_credentials, of_session as session_credentials, variable_with_keys,
+};
 pub(crate) use endpoint::{
-    EndpointError, find as find_endpoint, parse_option as parse_endpoint_option, read_file as read_endpoint_file,
+    EndpointError, find as find_endpoint, find_for_login as find_login_endpoint, find_local as find_local_endpoint,
+    parse_option as parse_endpoint_option, read_file as read_endpoint_file,
 };
 
 /// The default data folder of `flotilla dev`.
@@ -49,6 +53,22 @@ impl Environment {
 
     pub(crate) fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         self.working_directory.join(path)
+    }
+
+    pub(crate) fn in_home(&self, path: &str) -> Option<PathBuf> {
+        Some(self.path(self.get("HOME")?).join(path))
+    }
+
+    /// Returns the path in `variable`, or else `default` in the home folder. Expands a leading `~/`, as the AWS tools
+    /// do: the path often comes from an environment file, where no shell has expanded it.
+    pub(crate) fn file(&self, variable: &str, default: &str) -> Option<PathBuf> {
+        let Some(named) = self.get(variable) else { return self.in_home(default) };
+        Some(named.strip_prefix("~/").and_then(|rest| self.in_home(rest)).unwrap_or_else(|| self.path(named)))
+    }
+
+    /// Finds a program on `PATH`.
+    pub(crate) fn program(&self, name: &str) -> Option<PathBuf> {
+        std::env::split_paths(self.get("PATH")?).map(|folder| self.path(folder).join(name)).find(|path| path.is_file())
     }
 
     pub(crate) fn region(&self, option: Option<&str>) -> String {

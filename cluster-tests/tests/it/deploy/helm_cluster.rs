@@ -1,8 +1,10 @@
 //! Installs the Helm chart on a real Kubernetes cluster, with the image from the real Dockerfile.
 
 mod agent;
+mod pod_identity;
 mod procedures;
 mod rendered;
+mod reporter;
 mod restore;
 
 use std::{

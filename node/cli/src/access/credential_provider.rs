@@ -1,27 +1,34 @@
-//! Creates logins on demand for kubelet (`credentialprovider.kubelet.k8s.io/v1`) and for docker (its credential helper
-//! protocol).
+//! Creates logins on demand for kubelet and for docker (its credential helper protocol), and gives the AWS tools the
+//! session of `flotilla login`.
 //!
 //! Invariant: a login is returned only for the cluster's own hosts. This matters because docker asks its helper about
 //! every registry.
 
+mod kubelet;
+
 use std::{collections::BTreeMap, path::Path};
 
 use clap::{Args, ValueEnum};
-use flotilla_aws::ecr::{GetAuthorizationToken, GetAuthorizationTokenInput};
+use flotilla_aws::{
+    ecr::{GetAuthorizationToken, GetAuthorizationTokenInput},
+    sts,
+};
 use flotilla_base::ByteLen;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
-    access::login::password,
+    access::login,
+    client::{self, transport::Endpoint},
     error::CliError,
     files::input,
+    options::ClientOptions,
     session::{Report, Session, json},
+    settings::{self, CredentialsError, Environment, login::Login},
 };
 
 /// The exact text that docker treats as "no stored login" rather than as a failure (docker-credential-helpers,
 /// `credentials.go`).
 const NOT_FOUND: &str = "credentials not found in native keychain";
-const KUBELET_API: &str = "credentialprovider.kubelet.k8s.io/v1";
 /// Maximum size of a request on standard input, far more than kubelet or docker sends.
 const INPUT_LIMIT: ByteLen = ByteLen::kib(64);
 /// The user name that goes with a login token.
@@ -36,6 +43,14 @@ pub struct CredentialProviderOptions {
     /// Also provide logins for this host, in addition to the endpoint's host; HOST or HOST:PORT (repeatable)
     #[arg(long = "host", value_name = "HOST", env = "FLOTILLA_REGISTRY_HOSTS", value_delimiter = ',')]
     pub hosts: Vec<String>,
+
+    /// Role for pods whose service account has no annotation flotilla/role-arn; applies if kubelet sends a token
+    #[arg(long, value_name = "ARN", conflicts_with = "action")]
+    pub role_arn: Option<String>,
+
+    /// Print the keys of `flotilla login`, as the credential_process of an AWS profile
+    #[arg(long, conflicts_with_all = ["action", "role_arn"])]
+    pub aws: bool,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,29 +59,6 @@ pub enum DockerAction {
     Store,
     Erase,
     List,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct KubeletRequest {
-    api_version: String,
-    image: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct KubeletResponse {
-    api_version: &'static str,
-    kind: &'static str,
-    cache_key_type: &'static str,
-    cache_duration: String,
-    auth: BTreeMap<String, KubeletAuth>,
-}
-
-#[derive(Serialize)]
-struct KubeletAuth {
-    username: &'static str,
-    password: String,
 }
 
 #[derive(Serialize)]
@@ -78,75 +70,106 @@ struct DockerLogin {
     secret: String,
 }
 
-/// A password and its remaining lifetime in seconds.
-struct Login {
-    password: String,
+/// The output of a `credential_process`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ProcessKeys<'a> {
+    version: u8,
+    #[serde(flatten)]
+    keys: &'a sts::Credentials,
+}
+
+/// A password and its remaining lifetime.
+struct Password {
+    text: String,
     seconds: u64,
 }
 
-pub(crate) async fn run(options: &CredentialProviderOptions, session: &Session) -> Result<Report, CliError> {
-    let endpoint = session.client.endpoint().authority().to_owned();
-    let is_ours = |host: &str| {
-        [&endpoint]
-            .into_iter()
-            .chain(&options.hosts)
-            .any(|ours| host_and_port(ours).eq_ignore_ascii_case(host_and_port(host)))
-    };
-    match options.action {
-        None => answer_kubelet(&input()?, is_ours, session).await,
-        Some(DockerAction::Get) => {
-            let server_url = input()?.trim().to_owned();
-            if !is_ours(&server_url) {
-                // docker checks both the text on standard output and the exit code.
-                let outcome = Err(CliError::Outcome(NOT_FOUND.into()));
-                return Ok(Report { text: format!("{NOT_FOUND}\n"), notes: vec![], outcome });
-            }
-            let secret = login(session).await?.password;
-            Ok(Report::of(json(&DockerLogin { server_url, username: USER, secret })))
-        }
+/// The settings of one request. Keys are looked up only when the request needs them, because a pod's does not.
+struct Provider<'a> {
+    command: &'a CredentialProviderOptions,
+    options: &'a ClientOptions,
+    environment: &'a Environment,
+    endpoint: Endpoint,
+}
+
+pub(crate) async fn run(
+    command: &CredentialProviderOptions,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Report, CliError> {
+    if command.aws {
+        return answer_aws(options, environment);
+    }
+    let provider = Provider::new(command, options, environment)?;
+    match command.action {
+        None => kubelet::answer(&input()?, &provider).await,
+        Some(DockerAction::Get) => provider.answer_docker(input()?.trim()).await,
         // There is nothing to store or erase, because each login is created on demand.
         Some(DockerAction::Store | DockerAction::Erase) => input().map(|_| Report::of(String::new())),
         Some(DockerAction::List) => {
-            let ours = [endpoint].into_iter().chain(options.hosts.iter().cloned());
+            let signed_in = Login::all(environment).map(|login| login.endpoint.authority().to_owned());
+            let ours = provider.hosts().map(str::to_owned).chain(signed_in);
             Ok(Report::of(json(&ours.map(|host| (host, USER)).collect::<BTreeMap<_, _>>())))
         }
     }
 }
 
-async fn answer_kubelet(request: &str, is_ours: impl Fn(&str) -> bool, session: &Session) -> Result<Report, CliError> {
-    let request: KubeletRequest = serde_json::from_str(request)
-        .map_err(|error| CliError::Usage(format!("the input is not a kubelet request: {error}")))?;
-    if request.api_version != KUBELET_API {
-        let text = format!(
-            "kubelet sent {}, but only {KUBELET_API} is supported: set apiVersion in its provider configuration",
-            request.api_version
-        );
-        return Err(CliError::Usage(text));
-    }
-    let host = request.image.split('/').next().unwrap_or_default().to_owned();
-    let mut auth = BTreeMap::new();
-    let mut cache_duration = "0s".to_owned();
-    if is_ours(&host) {
-        let login = login(session).await?;
-        // Let kubelet cache the login for half its lifetime, so that kubelet renews it before it expires.
-        cache_duration = format!("{}s", login.seconds / 2);
-        auth.insert(host, KubeletAuth { username: USER, password: login.password });
-    }
-    Ok(Report::of(json(&KubeletResponse {
-        api_version: KUBELET_API,
-        kind: "CredentialProviderResponse",
-        cache_key_type: "Registry",
-        cache_duration,
-        auth,
-    })))
+/// Prints the login's keys, and never other keys: the person has asked for this profile.
+fn answer_aws(options: &ClientOptions, environment: &Environment) -> Result<Report, CliError> {
+    let endpoint = settings::find_login_endpoint(options.one_endpoint()?, environment)?;
+    let absent = || CredentialsError::NoLogin { command: settings::login::command(&endpoint) };
+    let login = Login::of(&endpoint, environment)?.ok_or_else(absent)?;
+    Ok(Report::of(json(&ProcessKeys { version: 1, keys: login.keys(client::now())? })))
 }
 
-async fn login(session: &Session) -> Result<Login, CliError> {
+impl<'a> Provider<'a> {
+    fn new(
+        command: &'a CredentialProviderOptions,
+        options: &'a ClientOptions,
+        environment: &'a Environment,
+    ) -> Result<Self, CliError> {
+        let endpoint = match options.socket {
+            Some(_) => Session::new(options, environment)?.client.endpoint().clone(),
+            None => settings::find_endpoint(options.one_endpoint()?, environment)?,
+        };
+        Ok(Self { command, options, environment, endpoint })
+    }
+
+    fn hosts(&self) -> impl Iterator<Item = &str> {
+        [self.endpoint.authority()].into_iter().chain(self.command.hosts.iter().map(String::as_str))
+    }
+
+    fn serves(&self, server: &str) -> bool {
+        self.hosts().any(|ours| host_and_port(ours).eq_ignore_ascii_case(host_and_port(server)))
+    }
+
+    fn session(&self) -> Result<Session, CliError> {
+        Session::new(self.options, self.environment)
+    }
+
+    async fn answer_docker(&self, server_url: &str) -> Result<Report, CliError> {
+        let session = if self.serves(server_url) {
+            self.session()?
+        } else if let Some(login) = Login::of_host(host_and_port(server_url), self.environment)? {
+            // Any keys in the environment belong to the configured endpoint, which is another one.
+            Session::of_login(&login, self.options, self.environment)?
+        } else {
+            // docker checks both the text on standard output and the exit code.
+            let outcome = Err(CliError::Outcome(NOT_FOUND.into()));
+            return Ok(Report { text: format!("{NOT_FOUND}\n"), notes: vec![], outcome });
+        };
+        let secret = password(&session).await?.text;
+        Ok(Report::of(json(&DockerLogin { server_url: server_url.to_owned(), username: USER, secret })))
+    }
+}
+
+async fn password(session: &Session) -> Result<Password, CliError> {
     let output = session.call::<GetAuthorizationToken>(&GetAuthorizationTokenInput::default()).await?;
     let token = output.authorization_data.first().ok_or(CliError::Token)?;
-    let password = password(&token.authorization_token).ok_or(CliError::Token)?;
+    let text = login::password(&token.authorization_token).ok_or(CliError::Token)?;
     // An expired token has a lifetime of zero seconds.
-    Ok(Login { password, seconds: (token.expires_at - session.now.seconds()).max(0.0) as u64 })
+    Ok(Password { text, seconds: (token.expires_at - session.now.seconds()).max(0.0) as u64 })
 }
 
 /// Returns the host and port of `server`, which may be a URL.
@@ -162,31 +185,6 @@ fn input() -> Result<String, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{fake_node::FakeNode, run::tests::session};
-
-    const TOKEN: &str = r#"{"authorizationData": [{"authorizationToken": "QVdTOnBhc3M=", "expiresAt": 9e12}]}"#;
-
-    fn request(image: &str) -> String {
-        format!(r#"{{"apiVersion": "{KUBELET_API}", "kind": "CredentialProviderRequest", "image": "{image}"}}"#)
-    }
-
-    #[tokio::test]
-    async fn kubelet_gets_a_login_only_for_the_clusters_hosts() {
-        let node = FakeNode::start(&[(200, TOKEN)]).await;
-        let session = session(&node);
-        let is_ours = |host: &str| host == "registry.example:5000";
-        let ask = async |image: &str| {
-            let report = answer_kubelet(&request(image), is_ours, &session).await.unwrap();
-            serde_json::from_str::<serde_json::Value>(&report.text).unwrap()
-        };
-        let ours = ask("registry.example:5000/docker-hub/library/nginx:1").await;
-        assert_eq!(ours["auth"]["registry.example:5000"]["username"], "AWS");
-        assert_eq!(ours["auth"]["registry.example:5000"]["password"], "pass");
-        assert_eq!((&ours["kind"], &ours["cacheKeyType"]), (&"CredentialProviderResponse".into(), &"Registry".into()));
-        assert_eq!(ask("quay.io/org/app").await["auth"], serde_json::json!({}));
-        assert_eq!(node.calls().len(), 1, "an image of another registry must not cause a login");
-        assert_eq!(answer_kubelet("{}", is_ours, &session).await.unwrap_err().code(), 2);
-    }
 
     #[test]
     fn servers_are_named_by_url_or_by_host() {

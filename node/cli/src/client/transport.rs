@@ -27,6 +27,7 @@ use rustls::pki_types::{
     CertificateDer,
     pem::{self, PemObject},
 };
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use tokio::net::UnixStream;
 
 use crate::files::input;
@@ -92,6 +93,18 @@ impl fmt::Display for Endpoint {
     }
 }
 
+impl Serialize for Endpoint {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Endpoint {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    }
+}
+
 /// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
@@ -119,7 +132,7 @@ pub enum TransportError {
 }
 
 /// Returns whether the error was caused by TLS, which means that the server was reachable.
-fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if error.is::<rustls::Error>() {
@@ -273,7 +286,8 @@ async fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(short.join(path.file_name().unwrap_or_default())).await
 }
 
-fn roots(ca_file: Option<&PathBuf>) -> Result<TrustStore, TransportError> {
+/// Returns the system's certificates and those in `ca_file`.
+pub(crate) fn roots(ca_file: Option<&PathBuf>) -> Result<TrustStore, TransportError> {
     let mut roots = TrustStore::default();
     // Ignore missing or invalid system certificates, because `ca_file` alone may be enough.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

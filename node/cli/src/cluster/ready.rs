@@ -19,7 +19,7 @@ pub(crate) async fn run(options: &ClientOptions, environment: &Environment) -> R
     let transport = match &options.socket {
         Some(socket) => Transport::by_socket(socket),
         None => Transport::new(
-            settings::find_endpoint(options.one_endpoint()?, environment)?,
+            settings::find_local_endpoint(options.one_endpoint()?, environment)?,
             environment.ca_file(options.ca_file.as_deref()).as_ref(),
         )?,
     };

@@ -3,11 +3,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use flotilla_aws::sigv4::Credentials;
+use flotilla_aws::{sigv4::Credentials, sts};
 use flotilla_base::Secret;
 
 use super::{DATA_FOLDER, Environment, ini};
 use crate::files::input;
+
+const KEY: &str = "AWS_ACCESS_KEY_ID";
+const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
+const FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
+const HOME_FILE: &str = ".aws/credentials";
+const PROFILES: [&str; 2] = ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"];
 
 /// Access keys, and where they were found. Error messages mention that place, because a common reason for rejected keys
 /// is that the wrong file was read.
@@ -28,6 +34,12 @@ pub(crate) enum CredentialsSource {
     Data(PathBuf),
     /// No keys are used: any process that can open a node's admin socket acts as root.
     Socket(PathBuf),
+    /// The session that `flotilla login` stored, with the command that renews it.
+    Login {
+        renewal: String,
+    },
+    /// The calls carry an identity token, or are signed with a session for one.
+    Token,
 }
 
 impl fmt::Display for CredentialsSource {
@@ -36,6 +48,8 @@ impl fmt::Display for CredentialsSource {
             Self::Variables => f.write_str("AWS_ACCESS_KEY_ID"),
             Self::File { path, profile } => write!(f, "profile '{profile}' of {}", path.display()),
             Self::Data(path) | Self::Socket(path) => path.display().fmt(f),
+            Self::Login { .. } => f.write_str("your login"),
+            Self::Token => f.write_str("an identity token"),
         }
     }
 }
@@ -50,10 +64,16 @@ pub enum CredentialsError {
     NoProfile { path: PathBuf, profile: String },
     #[error("profile '{profile}' of {} lacks {key}", path.display())]
     NoKey { path: PathBuf, profile: String, key: &'static str },
+    #[error("your login has expired: run `{renewal}`")]
+    ExpiredLogin { renewal: String },
+    #[error("you are not signed in: run `{command}`")]
+    NoLogin { command: String },
+    #[error("{} is damaged: delete it, and run `flotilla login`", .0.display())]
+    DamagedLogin(PathBuf),
     #[error(
-        "no keys found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run `eval \"$(flotilla env)\"` beside a node \
-         that `flotilla dev` started; `flotilla serve --init` writes root's to the file `credentials` in its data folder, \
-         for AWS_SHARED_CREDENTIALS_FILE"
+        "no keys found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run `eval \"$(flotilla env)\"` beside a \
+         node that `flotilla dev` started; `flotilla serve --init` writes root's to the file `credentials` in its data \
+         folder, for AWS_SHARED_CREDENTIALS_FILE; with single sign-on, run `flotilla login`"
     )]
     None,
 }
@@ -61,8 +81,6 @@ pub enum CredentialsError {
 /// Finds the access keys: first in environment variables, then in the AWS shared credentials file, then in
 /// `./flotilla-data/credentials`.
 pub(crate) fn find(environment: &Environment) -> Result<FoundCredentials, CredentialsError> {
-    const KEY: &str = "AWS_ACCESS_KEY_ID";
-    const SECRET: &str = "AWS_SECRET_ACCESS_KEY";
     match (environment.get(KEY), environment.get(SECRET)) {
         (Some(key), Some(secret)) => {
             let credentials = credentials(key, secret, environment.get("AWS_SESSION_TOKEN"));
@@ -72,11 +90,10 @@ pub(crate) fn find(environment: &Environment) -> Result<FoundCredentials, Creden
         (None, Some(_)) => return Err(CredentialsError::Incomplete { given: SECRET, missing: KEY }),
         (None, None) => {}
     }
-    let explicit_profile = environment.get("AWS_PROFILE").or_else(|| environment.get("AWS_DEFAULT_PROFILE"));
+    let explicit_profile = PROFILES.iter().find_map(|name| environment.get(name));
     let profile = explicit_profile.unwrap_or("default");
-    let explicit_file = environment.get("AWS_SHARED_CREDENTIALS_FILE").map(|file| expand_home(environment, file));
-    let home_file = || Some(environment.path(environment.get("HOME")?).join(".aws/credentials"));
-    if let Some(path) = explicit_file.clone().or_else(home_file) {
+    let explicit_file = environment.get(FILE);
+    if let Some(path) = environment.file(FILE, HOME_FILE) {
         let source = CredentialsSource::File { path: path.clone(), profile: profile.to_owned() };
         match read(&path, profile) {
             Ok(Some(credentials)) => return Ok(FoundCredentials { credentials, source }),
@@ -103,6 +120,26 @@ pub(crate) fn find(environment: &Environment) -> Result<FoundCredentials, Creden
     }
 }
 
+/// Returns the variable with which the caller has asked for particular keys. Such keys take precedence over a login.
+/// A profile without keys, such as one for AWS's own single sign-on, does not count.
+pub(crate) fn variable_with_keys(environment: &Environment) -> Option<&'static str> {
+    let first_set = |names: &[&'static str]| names.iter().copied().find(|name| environment.get(name).is_some());
+    if let Some(name) = first_set(&[KEY, SECRET]) {
+        return Some(name);
+    }
+    let name = first_set(&PROFILES).or_else(|| first_set(&[FILE]))?;
+    let profile = PROFILES.iter().find_map(|name| environment.get(name)).unwrap_or("default");
+    match read(&environment.file(FILE, HOME_FILE)?, profile) {
+        Ok(keys) => keys.map(|_| name),
+        Err(CredentialsError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => first_set(&[FILE]),
+        Err(_) => Some(name),
+    }
+}
+
+pub(crate) fn of_session(keys: &sts::Credentials) -> Credentials {
+    credentials(&keys.access_key_id, &keys.secret_access_key.0, Some(&keys.session_token.0))
+}
+
 /// Reads the keys of a profile from an AWS shared credentials file. Returns `None` if the file has no such profile.
 ///
 /// # Errors
@@ -127,15 +164,6 @@ fn credentials(key: &str, secret: &str, token: Option<&str>) -> Credentials {
         access_key_id: key.to_owned(),
         secret_access_key: Secret::from(secret.to_owned()),
         session_token: token.map(|token| Secret::from(token.to_owned())),
-    }
-}
-
-/// Expands a leading `~/` to the home folder, as the AWS tools do. The path often comes from an environment file, where
-/// no shell has expanded it.
-fn expand_home(environment: &Environment, file: &str) -> PathBuf {
-    match (file.strip_prefix("~/"), environment.get("HOME")) {
-        (Some(rest), Some(home)) => environment.path(home).join(rest),
-        _ => environment.path(file),
     }
 }
 

@@ -3,7 +3,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{DATA_FOLDER, Environment};
+use super::{CredentialsError, DATA_FOLDER, Environment, login::Login, variable_with_keys};
 use crate::{
     client::transport::{Endpoint, InvalidEndpoint},
     files::input,
@@ -18,11 +18,33 @@ pub enum EndpointError {
     Invalid { from: String, source: InvalidEndpoint },
     #[error("cannot read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Login(#[from] CredentialsError),
 }
 
 /// Finds the endpoint. Tries `--endpoint`, the environment variables from most to least specific, the file that
-/// `flotilla dev` writes, and finally the default.
+/// `flotilla dev` writes, the latest login, and finally the default.
+///
+/// The login is skipped if a variable names keys, so that keys for something else never go to its endpoint unasked.
 pub(crate) fn find(option: Option<&str>, environment: &Environment) -> Result<Endpoint, EndpointError> {
+    search(option, environment, || variable_with_keys(environment).is_none())
+}
+
+/// Finds the endpoint like [`find`], for a command that uses no keys but those of a login.
+pub(crate) fn find_for_login(option: Option<&str>, environment: &Environment) -> Result<Endpoint, EndpointError> {
+    search(option, environment, || true)
+}
+
+/// Finds the endpoint like [`find`], but ignores logins. A health check must not ask a node on another machine unasked.
+pub(crate) fn find_local(option: Option<&str>, environment: &Environment) -> Result<Endpoint, EndpointError> {
+    search(option, environment, || false)
+}
+
+fn search(
+    option: Option<&str>,
+    environment: &Environment,
+    uses_login: impl FnOnce() -> bool,
+) -> Result<Endpoint, EndpointError> {
     if let Some(text) = option {
         return parse_option(text);
     }
@@ -31,8 +53,11 @@ pub(crate) fn find(option: Option<&str>, environment: &Environment) -> Result<En
             return parse(text, name);
         }
     }
-    match read_file(&environment.path(DATA_FOLDER))? {
-        Some(endpoint) => Ok(endpoint),
+    if let Some(endpoint) = read_file(&environment.path(DATA_FOLDER))? {
+        return Ok(endpoint);
+    }
+    match Login::latest(environment).transpose().filter(|_| uses_login()) {
+        Some(login) => Ok(login?.endpoint),
         None => parse(DEFAULT, "the default"),
     }
 }
