@@ -7,6 +7,8 @@
 //! Only the owner can read the files. Appended lines survive a process crash. They survive a power loss only after
 //! [`RotatingLog::sync`]. [`RotatingLog::open`] removes an incomplete last line.
 
+mod file;
+
 use std::{
     collections::VecDeque,
     io,
@@ -16,6 +18,7 @@ use std::{
 
 use flotilla_base::{ByteLen, Timestamp};
 
+pub use self::file::LogFile;
 use crate::{Disk, File};
 
 /// Bytes read per disk access.

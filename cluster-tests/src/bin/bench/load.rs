@@ -3,6 +3,7 @@ use std::{
     net::{SocketAddr, TcpStream},
     process::{Command, Stdio},
     sync::Barrier,
+    sync::atomic::{AtomicU32, Ordering},
     time::{Duration, Instant},
 };
 
@@ -126,6 +127,9 @@ pub fn requests(address: SocketAddr, method: &'static str, path: &str, connectio
     repeat(address, &request(method, address, path, None), connections, duration)
 }
 
+/// In a request that is repeated, this address takes a million values in turn.
+pub const CHANGING_ADDRESS: &str = "10.100.100.100";
+
 /// Like [`requests`], but takes the raw HTTP request.
 pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: Duration) -> Rate {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -147,7 +151,9 @@ pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: 
 
 /// Repeats `request` on one connection until `until`. Returns the latency of each request in nanoseconds.
 async fn connection(address: SocketAddr, request: String, until: Instant) -> io::Result<Vec<u64>> {
+    static SENT: AtomicU32 = AtomicU32::new(0);
     let no_body = request.starts_with("HEAD ");
+    let (changing, mut request) = (request.find(CHANGING_ADDRESS), request.into_bytes());
     let mut stream = tokio::net::TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (mut buffer, mut latencies) = (vec![0; 16 << 10], Vec::new());
@@ -156,7 +162,13 @@ async fn connection(address: SocketAddr, request: String, until: Instant) -> io:
         if start >= until {
             return Ok(latencies);
         }
-        stream.write_all(request.as_bytes()).await?;
+        if let Some(at) = changing {
+            let mut number = SENT.fetch_add(1, Ordering::Relaxed);
+            for digit in [13, 12, 9, 8, 5, 4] {
+                (request[at + digit], number) = (b'0' + (number % 10) as u8, number / 10);
+            }
+        }
+        stream.write_all(&request).await?;
         let mut filled = 0;
         loop {
             let n = stream.read(&mut buffer[filled..]).await?;

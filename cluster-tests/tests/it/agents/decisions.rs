@@ -165,6 +165,8 @@ fn pulls_through_agents_are_counted_and_audited_as_direct_ones() {
         (traffic.0 >= 4 && traffic.1 >= 13 && traffic.2 >= 4 * whole).then_some(traffic)
     });
     assert_eq!(traffic, (4, 13, 4 * whole + 10));
+    let logged = aws.flotilla("ListPulls", &json!({"repositoryName": APP}))["pulls"].take();
+    assert_eq!(logged.as_array().unwrap().iter().map(|it| it["downloads"].as_u64().unwrap()).sum::<u64>(), 4);
 
     for (name, client) in [("direct", site.client(0)), ("through-agent", first.client())] {
         let caller = client.with("Authorization", &robot(&site, name, "team/other"));

@@ -1,6 +1,6 @@
 use flotilla_oci::Reference;
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Lookup, Permit, ServiceError};
+use flotilla_service::{Lookup, Permit, ServedPull, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::reply::{self, ETag};
@@ -31,7 +31,19 @@ pub(super) async fn get(
     });
     let etag = ETag::new(&manifest.digest);
     let response = reply::content(&etag, manifest.freshness);
-    if etag.matches_any(head.headers.get_all(header::IF_NONE_MATCH)) {
+    let is_unchanged = etag.matches_any(head.headers.get_all(header::IF_NONE_MATCH));
+    // Other lookups are recorded: they may be part of a pull, and a caller must not be able to hide a download.
+    if lookup != Some(Lookup::Push) {
+        let pull = ServedPull {
+            repository: &target.repository,
+            tag: reference.tag(),
+            digest: &manifest.digest,
+            is_index: manifest.media_type.is_index(),
+            is_download: head.method == Method::GET && !is_unchanged,
+        };
+        app.services.pull_log.record(permit, pull);
+    }
+    if is_unchanged {
         return Ok(reply::finish(response.status(StatusCode::NOT_MODIFIED), Body::Empty));
     }
     if head.method == Method::GET {

@@ -1,0 +1,67 @@
+//! Tests the pull log of two nodes, through the console and the command line.
+
+use std::os::unix::fs::MetadataExt;
+
+use cluster_tests::{Image, cluster::Builder, wait_for};
+use serde_json::json;
+
+use super::{
+    fixture::{TEAM, user},
+    sessions::{cookie, sign_in, values_after},
+};
+use crate::support::{
+    common::{WAIT_TIMEOUT, manifest_path},
+    push,
+};
+
+#[test]
+fn a_member_finds_the_teams_pulls_on_another_node_which_is_named_while_it_is_stopped() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).start();
+    let image = Image::oci(1, &[100]);
+    for name in ["team/app", "other/app"] {
+        cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": name}));
+        push::image(&push::root(&cluster, 1), name, "v1", &image);
+    }
+    let member = user(&cluster, "member", &["ecr:Describe*", "flotilla:ListPulls"], TEAM);
+    let session = cluster.client(0).with("Cookie", &cookie(&sign_in(&cluster.client(0), &member)));
+    for name in ["team/app", "other/app"] {
+        assert_eq!(push::root(&cluster, 1).get(&manifest_path(name, "v1")).status, 200);
+    }
+
+    // The link in the menu and the two tabs.
+    let mut links = Vec::new();
+    for page in ["/console/repository?name=team/app", "/console/image/pulls?name=team/app&tag=v1"] {
+        links.extend(values_after(&session.get(page).text(), "href=\""));
+    }
+    for path in ["/console/pulls", "/console/repository/pulls?", "/console/image/pulls?"] {
+        let link = links.iter().find(|link| link.starts_with(path)).expect(path);
+        wait_for(link, WAIT_TIMEOUT, || {
+            let page = session.get(link).text();
+            assert!(!page.contains("other/app"), "{page}");
+            ["team/app:v1", "root", "127.0.0.1", "1 download"].iter().all(|text| page.contains(text))
+        });
+    }
+    for (query, status) in [("repository=other/app", 403), ("address=here", 400), ("since=soon", 400)] {
+        assert_eq!(session.get(&format!("/console/pulls?{query}")).status, status, "{query}");
+    }
+
+    // This check is only in memory when the node stops.
+    let check = [("If-None-Match", "*")];
+    assert_eq!(
+        push::root(&cluster, 1).request("GET", &manifest_path("team/app", image.digest()), &check, b"").status,
+        304
+    );
+    assert!(cluster.node_mut(1).terminate().success());
+    assert_eq!(cluster.node(1).folder().join("pulls/pulls.jsonl").metadata().unwrap().mode() & 0o777, 0o600);
+    assert_eq!(push::root(&cluster, 0).get(&manifest_path("team/app", "v1")).status, 200);
+    let page = session.get("/console/pulls").text();
+    let (missing, own) = (format!("through {} are missing", cluster.name(1)), format!("on {}", cluster.name(0)));
+    assert!(page.contains(&missing) && page.contains(&own), "{page}");
+
+    cluster.node_mut(1).start_again();
+    wait_for("the stopped node's records", WAIT_TIMEOUT, || {
+        let table = cluster.node(0).run(&["pulls", &format!("team/app@{}", image.digest())]);
+        let rows = table.lines().skip(1).map(|row| row.split_whitespace().collect::<Vec<_>>());
+        rows.map(|row| (row[3], row[5])).eq([("team/app:v1", "1"), ("team/app", "0"), ("team/app:v1", "1")])
+    });
+}

@@ -1,0 +1,62 @@
+//! Searches the pull log.
+
+use std::{net::IpAddr, str::FromStr};
+
+use flotilla_aws::{
+    flotilla::{ListPulls, ListPullsInput, ListPullsOutput},
+    validate::InvalidParameter,
+};
+use flotilla_base::Timestamp;
+use flotilla_registry::access::{Action, Resource};
+use flotilla_service::{LIST_PULLS, PullQuery};
+use ipnet::IpNet;
+
+use crate::aws::{
+    Call, Failure, Handle,
+    page::{Page, invalid_token, token},
+    repository_resource,
+};
+
+impl Handle for ListPulls {
+    const ACTION: Action = LIST_PULLS;
+
+    /// Without a repository, the permission on any one suffices. The search leaves the others out.
+    fn resource(input: &ListPullsInput) -> Result<Resource, InvalidParameter> {
+        input.repository_name.as_deref().map_or(Ok(Resource::Registry), repository_resource)
+    }
+
+    async fn handle(call: Call<'_>, input: ListPullsInput) -> Result<ListPullsOutput, Failure> {
+        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
+        // Input validation bounds the value, so the conversion cannot overflow.
+        let instant = |seconds: f64| Timestamp((seconds * 1000.0).round() as u64);
+        let prefix = input.prefix.as_deref().map(|prefix| prefix.strip_suffix('/').unwrap_or(prefix));
+        let query = PullQuery {
+            repository: parse("repositoryName", input.repository_name.as_deref(), "must be a repository's name")?,
+            prefix: parse("prefix", prefix, "must be the first path segments of a repository's name, such as team/")?,
+            tag: parse("imageTag", input.image_tag.as_deref(), "must be a tag, such as 1.0")?,
+            digest: parse("imageDigest", input.image_digest.as_deref(), "must be sha256: with 64 hexadecimal digits")?,
+            principal: input.principal,
+            network: input.source_ip.as_deref().map(network).transpose()?,
+            since: input.since.map(instant),
+            until: input.until.map(instant),
+            after: page.after.as_deref().map(str::parse).transpose().map_err(|_| invalid_token())?,
+            limit: u16::try_from(page.limit()).unwrap_or(u16::MAX),
+        };
+        let found = call.services().pull_log.list(call.permit, query).await;
+        let next_token = found.next.map(|next| token::<Self>(call, &next.to_string())).transpose()?;
+        Ok(ListPullsOutput { pulls: found.pulls, gaps: found.gaps, next_token })
+    }
+}
+
+fn parse<T: FromStr>(
+    member: &'static str,
+    text: Option<&str>,
+    why: &'static str,
+) -> Result<Option<T>, InvalidParameter> {
+    text.map(str::parse).transpose().map_err(|_| InvalidParameter::new(member, why))
+}
+
+fn network(text: &str) -> Result<IpNet, InvalidParameter> {
+    let network = text.parse::<IpAddr>().map(|address| address.to_canonical().into()).or_else(|_| text.parse());
+    network.map_err(|_| InvalidParameter::new("sourceIp", "must be an IP address, or a network such as 10.1.0.0/16"))
+}

@@ -1,0 +1,117 @@
+//! The operation that searches the pull log.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    operation::operation,
+    shape::shapes,
+    validate::{self, Checked, InvalidParameter},
+};
+
+const PAGE_MAX: i64 = 1000;
+
+operation!(
+    /// Lists the pulls that all nodes have served, newest first. A page may be short or empty although more follow.
+    Flotilla::ListPulls(ListPullsInput) -> ListPullsOutput, check = check_list
+);
+
+shapes! {
+    ListPullsInput {
+        + repository_name: String,
+        + /// Only repositories whose name begins with these whole path segments.
+        prefix: String,
+        + /// Only pulls that named this tag, whichever image it meant then.
+        image_tag: String,
+        + /// Only pulls of this manifest, and of the indexes that list it.
+        image_digest: String,
+        + /// Only pulls whose principal contains this text.
+        principal: String,
+        + /// Only pulls from this address or network, such as `10.1.0.0/16`.
+        source_ip: String,
+        + /// Only pulls from this time on, in seconds since the Unix epoch.
+        since: f64,
+        + /// Only pulls before this time, in seconds since the Unix epoch.
+        until: f64,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    ListPullsOutput {
+        pulls: Vec<PullRecord>,
+        /// The reasons for which this page may lack pulls.
+        gaps: Vec<PullGap>,
+        + next_token: String,
+    }
+
+    PullRecord {
+        /// The time of the first request. The same client's repeats within ten seconds share the record.
+        time: f64,
+        principal: String,
+        + source_ip: String,
+        repository_name: String,
+        + /// Absent if the client named only the digest.
+        image_tag: String,
+        image_digest: String,
+        /// Whether the manifest is an index. The pull of its platform's image is a record of its own.
+        is_index: bool,
+        /// The number of times that the client received the manifest.
+        downloads: u64,
+        /// The number of times that the client only asked for the digest, as it does for an image that it has.
+        checks: u64,
+        node_name: String,
+    }
+
+    PullGap {
+        reason: PullGapReason,
+        node_names: Vec<String>,
+        + /// For `DROPPED` and `DELETED`, the time up to which pulls are missing.
+        until: f64,
+        /// The same in a sentence.
+        message: String,
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum PullGapReason {
+    /// The node runs a release without a pull log.
+    OlderRelease,
+    /// The node's configuration turns the log off.
+    Disabled,
+    /// The node could not write some records, because its disk was full or too slow.
+    Dropped,
+    /// The node has deleted its oldest records to make room.
+    Deleted,
+    /// The node did not answer, or could not read its log.
+    #[default]
+    #[serde(other)]
+    NoAnswer,
+}
+
+fn check_list(input: &ListPullsInput) -> Checked {
+    if let Some(name) = &input.repository_name {
+        validate::repository_name("repositoryName", name)?;
+    }
+    let texts = [
+        ("prefix", &input.prefix),
+        ("imageTag", &input.image_tag),
+        ("imageDigest", &input.image_digest),
+        ("principal", &input.principal),
+        ("sourceIp", &input.source_ip),
+        ("nextToken", &input.next_token),
+    ];
+    for (member, text) in texts {
+        if let Some(text) = text {
+            validate::length(member, text, 1, 2048)?;
+        }
+    }
+    for (member, at) in [("since", input.since), ("until", input.until)] {
+        if at.is_some_and(|at| !(0.0..1e11).contains(&at)) {
+            return Err(InvalidParameter::new(member, "must be seconds since 1970"));
+        }
+    }
+    if input.since.zip(input.until).is_some_and(|(since, until)| until < since) {
+        return Err(InvalidParameter::new("until", "must not be earlier than since"));
+    }
+    validate::max_results(input.max_results, PAGE_MAX)
+}

@@ -1,0 +1,128 @@
+//! The pull log: of all repositories that the user may see, of one repository, or of one image.
+
+use flotilla_base::Timestamp;
+
+use super::{image, prelude::*, repositories};
+use crate::format::principal_name;
+
+const LEGEND: &str = "Newest first. One row counts a client's repeats within ten seconds. A check asks only for the \
+                     digest, as a client does that already has the image.";
+
+pub(crate) async fn list(cx: &Context<'_>) -> Reply {
+    let input = match typed(cx, "repository") {
+        Some(prefix) if prefix.ends_with('/') => ListPullsInput { prefix: Some(prefix), ..Default::default() },
+        repository_name => ListPullsInput { repository_name, ..Default::default() },
+    };
+    let fields = vec![Field::text("repository", "Repository or prefix/"), Field::text("image", "Tag or digest")];
+    Ok(search(cx, Page::new("Pulls"), fields, with_image(cx, input)).await.into())
+}
+
+pub(crate) async fn of_repository(cx: &Context<'_>) -> Reply {
+    let name = cx.query.get("name");
+    let input = ListPullsInput { repository_name: Some(name.to_owned()), ..Default::default() };
+    let fields = vec![Field::new("name", "", Control::Hidden), Field::text("image", "Tag or digest")];
+    Ok(search(cx, repositories::repository_page(cx, name), fields, with_image(cx, input)).await.into())
+}
+
+pub(crate) async fn of_image(cx: &Context<'_>) -> Reply {
+    let image = image::describe(cx).await?;
+    let input = ListPullsInput {
+        repository_name: Some(image.repository_name.clone()),
+        image_digest: Some(image.image_digest.clone()),
+        ..Default::default()
+    };
+    let digest = Field::new("digest", "", Control::Hidden).value(&image.image_digest);
+    let fields = vec![Field::new("name", "", Control::Hidden), digest];
+    Ok(search(cx, image::image_page(cx, &image), fields, input).await.into())
+}
+
+fn with_image(cx: &Context<'_>, input: ListPullsInput) -> ListPullsInput {
+    match typed(cx, "image") {
+        Some(digest) if digest.contains(':') => ListPullsInput { image_digest: Some(digest), ..input },
+        image_tag => ListPullsInput { image_tag, ..input },
+    }
+}
+
+fn typed(cx: &Context<'_>, field: &str) -> Option<String> {
+    Some(cx.query.get(field).trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// Adds the filter and the matching pulls to `page`. `fields` and `input` select the images.
+async fn search(cx: &Context<'_>, page: Page, mut fields: Vec<Field>, input: ListPullsInput) -> Page {
+    fields.extend([
+        Field::text("principal", "Principal"),
+        Field::text("address", "Address or network"),
+        Field::text("since", "Since (UTC)").placeholder("YYYY-MM-DD HH:MM"),
+        Field::text("until", "Before (UTC)").placeholder("YYYY-MM-DD HH:MM"),
+    ]);
+    let page = page.add(filter(cx, fields, "Filter"));
+    let found = match find(cx, input).await {
+        Ok(found) => found,
+        Err(error) => return page.failed(&error),
+    };
+    let none = match (&found.next_token, found.gaps.is_empty()) {
+        (Some(_), _) => "No pull matches so far. The next page searches older records.",
+        (None, false) => "No pull matches among the records that could be searched.",
+        (None, true) => "No recorded pull matches.",
+    };
+    let headings = ["Time (UTC)", "Principal", "From", "Image", "Digest", "Requests"];
+    found
+        .gaps
+        .iter()
+        .fold(page, |page, gap| page.add(notice(Tone::Warning, sentence(&gap.message))))
+        .add(card("", None, table(headings, found.pulls.iter().map(row), none)))
+        .add((!found.pulls.is_empty()).then(|| paragraph(LEGEND)))
+        .add(pager(cx, found.next_token.as_deref()))
+}
+
+async fn find(cx: &Context<'_>, input: ListPullsInput) -> Result<ListPullsOutput, ApiError> {
+    let input = ListPullsInput {
+        principal: typed(cx, "principal"),
+        source_ip: typed(cx, "address"),
+        since: typed(cx, "since").as_deref().map(seconds).transpose()?,
+        until: typed(cx, "until").as_deref().map(seconds).transpose()?,
+        next_token: cx.query.optional("after"),
+        max_results: Some(PAGE_SIZE),
+        ..input
+    };
+    cx.call::<ListPulls>(&input).await
+}
+
+/// Reads a time as the table shows it, of which the seconds or the whole time of day may be left out.
+fn seconds(text: &str) -> Result<f64, ApiError> {
+    let time =
+        ["", "Z", ":00Z", " 00:00:00Z"].iter().find_map(|rest| Timestamp::from_rfc3339(&format!("{text}{rest}")));
+    time.map(Timestamp::seconds).ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::INVALID_PARAMETER,
+            format!("'{text}' is not a time. Write 2027-01-31 or 2027-01-31 12:00."),
+        )
+    })
+}
+
+fn row(pull: &PullRecord) -> [Html; 6] {
+    let (name, digest) = (&pull.repository_name, &pull.image_digest);
+    let tag = pull.image_tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
+    let requests = [(pull.downloads, "download"), (pull.checks, "check")].into_iter().filter(|(times, _)| *times > 0);
+    [
+        exact_time(Timestamp((pull.time * 1000.0) as u64)),
+        text(principal_name(&pull.principal)),
+        text(pull.source_ip.as_deref().unwrap_or_default()) + detail(format!("on {}", pull.node_name)),
+        link(format!("{name}{tag}"), &repository_url("/pulls", name)),
+        digest_link(digest, &image_url("", name, digest)) + pull.is_index.then(|| detail("Image index")),
+        text(requests.map(|(times, noun)| count(times, noun)).collect::<Vec<_>>().join(", ")),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_may_lack_its_end() {
+        for text in ["1970-01-02", "1970-01-02 00:00", "1970-01-02 00:00:00", "1970-01-02T01:00:00+01:00"] {
+            assert_eq!(seconds(text).ok(), Some(86_400.0), "{text}");
+        }
+        assert!(seconds("yesterday").is_err_and(|error| error.message.contains("'yesterday' is not a time")));
+    }
+}

@@ -1,0 +1,168 @@
+//! The pull log. It records who pulled which image, as JSON lines in this node's data folder and outside Raft. Any node
+//! can search the logs of all nodes.
+//!
+//! A pull only updates a [`Buffer`] in memory. A task moves the buffer to the [`Files`] every [`WINDOW`], earlier when
+//! it fills up, and before each search. If the disk is full or too slow, records are dropped, and searches say so.
+
+mod buffer;
+mod files;
+mod filter;
+mod line;
+mod metrics;
+mod scan;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::{Digest, Name, Tag};
+use flotilla_peer::{Health, Peers, Router};
+use flotilla_runtime::{Host, Published};
+use flotilla_state::View;
+use prometheus_client::registry::Registry;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard, Semaphore};
+
+use self::{
+    buffer::{Added, Buffer, Lane},
+    files::Files,
+    metrics::Metrics,
+    search::SearchPullLog,
+};
+pub use self::{
+    filter::{LIST_PULLS, PullQuery},
+    search::PullPage,
+};
+use crate::{Access, Parts, Permit};
+
+/// The longest time for which a record stays in memory, where it absorbs the repeats of its pull.
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// Maximum number of searches that read this node's files at one time. Further ones wait.
+const MAX_SEARCHES: usize = 2;
+
+/// The `[pull_log]` section of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PullLogConfig {
+    /// Maximum size of the pull log on this node. Zero turns the log off. Default: 256 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
+    pub max_bytes: ByteLen,
+}
+
+impl Default for PullLogConfig {
+    fn default() -> Self {
+        Self { max_bytes: ByteLen::mib(256) }
+    }
+}
+
+/// A request for a manifest that this node has answered.
+#[derive(Clone, Copy, Debug)]
+pub struct ServedPull<'a> {
+    pub repository: &'a Name,
+    pub tag: Option<&'a Tag>,
+    pub digest: &'a Digest,
+    pub is_index: bool,
+    /// Whether the client received the manifest, and not only its digest.
+    pub is_download: bool,
+}
+
+pub struct PullLog {
+    node: NodeId,
+    name: String,
+    host: Host,
+    view: Published<View>,
+    peers: Peers,
+    health: Published<Health>,
+    access: Arc<Access>,
+    buffer: Arc<Buffer>,
+    /// The files, or `None` if the log is turned off. The lock is held from taking records until they are written, so
+    /// that they stay in order.
+    files: Option<Arc<Mutex<Files>>>,
+    wake: Notify,
+    searches: Arc<Semaphore>,
+    metrics: Metrics,
+}
+
+impl PullLog {
+    /// Starts the log with its files in `dir`. Without a `dir`, nothing is recorded.
+    pub(crate) fn start(
+        parts: &Parts,
+        access: Arc<Access>,
+        config: &PullLogConfig,
+        dir: Option<PathBuf>,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let metrics = Metrics::register(registry);
+        let files = dir.filter(|_| config.max_bytes.0 > 0);
+        let files = files.map(|dir| Files::new(parts.host.disk.clone(), dir, config.max_bytes, metrics.clone()));
+        let log = Arc::new(Self {
+            node: parts.node.node,
+            name: parts.node.name.clone(),
+            host: parts.host.clone(),
+            view: parts.view.clone(),
+            peers: parts.peers.clone(),
+            health: parts.health.clone(),
+            access,
+            buffer: Arc::new(Buffer::new(parts.host.clock.clone())),
+            files: files.map(|files| Arc::new(Mutex::new(files))),
+            wake: Notify::new(),
+            searches: Arc::new(Semaphore::new(MAX_SEARCHES)),
+            metrics,
+        });
+        if log.files.is_some() {
+            let writer = log.clone();
+            log.host.tasks.spawn("pull log", async move { writer.run_writer().await });
+        }
+        log
+    }
+
+    pub(crate) fn mount(self: &Arc<Self>, router: Router) -> Router {
+        router.mount::<SearchPullLog>(self)
+    }
+
+    /// Records a pull. This runs for every manifest request, so it neither waits nor formats anything.
+    pub fn record(&self, permit: Permit<'_>, pull: ServedPull<'_>) {
+        if self.files.is_none() {
+            return;
+        }
+        match self.buffer.add(permit.caller(), pull) {
+            Added::Kept => {}
+            Added::FilledBatch => self.wake.notify_one(),
+            Added::Dropped => drop(self.metrics.dropped.inc()),
+        }
+    }
+
+    async fn run_writer(&self) {
+        let drain = self.host.tasks.drain();
+        let mut window = tokio::time::interval_at(tokio::time::Instant::now() + WINDOW, WINDOW);
+        window.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            // The listeners close before the tasks are asked to finish, so the last round misses no pull.
+            let (is_last, at_least) = tokio::select! {
+                () = drain.begun() => (true, 0),
+                () = self.wake.notified() => (false, buffer::BATCH_RECORDS),
+                _ = window.tick() => (false, 0),
+            };
+            self.flush(at_least).await;
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    /// Writes each lane that has `at_least` records, and returns the files, still locked. Cancel safe.
+    async fn flush(&self, at_least: usize) -> Option<OwnedMutexGuard<Files>> {
+        let (mut files, buffer) = (self.files.clone()?.lock_owned().await, self.buffer.clone());
+        let write = move || {
+            for lane in Lane::ALL {
+                files.write(lane, &buffer.take(lane, at_least));
+            }
+            files.note_drops(buffer.take_drops());
+            files
+        };
+        Some(self.host.blocking.run(write).await)
+    }
+}

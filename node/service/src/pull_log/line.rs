@@ -1,0 +1,84 @@
+//! The form of a record on disk and between nodes: one line of JSON. Other releases read these lines, so members may
+//! only be added.
+
+use std::{borrow::Cow, io::Write, net::IpAddr};
+
+use flotilla_aws::flotilla::PullRecord;
+use flotilla_base::Timestamp;
+use serde::Deserialize;
+
+use super::buffer::Record;
+
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct Line<'a> {
+    /// Milliseconds since the Unix epoch.
+    pub time: Timestamp,
+    pub number: u64,
+    #[serde(borrow)]
+    pub principal: Cow<'a, str>,
+    pub address: Option<IpAddr>,
+    pub repository: &'a str,
+    #[serde(borrow)]
+    pub tag: Option<&'a str>,
+    pub digest: &'a str,
+    #[serde(default)]
+    pub index: bool,
+    pub downloads: u64,
+    pub checks: u64,
+}
+
+impl<'a> Line<'a> {
+    pub(super) fn read(line: &'a str) -> Option<Self> {
+        serde_json::from_str(line).ok()
+    }
+
+    /// Returns a line's time without parsing the rest.
+    pub(super) fn time_of(line: &str) -> Option<Timestamp> {
+        let rest = line.strip_prefix(r#"{"time":"#)?;
+        rest[..rest.bytes().position(|byte| byte == b',')?].parse().ok().map(Timestamp)
+    }
+
+    pub(super) fn into_shape(self, node: &str) -> PullRecord {
+        PullRecord {
+            time: self.time.seconds(),
+            principal: self.principal.into_owned(),
+            source_ip: self.address.map(|address| address.to_string()),
+            repository_name: self.repository.to_owned(),
+            image_tag: self.tag.map(str::to_owned),
+            image_digest: self.digest.to_owned(),
+            is_index: self.index,
+            downloads: self.downloads,
+            checks: self.checks,
+            node_name: node.to_owned(),
+        }
+    }
+}
+
+/// Appends the record's line to `text`. The line is put together by hand, because it may be written for every request,
+/// and only the principal can need escaping.
+pub(super) fn write(text: &mut Vec<u8>, record: &Record) -> std::io::Result<()> {
+    text.extend_from_slice(br#"{"time":"#);
+    serde_json::to_writer(&mut *text, &record.time.0)?;
+    text.extend_from_slice(br#","number":"#);
+    serde_json::to_writer(&mut *text, &record.number)?;
+    text.extend_from_slice(br#","principal":"#);
+    serde_json::to_writer(&mut *text, &record.principal)?;
+    text.extend_from_slice(br#","address":"#);
+    serde_json::to_writer(&mut *text, &record.address)?;
+    text.extend_from_slice(br#","repository":""#);
+    text.extend_from_slice(record.repository.as_str().as_bytes());
+    if let Some(tag) = &record.tag {
+        text.extend_from_slice(br#"","tag":""#);
+        text.extend_from_slice(tag.as_str().as_bytes());
+    }
+    write!(text, r#"","digest":"{}""#, record.digest)?;
+    if record.is_index {
+        text.extend_from_slice(br#","index":true"#);
+    }
+    text.extend_from_slice(br#","downloads":"#);
+    serde_json::to_writer(&mut *text, &record.downloads)?;
+    text.extend_from_slice(br#","checks":"#);
+    serde_json::to_writer(&mut *text, &record.checks)?;
+    text.extend_from_slice(b"}\n");
+    Ok(())
+}

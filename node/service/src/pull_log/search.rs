@@ -1,0 +1,175 @@
+//! Searches the pull logs of all nodes, and says what the result lacks.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use flotilla_aws::flotilla::{PullGap, PullGapReason, PullRecord};
+use flotilla_base::Timestamp;
+use flotilla_oci::Name;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_registry::access::Resource;
+use flotilla_runtime::ByteStream;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    LIST_PULLS, PullLog, PullQuery,
+    filter::{Filter, Reader},
+    line::Line,
+    scan::{Coverage, scan},
+};
+use crate::{
+    LogPosition, Permit,
+    log_search::{Answered, Unanswered, ask_nodes},
+};
+
+/// A node returns what it has found when it has searched for this long.
+const TIME_PER_CALL: Duration = Duration::from_secs(2);
+
+/// How long a search may take on one node, including the waits for its turn and for the disk.
+const NODE_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PullPage {
+    /// The matching records, newest first.
+    pub pulls: Vec<PullRecord>,
+    pub gaps: Vec<PullGap>,
+    /// The position from which the search continues, if more may follow.
+    pub next: Option<LogPosition>,
+}
+
+/// Peer request for the matching lines of a node's pull log. The lines are sent in the response body. The node first
+/// catches up with the caller, so that it applies the same policies.
+pub(super) struct SearchPullLog;
+
+impl Protocol for SearchPullLog {
+    const KIND: Kind = Kind(0x0340);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(10);
+    type Request = Search;
+    type Response = Coverage;
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Search {
+    query: PullQuery,
+    reader: Reader,
+}
+
+impl Serve<SearchPullLog> for PullLog {
+    async fn serve(self: Arc<Self>, _: Peer, search: Search, _: ByteStream) -> Result<Answer<Coverage>, Fault> {
+        let (head, lines) = self.search(search).await.map_err(|error| Fault::failed(&error))?;
+        Ok(Answer { head, body: lines.into() })
+    }
+}
+
+impl PullLog {
+    /// Returns at most `query.limit` matching records from all nodes. Leaves out the repositories whose pulls the
+    /// caller may not list.
+    pub async fn list(&self, permit: Permit<'_>, query: PullQuery) -> PullPage {
+        let search = Search { query, reader: Reader::of(permit.caller()) };
+        let others: Vec<_> = {
+            let view = self.view.load();
+            let others = view.cluster.present().filter(|node| node.id() != self.node);
+            others.map(|node| (node.id(), node.record.name.clone())).collect()
+        };
+        let health = self.health.load();
+        let asked = ask_nodes::<SearchPullLog>(&self.peers, &health, others, &search);
+        let (own, mut answers) = tokio::join!(self.search(search.clone()), asked);
+        answers.push((self.name.clone(), own.map_err(|_| Unanswered::Failed)));
+        merge(&answers, &search.query)
+    }
+
+    /// Searches this node's log, including the records that were still in memory.
+    async fn search(&self, search: Search) -> io::Result<(Coverage, Bytes)> {
+        let found = timeout(NODE_TIMEOUT, self.search_in_turn(search)).await;
+        let found = found.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        found.inspect_err(|error| tracing::warn!(%error, "failed to search the pull log"))
+    }
+
+    async fn search_in_turn(&self, Search { query, reader }: Search) -> io::Result<(Coverage, Bytes)> {
+        let turn = self.searches.clone().acquire_owned().await.map_err(io::Error::other)?;
+        let Some(mut files) = self.flush(0).await else {
+            return Ok((Coverage { is_disabled: true, ..Coverage::default() }, Bytes::new()));
+        };
+        let (node, view, access) = (self.name.clone(), self.view.load(), self.access.clone());
+        let deadline = Instant::now() + TIME_PER_CALL;
+        let search = move || {
+            // The turn ends with the work, even if the caller has given up before.
+            let (_turn, snapshot, caller) = (turn, files.snapshot()?, reader.into_caller());
+            drop(files);
+            let visible =
+                access.visibility(Permit { caller: &caller, action: LIST_PULLS }).map_err(io::Error::other)?;
+            let may_see = |name: &Name| {
+                access.would_allow(&caller, LIST_PULLS, &Resource::Repository(name.clone())) && visible.shows(name)
+            };
+            let mut filter = Filter::new(&query, &view, &may_see);
+            let (coverage, lines) = scan(&snapshot, &node, &query, &mut filter, &|| Instant::now() > deadline)?;
+            Ok((coverage, Bytes::from(lines)))
+        };
+        self.host.blocking.run(search).await
+    }
+}
+
+/// Makes one page of the nodes' answers.
+pub(super) fn merge(answers: &[(String, Answered<Coverage>)], query: &PullQuery) -> PullPage {
+    let answered = || answers.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().ok()?)));
+    // The page must end where the slowest node has stopped reading. The empty name sorts before that of every node.
+    let unread_until = answered().filter_map(|(_, (coverage, _))| coverage.unread_until).max();
+    let mut next = unread_until.map(|time| LogPosition { time: Timestamp(time.0 + 1), node: String::new(), number: 0 });
+    let mut found = BTreeMap::new();
+    for (node, (_, lines)) in answered() {
+        let lines = str::from_utf8(lines).unwrap_or_default().lines().filter_map(Line::read);
+        for line in lines.filter(|line| Some(line.time) > unread_until) {
+            found.insert(LogPosition { time: line.time, node: node.clone(), number: line.number }, line);
+            if found.len() > usize::from(query.limit) {
+                found.pop_first();
+                next = found.first_key_value().map(|(position, _)| position.clone());
+            }
+        }
+    }
+    let page_start = next.as_ref().map_or(query.period().0, |next| next.time);
+    let pulls = found.into_iter().rev().map(|(position, line)| line.into_shape(&position.node)).collect();
+    PullPage { pulls, gaps: gaps(answers, page_start), next }
+}
+
+/// Returns the gaps in the time from `page_start` on, with the nodes that share a reason in one entry.
+fn gaps(answers: &[(String, Answered<Coverage>)], page_start: Timestamp) -> Vec<PullGap> {
+    let mut gaps: BTreeMap<PullGapReason, (Vec<String>, Option<Timestamp>)> = BTreeMap::new();
+    for (node, answer) in answers {
+        let mut add = |reason, until: Option<Timestamp>| {
+            if until.is_none_or(|until| until >= page_start) {
+                let (nodes, latest) = gaps.entry(reason).or_default();
+                nodes.push(node.clone());
+                *latest = until.max(*latest);
+            }
+        };
+        match answer {
+            Err(Unanswered::Failed) => add(PullGapReason::NoAnswer, None),
+            Err(Unanswered::OlderRelease) => add(PullGapReason::OlderRelease, None),
+            Ok((coverage, _)) if coverage.is_disabled => add(PullGapReason::Disabled, None),
+            Ok((coverage, _)) => {
+                coverage.dropped_until.into_iter().for_each(|until| add(PullGapReason::Dropped, Some(until)));
+                coverage.deleted_until.into_iter().for_each(|until| add(PullGapReason::Deleted, Some(until)));
+            }
+        }
+    }
+    gaps.into_iter().map(|(reason, (nodes, until))| gap(reason, nodes, until)).collect()
+}
+
+fn gap(reason: PullGapReason, mut node_names: Vec<String>, until: Option<Timestamp>) -> PullGap {
+    node_names.sort_unstable();
+    let cause = match reason {
+        PullGapReason::NoAnswer => "no answer",
+        PullGapReason::OlderRelease => "an older release keeps no pull log",
+        PullGapReason::Disabled => "pull_log.max_bytes is 0",
+        PullGapReason::Dropped => "the disk was full or too slow",
+        PullGapReason::Deleted => "the oldest records were deleted to make room",
+    };
+    let nodes = node_names.join(", ");
+    let message = match until {
+        Some(until) => format!("pulls through {nodes} up to {} may be missing: {cause}", until.to_rfc3339()),
+        None => format!("the pulls through {nodes} are missing: {cause}"),
+    };
+    PullGap { reason, node_names, until: until.map(Timestamp::seconds), message }
+}
