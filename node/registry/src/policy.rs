@@ -19,6 +19,7 @@ pub mod managed;
 mod pattern;
 mod policies;
 mod policy_set;
+mod reach;
 mod request;
 mod statement;
 #[cfg(test)]

@@ -25,6 +25,26 @@ impl Prefix {
         }
     }
 
+    /// Returns the prefixes that cover `name`, beginning with `ROOT`.
+    pub fn above(name: &Name) -> Vec<Self> {
+        let mut prefixes: Vec<Self> = name.parents().map(Self::Below).chain([Self::Root]).collect();
+        prefixes.reverse();
+        prefixes
+    }
+
+    /// Returns the text with which all covered names begin, such as `prod/`.
+    pub fn beginning(&self) -> String {
+        match self {
+            Self::Root => String::new(),
+            Self::Below(prefix) => format!("{prefix}/"),
+        }
+    }
+
+    /// Returns `ROOT`, or the prefix with its slash, which tells it from a repository.
+    pub fn label(&self) -> String {
+        if *self == Self::Root { self.to_string() } else { self.beginning() }
+    }
+
     /// Returns the prefix's rank among matching prefixes: longer ones win, and `ROOT` comes last.
     pub fn precedence(&self) -> usize {
         match self {

@@ -1,6 +1,43 @@
-//! The limits that operators can set. Each has a default.
+//! The limits that operators can set. Each count has a default limit, while bytes have none.
 
-use crate::document::{Documents, Quotas};
+use std::fmt;
+
+use flotilla_base::ByteLen;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Prefix,
+    document::{Documents, Quotas},
+};
+
+/// The most bytes that the pushed images below a prefix may have. A blob counts once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ByteLimit {
+    pub prefix: Prefix,
+    pub limit: ByteLen,
+}
+
+/// A push that would exceed a [`ByteLimit`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverLimit {
+    pub prefix: Prefix,
+    pub used: ByteLen,
+    /// The bytes that are new to the prefix, as far as they are known.
+    pub added: ByteLen,
+    pub limit: ByteLen,
+}
+
+impl fmt::Display for OverLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { used, added, limit, .. }, prefix) = (self, self.prefix.label());
+        write!(
+            f,
+            "the quota of {prefix} would be exceeded: {used} of {limit} are used, and this needs at least {added} \
+             more. Delete images there, or ask an administrator to raise the limit: \
+             flotilla quota set --prefix {prefix} bytes SIZE"
+        )
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {

@@ -18,6 +18,7 @@ mod error;
 mod forward;
 mod manifest;
 mod owner;
+mod quota;
 mod repository;
 mod second_copy;
 #[cfg(test)]
@@ -172,7 +173,7 @@ impl Push {
         repository::check_rule(&self.view.load(), repository)?;
         self.servable.check_key(repository).await?;
         let step = UploadStep::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
-        self.send(&upload, step, body).await
+        self.send_within_limits(repository, &upload, step, body).await
     }
 
     /// Adds a blob of the repository `from` to `repository`, without an upload. The caller must be allowed to read the

@@ -22,7 +22,32 @@ pub const HOUR_MS: u64 = 3_600_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullCounts(Vec<(u64, u64)>);
 
+/// The number of pulls on each day that had any, for the summaries in memory. Days are counted from 1970, in UTC.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DailyPulls(Box<[(u32, u32)]>);
+
+impl DailyPulls {
+    /// Returns the number of pulls today and in the 29 days before.
+    pub fn recent(&self, now: Timestamp) -> u64 {
+        let is_recent = |day: u32| u64::from(day) * 24 + PULL_COUNT_HOURS > now.0 / HOUR_MS;
+        self.0.iter().filter(|(day, _)| is_recent(*day)).map(|(_, pulls)| u64::from(*pulls)).sum()
+    }
+}
+
 impl PullCounts {
+    pub(crate) fn by_day(&self) -> DailyPulls {
+        let (mut days, mut hour) = (Vec::<(u32, u32)>::new(), 0u64);
+        for (gap, count) in &self.0 {
+            hour = hour.saturating_add(*gap);
+            let [day, count] = [hour / 24, *count].map(|number| u32::try_from(number).unwrap_or(u32::MAX));
+            match days.last_mut() {
+                Some((last, pulls)) if *last == day => *pulls = pulls.saturating_add(count),
+                _ => days.push((day, count)),
+            }
+        }
+        DailyPulls(days.into())
+    }
+
     /// Returns the counts of the last 30 days by hour.
     pub fn by_hour(&self, now: Timestamp) -> BTreeMap<u64, u64> {
         let mut hour = 0u64;
@@ -75,6 +100,9 @@ mod tests {
         }
         let by_hour = counts.by_hour(Timestamp(last * HOUR_MS));
         assert_eq!(by_hour, (last - PULL_COUNT_HOURS..=last).map(|hour| (hour, 120)).collect());
+        let (daily, today) = (counts.by_day(), last % 24 + 1);
+        assert_eq!(daily.recent(Timestamp(last * HOUR_MS)), (29 * 24 + today) * 120);
+        assert_eq!(daily.recent(Timestamp((last + 29 * 24) * HOUR_MS)), today * 120);
         assert!(encode_row(&counts).len() < 1_500);
         assert!(counts.by_hour(Timestamp((last + PULL_COUNT_HOURS + 1) * HOUR_MS)).is_empty());
     }

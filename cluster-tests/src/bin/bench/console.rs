@@ -21,7 +21,7 @@ const SEVERITIES: [&str; 4] = ["CRITICAL", "HIGH", "MEDIUM", "LOW"];
 struct Console {
     node: Node,
     root: Client,
-    /// A user who may see only the first repository, so that a listing must examine all the others.
+    /// A user who may see only one repository, so that a listing must pass over all the others.
     member: Client,
 }
 
@@ -41,11 +41,16 @@ pub fn pages(flotilla: &Path, effort: Effort, table: &mut Table) {
     let of_image = format!("name={REPOSITORY}&digest={digest}");
     let filters = "severity=HIGH&q=package1&fixable=on";
     // Each expected text is one that the request does not contain, because a page that fails may repeat its request.
-    let pages: [(&str, String, &str); 13] = [
+    let pages: [(&str, String, &str); 18] = [
         ("overview", String::new(), "registry-1.docker.io"),
         ("repositories", "/repositories".into(), "filled/r"),
         ("search for one repository", format!("/repositories?q={last}"), &format!("filled/{last}")),
         ("repositories of a user who may see one", "/repositories".into(), REPOSITORY),
+        ("repositories by size", "/repositories?sort=size".into(), REPOSITORY),
+        ("repositories by pulls", "/repositories?sort=pulls".into(), &format!("filled/{last}")),
+        ("repositories by worst finding", "/repositories?sort=worst-finding".into(), "Critical"),
+        ("repositories by size, of a user who may see one", "/repositories?sort=size".into(), REPOSITORY),
+        ("usage of prefixes", "/repositories/usage".into(), "All repositories</a></div>"),
         ("repository", format!("/repository?name={REPOSITORY}"), &digest[7..19]),
         ("image", format!("/image?{of_image}"), &image.blobs[1].digest()[7..19]),
         ("findings of an image", format!("/image/findings?{of_image}"), &id(0)),
@@ -89,7 +94,8 @@ impl Console {
         assert_eq!(node.cluster.aws(0).flotilla("ListFindings", &input)["matching"], findings);
         let member = create_member(&node);
         assert!(node.cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
-        filling::repositories(node.cluster.node(0).folder(), repositories);
+        filling::repositories(node.cluster.node(0).folder(), repositories.clone());
+        filling::pulls(node.cluster.node(0).folder(), repositories);
         node.cluster.restart(0);
         let root = node.cluster.aws(0);
         let member = Aws { access_key_id: member.0, secret: member.1, ..node.cluster.aws(0) };

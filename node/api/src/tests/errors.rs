@@ -118,7 +118,7 @@ impl ErrorRecorder<'_> {
     }
 
     async fn quota(&self, name: &str) {
-        self.world.call::<PutQuota>(&PutQuotaInput { name: name.into(), value: Some(1) }).await.unwrap();
+        self.world.call::<PutQuota>(&PutQuotaInput { name: name.into(), value: Some(1), prefix: None }).await.unwrap();
     }
 
     async fn provoke_layer_errors(&mut self) {

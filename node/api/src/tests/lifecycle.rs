@@ -143,7 +143,7 @@ async fn the_job_applies_policies_that_came_from_templates() {
 #[tokio::test]
 async fn the_quota_limits_the_number_of_rules_in_a_policy() {
     let world = with_images().await;
-    let quota = PutQuotaInput { name: "lifecycle-rules".into(), value: Some(1) };
+    let quota = PutQuotaInput { name: "lifecycle-rules".into(), value: Some(1), prefix: None };
     world.call::<PutQuota>(&quota).await.unwrap();
     let rule = |priority: u32| {
         format!(

@@ -72,7 +72,7 @@ async fn a_truncated_chunk_is_kept_but_overlapping_chunks_and_truncated_manifest
 #[tokio::test]
 async fn a_push_over_the_quota_is_denied_and_existing_images_stay() {
     let world = World::for_pushes().await;
-    let quota = PutQuotaInput { name: "images-per-repository".into(), value: Some(1) };
+    let quota = PutQuotaInput { name: "images-per-repository".into(), value: Some(1), prefix: None };
     world.call::<PutQuota>(&quota).await.unwrap();
     world.push_blob("own/app", b"{}").await;
     let [held, other] = ["1", "2"].map(|n| manifest(&[b"{}"], json!({ "annotations": { "n": n } })));

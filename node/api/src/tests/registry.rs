@@ -292,7 +292,7 @@ async fn retried_exclusion_changes_succeed() {
 #[tokio::test]
 async fn quotas_are_set_and_enforced() {
     let world = World::new(false).await;
-    let put = |name: &str, value| PutQuotaInput { name: name.into(), value };
+    let put = |name: &str, value| PutQuotaInput { name: name.into(), value, prefix: None };
     assert_eq!(failure::<PutQuota>(&world, &put("nonsense", Some(1))).await.code, "InvalidParameterException");
     assert_eq!(failure::<PutQuota>(&world, &put("templates", Some(0))).await.code, "InvalidParameterException");
     world.call::<PutQuota>(&put("repositories", Some(1))).await.unwrap();

@@ -40,11 +40,15 @@ shapes! {
     PutQuotaInput {
         name: String,
         + value: u64,
+        + /// The prefix to which the quota `bytes` applies, such as `team/`. The other quotas have none.
+        prefix: String,
     }
 
     PutQuotaOutput {
         name: String,
+        /// For the quota `bytes`, 0 means that there is no limit.
         value: u64,
+        + prefix: String,
     }
 }
 

@@ -1,22 +1,22 @@
 use clap::Subcommand;
 use flotilla_aws::{
     ecr::{
-        CreateRepository, CreateRepositoryInput, DeleteRepository, DeleteRepositoryInput, DescribeRepositories,
-        DescribeRepositoriesInput, Repository, setting,
+        CreateRepository, CreateRepositoryInput, DeleteRepository, DeleteRepositoryInput, DescribeRepositories, setting,
     },
     flotilla::{DescribeRepositorySettings, DescribeRepositorySettingsInput, RepositorySettings},
 };
 use flotilla_base::Timestamp;
-use serde::Serialize;
 use serde_json::Value;
 
 use super::{
     gate::{self, GateOptions},
+    repository_list::{self, ListOptions},
     setting_options::SettingOptions,
 };
 use crate::{
     error::CliError,
-    output::{age, facts, plain, table, yes_no},
+    in_use,
+    output::{age, facts, plain, yes_no},
     session::{Report, Session, paged},
 };
 
@@ -32,8 +32,8 @@ pub enum RepositoryCommand {
         #[command(flatten)]
         settings: SettingOptions,
     },
-    /// List the repositories
-    List,
+    /// List the repositories with their size, pulls and worst finding
+    List(ListOptions),
     /// Show the settings of a repository, and whether it is encrypted
     Show {
         /// Name of the repository
@@ -58,13 +58,18 @@ paged!(DescribeRepositorySettings, repository_settings);
 pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result<Report, CliError> {
     match command {
         RepositoryCommand::Create { name, settings } => create(name, settings, session).await,
-        RepositoryCommand::List => list(session).await,
+        RepositoryCommand::List(options) => repository_list::run(options, session).await,
         RepositoryCommand::Show { name } => show(name, session).await,
         RepositoryCommand::Gate(options) => gate::run(options, session).await,
         RepositoryCommand::Delete { name, force } => {
+            let uses = if force { in_use::first_uses(session, &name, &Default::default()).await } else { Vec::new() };
+            let warning = in_use::deletion_warning(&format!("an image of {name}"), &uses);
             let input = DeleteRepositoryInput { repository_name: name, registry_id: None, force };
             let output = session.call::<DeleteRepository>(&input).await?;
-            Ok(session.report(&output, || format!("deleted {}\n", plain(&output.repository.repository_name))))
+            let mut report =
+                session.report(&output, || format!("deleted {}\n", plain(&output.repository.repository_name)));
+            report.notes.extend(warning);
+            Ok(report)
         }
     }
 }
@@ -82,68 +87,6 @@ async fn create(name: String, options: SettingOptions, session: &Session) -> Res
     };
     let output = session.call::<CreateRepository>(&input).await?;
     Ok(session.report(&output, || format!("created {}\n", plain(&output.repository.repository_name))))
-}
-
-#[derive(Serialize)]
-struct Listing {
-    repositories: Vec<Listed>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Listed {
-    #[serde(flatten)]
-    repository: Repository,
-    /// Absent if the caller may not read it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    encrypted_with: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_problem: Option<String>,
-}
-
-async fn list(session: &Session) -> Result<Report, CliError> {
-    let settings = session.call_all::<DescribeRepositorySettings>(DescribeRepositorySettingsInput::default()).await;
-    let repositories = match settings {
-        // Robots, and users with only ECR's permissions, may list repositories but not their settings.
-        Err(error) if error.is_access_denied() => {
-            let output = session.call_all::<DescribeRepositories>(DescribeRepositoriesInput::default()).await?;
-            let listed = |repository| Listed { repository, encrypted_with: None, key_problem: None };
-            output.repositories.into_iter().map(listed).collect()
-        }
-        settings => {
-            let listed = |settings: RepositorySettings| Listed {
-                repository: settings.repository,
-                encrypted_with: settings.encrypted_with.or_else(|| Some("NONE".to_owned())),
-                key_problem: settings.key_problem,
-            };
-            settings?.repository_settings.into_iter().map(listed).collect()
-        }
-    };
-    let listing = Listing { repositories };
-    let row = |listed: &Listed| {
-        let repository = &listed.repository;
-        [
-            repository.repository_name.clone(),
-            repository.repository_uri.clone(),
-            repository.image_tag_mutability.clone(),
-            age(repository.created_at, session.now),
-            encryption_cell(listed),
-        ]
-    };
-    let header = ["REPOSITORY", "URI", "MUTABILITY", "AGE", "ENCRYPTION"];
-    Ok(session.report(&listing, || table(header, listing.repositories.iter().map(row))))
-}
-
-fn encryption_cell(listed: &Listed) -> String {
-    let kind = &listed.repository.encryption_configuration.encryption_type;
-    let unused = if kind.starts_with("KMS") { " (not with its KMS key)" } else { "" };
-    match listed.encrypted_with.as_deref() {
-        Some("KMS_KEY") if listed.key_problem.is_some() => format!("{kind} (key unusable)"),
-        Some("KMS_KEY") => kind.clone(),
-        Some("CLUSTER_KEY") => format!("AES256{unused}"),
-        Some("NONE") => format!("none{unused}"),
-        _ => "unknown".to_owned(),
-    }
 }
 
 async fn show(name: String, session: &Session) -> Result<Report, CliError> {
@@ -206,6 +149,9 @@ mod tests {
         run::tests::{calls, execute_line},
     };
 
+    /// The reply of a node that does not list figures.
+    const UNKNOWN: (u16, &str) = (400, r#"{"__type": "UnknownOperationException"}"#);
+
     /// The reply of a node that ignores `repositoryName`.
     fn settings() -> String {
         let repository = |name: &str, kind: &str, encrypted_with: Option<&str>| {
@@ -232,9 +178,11 @@ mod tests {
 
     #[tokio::test]
     async fn repositories_are_listed_with_their_real_encryption() {
-        let node = FakeNode::start(&[(200, &settings()), (200, &settings())]).await;
+        let node = FakeNode::start(&[UNKNOWN, (200, &settings()), UNKNOWN, (200, &settings())]).await;
+        let text = execute_line(&node, &["repository", "list"]).await.unwrap().text;
+        let figures_at = text.find("SIZE").unwrap();
         assert_eq!(
-            execute_line(&node, &["repository", "list"]).await.unwrap().text,
+            text.lines().map(|line| format!("{}\n", line[..figures_at].trim_end())).collect::<String>(),
             "REPOSITORY  URI        MUTABILITY  AGE  ENCRYPTION\n\
              plain       h/plain    MUTABLE     0s   none\n\
              aes         h/aes      MUTABLE     0s   AES256\n\
@@ -252,9 +200,9 @@ mod tests {
     #[tokio::test]
     async fn listing_needs_no_permission_for_the_settings() {
         let denied = (400, r#"{"__type": "AccessDeniedException", "message": "no"}"#);
-        let node = FakeNode::start(&[denied, (200, r#"{"repositories": [{"repositoryName": "ab"}]}"#)]).await;
+        let node = FakeNode::start(&[UNKNOWN, denied, (200, r#"{"repositories": [{"repositoryName": "ab"}]}"#)]).await;
         let text = execute_line(&node, &["repository", "list"]).await.unwrap().text;
-        assert!(text.contains("\nab ") && text.ends_with(" unknown\n"), "{text}");
+        assert!(text.contains("\nab ") && text.contains(" unknown "), "{text}");
     }
 
     #[tokio::test]
@@ -305,10 +253,12 @@ mod tests {
     #[tokio::test]
     async fn deletion_is_forced_only_with_the_flag() {
         let reply = r#"{"repository": {"repositoryName": "ab"}}"#;
-        let node = FakeNode::start(&[(200, reply), (200, reply)]).await;
+        let uses = r#"{"uses": [{"clusterName": "prod"}]}"#;
+        let node = FakeNode::start(&[(200, reply), (200, uses), (200, reply)]).await;
         assert_eq!(execute_line(&node, &["repository", "delete", "ab"]).await.unwrap().text, "deleted ab\n");
-        execute_line(&node, &["repository", "delete", "ab", "--force"]).await.unwrap();
-        let bodies: Vec<String> = calls(&node).into_iter().map(|(_, body)| body).collect();
+        let forced = execute_line(&node, &["repository", "delete", "ab", "--force"]).await.unwrap();
+        assert!(forced.notes[0].starts_with("warning: an image of ab is in use"), "{:?}", forced.notes);
+        let bodies: Vec<String> = calls(&node).into_iter().step_by(2).map(|(_, body)| body).collect();
         assert_eq!(bodies, [r#"{"repositoryName":"ab","force":false}"#, r#"{"repositoryName":"ab","force":true}"#]);
     }
 }

@@ -56,6 +56,10 @@ impl Policies {
         [(Arc::from(name), Arc::new(policy))].into_iter().collect()
     }
 
+    pub(super) fn statements(&self) -> impl Iterator<Item = &Statement> {
+        self.policies.iter().flat_map(|(_, policy)| policy.statements.iter())
+    }
+
     /// Returns the first statement that denies the request, if any.
     pub(super) fn find_deny(
         &self,

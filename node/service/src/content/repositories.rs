@@ -2,6 +2,7 @@
 
 mod largest;
 mod search;
+mod usage;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,17 +13,21 @@ use flotilla_registry::{
     repository::{Encryption, Mutability},
     template::Scenario,
 };
-use flotilla_runtime::{Blocking, Published};
+use flotilla_runtime::{Blocking, Clock, Published};
 use flotilla_state::{ImageDeletion, Op, Outcome, View};
 
-pub use self::largest::Largest;
+pub use self::{
+    largest::Largest,
+    search::{ListPosition, ListedRepository, RepositoryQuery, RepositorySort},
+    usage::PrefixUsage,
+};
 use crate::{Keys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
 
 /// Maximum number of images that one Raft command deletes. A command of this size takes a few milliseconds to apply.
 const DELETE_BATCH_SIZE: usize = 200;
 
-/// Maximum number of repositories examined for one page of a listing. Repositories that the caller may not see count
-/// too. A page can therefore be short although more pages follow.
+/// Maximum number of repositories that are read for one page of a listing, and turn out to be hidden from the caller. A
+/// page can therefore be short although more pages follow.
 const MAX_SCANNED: usize = 5_000;
 
 /// Maximum number of passes over a repository's images when deleting them all. Several passes may be needed, because an
@@ -32,6 +37,7 @@ const MAX_PASSES: usize = 8;
 
 pub struct Repositories {
     blocking: Blocking,
+    clock: Clock,
     view: Published<View>,
     policy: Arc<PolicyEngine>,
     keys: Arc<Keys>,
@@ -50,7 +56,8 @@ pub struct NewRepository {
 
 impl Repositories {
     pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, keys: Arc<Keys>, proposer: Proposer) -> Self {
-        Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, keys, proposer }
+        let (blocking, clock) = (parts.host.blocking, parts.host.clock.clone());
+        Self { blocking, clock, view: parts.view.clone(), policy, keys, proposer }
     }
 
     /// Creates a repository. The settings that the caller leaves out come from the template that covers its name and
@@ -97,30 +104,7 @@ impl Repositories {
         after: Option<&Name>,
         limit: usize,
     ) -> Result<(Vec<Repository>, Option<Name>), ServiceError> {
-        let authorizer = self.policy.authorizer(permit.caller())?;
-        let mut found = Vec::new();
-        let mut after = after.cloned();
-        let mut seen = 0;
-        while seen < MAX_SCANNED {
-            let wanted = if authorizer.sees_nearly_all() { limit.saturating_add(1) } else { MAX_SCANNED - seen };
-            let page = self.view.load().tables().repositories(after.as_ref(), wanted)?;
-            if page.is_empty() {
-                return Ok((found, None));
-            }
-            for repository in page {
-                if found.len() == limit {
-                    return Ok((found, after));
-                }
-                seen += 1;
-                after = Some(repository.name.clone());
-                if authorizer.can_see(&repository)? {
-                    found.push(repository);
-                }
-            }
-            // Let other requests run during a long scan.
-            tokio::task::yield_now().await;
-        }
-        Ok((found, after))
+        self.search(permit, "", after.cloned(), limit).await
     }
 
     /// Deletes a repository. With `force`, its images are deleted too.

@@ -33,10 +33,11 @@ impl Push {
         body: ByteStream,
     ) -> Result<ByteLen, ServiceError> {
         let (upload, _) = self.open(permit, repository, upload).await?;
-        if !matches!(step, UploadStep::Cancel) {
-            self.servable.check_key(repository).await?;
+        if matches!(step, UploadStep::Cancel) {
+            return self.send(&upload, step, body).await;
         }
-        self.send(&upload, step, body).await
+        self.servable.check_key(repository).await?;
+        self.send_within_limits(repository, &upload, step, body).await
     }
 
     /// Decodes an upload id. Returns the data in it, and the repository's *incarnation*. That number tells the

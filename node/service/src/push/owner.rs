@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::{
     PushError,
+    quota::check_layer,
     second_copy::{SEGMENT_BYTES, SecondCopies},
 };
 use crate::{Parts, ServiceError, proposer::Proposer};
@@ -53,6 +54,17 @@ pub(super) enum UploadStep {
     Part { from: u64 },
     Finish { from: Option<u64>, repository: Name, incarnation: u64, digest: Digest },
     Cancel,
+}
+
+impl UploadStep {
+    /// Returns the offset at which the client says that the body starts.
+    pub(super) fn offset(&self) -> Option<u64> {
+        match self {
+            Self::Append { from } | Self::Finish { from, .. } => *from,
+            Self::Part { from } => Some(*from),
+            Self::Cancel => None,
+        }
+    }
 }
 
 impl Protocol for Upload {
@@ -174,6 +186,13 @@ impl UploadOwner {
                 if self.parts.get(&session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
+                let fits = check_layer(&self.view, &self.proposer, &repository, (digest, upload.len())).await;
+                if let Err(ServiceError::Refused(refusal)) = fits {
+                    self.second_copies.forget(session);
+                    upload.cancel().await;
+                    return Err(PushError::Refused(refusal));
+                }
+                fits?;
                 let (size, second) = self.publish(session, upload, digest).await?;
                 self.link_with(second, &repository, incarnation, &digest, size, None).await?;
                 Ok(size)

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_base::Timestamp;
+use flotilla_base::{ByteLen, Timestamp};
 use flotilla_registry::{
-    Quota, Refusal,
+    ByteLimit, Prefix, Quota, Refusal,
     document::{Document, DocumentId, DocumentRecord, DocumentType, Quotas},
 };
 use flotilla_runtime::Published;
@@ -222,6 +222,29 @@ impl Configuration {
             Quotas { limits }
         })
         .await
+    }
+
+    /// Limits the bytes of the pushed images below a prefix. `None` removes the limit, if there is one.
+    ///
+    /// # Errors
+    /// `Invalid` if the limit is 0, and `Refused(TooEarly)` below level 14.
+    pub async fn put_byte_limit(
+        &self,
+        permit: Permit<'_>,
+        prefix: Prefix,
+        limit: Option<ByteLen>,
+    ) -> Result<(), ServiceError> {
+        match limit {
+            Some(ByteLen(0)) => {
+                let why = "must be at least 1 byte; leave it out to remove the limit".to_owned();
+                Err(ServiceError::Invalid { member: "value", why })
+            }
+            Some(limit) => self.put(permit, ByteLimit { prefix, limit }).await,
+            None => match self.delete::<ByteLimit>(permit, prefix.as_str()).await {
+                Err(ServiceError::Refused(Refusal::NoDocument(_))) => Ok(()),
+                deleted => deleted.map(drop),
+            },
+        }
     }
 }
 

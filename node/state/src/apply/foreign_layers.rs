@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use flotilla_base::store::{StoreError, Table};
 use flotilla_oci::{Digest, Manifest, Name};
-use flotilla_registry::image::ImageRecord;
+use flotilla_registry::image::{ImageRecord, Provenance};
 
 use super::{Applier, images::distinct};
 use crate::format::{ABSENT_LAYERS, RETAINED_LAYERS, digest_pair_key, digest_prefix, empty_row, read_digest};
@@ -57,14 +57,26 @@ impl Applier<'_, '_> {
     /// Adds a newly linked blob to the repository's images that name it as a foreign layer. Must be called for every
     /// new link.
     pub(super) fn complete_images(&mut self, name: &Name, layer: &Digest) -> Result<(), StoreError> {
+        self.count_linked(name, layer)?;
         for digest in self.paired_with(ABSENT_LAYERS, name, layer)? {
             self.remove(ABSENT_LAYERS, digest_pair_key(name, layer, &digest))?;
             if let Some(image) = self.tables().image(name, &digest)? {
                 self.add_reference(name, layer, image.provenance)?;
+                self.count_uses(name, [layer], image.provenance, 1)?;
                 self.replicate_again(name, &image)?;
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a link to the blob would add it to a pushed image of the repository.
+    pub(super) fn completes_pushed_image(&self, name: &Name, layer: &Digest) -> Result<bool, StoreError> {
+        for digest in self.paired_with(ABSENT_LAYERS, name, layer)? {
+            if self.tables().image(name, &digest)?.is_some_and(|image| image.provenance == Provenance::Pushed) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Keeps the linked foreign layers, so that a deleted image can be restored with them.

@@ -40,6 +40,10 @@ impl Applier<'_, '_> {
         {
             return Err(Refusal::Unlinked { repository: from.clone(), digests: vec![digest] }.into());
         }
+        // A blob counts only once a manifest names it, but the manifest of a foreign layer may have come first.
+        self.check_byte_limits(&name, || {
+            Ok(self.completes_pushed_image(&name, &digest)?.then_some((digest, size)).into_iter().collect())
+        })?;
         if let Some(from) = &from
             && self.tables().is_private(from)?
         {
@@ -93,6 +97,7 @@ impl Applier<'_, '_> {
         let image = self.tables().image(&name, &digest)?;
         if image.as_ref().is_none_or(|image| image.provenance == Provenance::Cached) {
             self.check_quota(Quota::PushedImages, self.tables().pushed_images(&name)?)?;
+            self.check_byte_limits(&name, || self.with_sizes(self.counted_blobs(&name, &manifest)?))?;
         }
 
         let is_new_tag = tag.is_some() && stored.as_ref().is_none_or(|stored| stored.digest != digest);

@@ -152,9 +152,11 @@ impl Applier<'_, '_> {
             self.end_image_scan(&name, &digest, ImageScan { database, ..scan }, outcome)?;
         }
         self.move_scan_links(&digest, previous.as_ref(), record.result.as_ref())?;
-        let is_wanted = self.tables().scans_of_manifest(&digest)?.iter().any(|(_, scan)| scan.pending.is_some());
+        let scans = self.tables().scans_of_manifest(&digest)?;
+        let is_wanted = scans.iter().any(|(_, scan)| scan.pending.is_some());
         record.task = is_wanted.then_some(ScanTask { attempts: 0, claim: None, ..task });
         self.put_scan(&digest, record)?;
+        scans.iter().try_for_each(|(name, _)| self.regrade(name, &digest))?;
         Ok(Outcome::Done)
     }
 
@@ -184,6 +186,7 @@ impl Applier<'_, '_> {
     /// Deletes the scan of an image that is being deleted. The result's blobs go with the last such image.
     pub(super) fn forget_scan(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         self.remove(IMAGE_SCANS, image_scan_key(digest, name))?;
+        self.regrade(name, digest)?;
         let Some(mut record) = self.tables().scan(digest)? else { return Ok(()) };
         let others = self.tables().scans_of_manifest(digest)?;
         if others.iter().all(|(_, scan)| scan.pending.is_none()) {

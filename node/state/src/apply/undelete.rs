@@ -103,6 +103,7 @@ impl Applier<'_, '_> {
         let images = self.images_to_restore(&name, digest)?;
         let more = images.len().saturating_sub(1) as u64;
         self.check_quota(Quota::PushedImages, self.tables().pushed_images(&name)?.saturating_add(more))?;
+        self.check_byte_limits(&name, || self.with_sizes(self.blobs_to_restore(&name, &images)?))?;
 
         for image in &images {
             self.restore_one(&name, image, tag.as_ref().filter(|_| *image == digest))?;
@@ -137,6 +138,17 @@ impl Applier<'_, '_> {
         }
         digests.truncate(MAX_LISTED_MISSING);
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
+    }
+
+    /// Returns the blobs to which these deleted images will count as references once they are restored.
+    fn blobs_to_restore(&self, name: &Name, images: &[Digest]) -> Result<BTreeSet<Digest>, StoreError> {
+        let mut blobs = BTreeSet::new();
+        for digest in images {
+            let Some(deleted) = self.tables().deleted_image(name, digest)? else { continue };
+            blobs.extend(self.counted_blobs(name, &self.stored_manifest(&deleted.image)?)?);
+            blobs.extend(self.retained_layers(name, digest)?);
+        }
+        Ok(blobs)
     }
 
     /// Restores one deleted image. If `wanted` is given, the image gets that tag. Otherwise it gets back each of its

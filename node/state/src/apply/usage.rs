@@ -31,6 +31,8 @@ impl Applier<'_, '_> {
             if let Some(mut image) = self.tables().image(&name, &digest)? {
                 image.last_pulled_at = image.last_pulled_at.max(Some(at.min(self.meta.time)));
                 self.put(IMAGES, digest_key(&name, &digest), &image)?;
+                let pulled_at = image.last_pulled_at;
+                self.change_usage(&name, |usage| usage.last_pulled_at = usage.last_pulled_at.max(pulled_at))?;
             }
         }
         Ok(Outcome::Done)

@@ -105,6 +105,8 @@ pub(crate) fn check(replica: &Replica) {
         REPLICATIONS,
         DELETED_IMAGES,
         RETAINED_LAYERS,
+        REPOSITORY_USAGE,
+        IMAGE_GRADES,
     ];
     for table in tables_of_names {
         for (key, _) in replica.rows(table) {
@@ -129,6 +131,7 @@ pub(crate) fn check(replica: &Replica) {
     }
     check_replication(replica);
     check_key_shares(replica);
+    super::usage_recount::check(replica);
     let events = tables.event_range().unwrap();
     let kept: Vec<u64> = tables.events(0, 1_000).unwrap().into_iter().map(|(number, _)| number).collect();
     assert_eq!(kept, (events.first..events.next).collect::<Vec<_>>());

@@ -79,3 +79,19 @@ fn a_lifecycle_run_reads_a_fixed_number_of_rows_per_image() {
         assert!(rows <= count * ROWS_PER_IMAGE, "{rows} rows were read for {count} images");
     }
 }
+
+#[test]
+fn a_push_reads_the_same_rows_however_many_repositories_share_its_layers() {
+    let (mut world, app) = (world_at(MAX_LEVEL), image(&[1, 2], None));
+    let mut push = |repository: String| {
+        world.ok(Op::CreateRepository { name: name(&repository), settings: Box::default() });
+        for byte in 0..3 {
+            let push = world.push_blob(&repository, blob(byte), 100);
+            world.ok(Op::PushBlob(Box::new(push)));
+        }
+        let push = world.push_image(&repository, None, &app);
+        rows_read_by(&mut world, Op::PushImage(Box::new(push)))
+    };
+    let rows: Vec<usize> = (100..200).map(|number| push(format!("team/{number}/app"))).collect();
+    assert!(rows[99] <= rows[5], "{rows:?}");
+}

@@ -56,6 +56,33 @@ fn the_names_of_repositories_follow_creations_and_deletions() {
 }
 
 #[test]
+fn summaries_follow_the_state_and_are_the_same_after_a_restart() {
+    let (mut world, app, repository) = (World::new(), image(&[1], None), name("hub/b"));
+    let mut view = View::load(Arc::new(world.replica.store.clone())).unwrap();
+    for text in ["hub/a", "hub/b", "hub/c"] {
+        let import = world.import_op(world.import(text, None, &app));
+        view = after(&mut world, &view, import);
+    }
+    for op in [
+        Op::LinkBlob(world.link("hub/b", blob(1), 300)),
+        Op::CountPulls(vec![(repository.clone(), START.0 / crate::HOUR_MS, 7)]),
+        Op::RecordUse(crate::UsageReport { validated: vec![], pulled: vec![(repository.clone(), app.digest, START)] }),
+        Op::PutRepositoryPolicy { name: repository.clone(), policy: Some("{}".into()) },
+    ] {
+        view = after(&mut world, &view, op);
+    }
+    for view in [&view, &View::load(Arc::new(world.replica.store.clone())).unwrap()] {
+        let summary = view.repository_names.summary(&repository).unwrap();
+        assert_eq!((summary.size.0, summary.pulls.recent(START), summary.last_pulled_at), (300, 7, Some(START)));
+        assert!(summary.policy.is_some());
+        assert_eq!(view.repository_names.summary(&name("hub/c")), Some(Default::default()));
+    }
+    view = after(&mut world, &view, Op::DeleteRepository { name: repository.clone(), force: true });
+    view = after(&mut world, &view, Op::CreateRepository { name: repository.clone(), settings: Box::default() });
+    assert_eq!(view.repository_names.summary(&repository), Some(Default::default()));
+}
+
+#[test]
 fn a_later_epoch_sorts_after_any_index_of_an_earlier_epoch() {
     let seen = |epoch, index| AppliedPosition { epoch: Epoch(epoch), index: LogIndex(index) };
     assert!(seen(2, 1) > seen(1, 100) && seen(1, 2) > seen(1, 1));

@@ -12,7 +12,7 @@ use std::{
 use cluster_tests::Rng;
 use flotilla_base::{BootId, ByteLen, NodeId, OpId, Timestamp, store::Store};
 use flotilla_registry::{access::PrincipalArn, cache_rule::Origin};
-use flotilla_state::{Command, CommandBatch, ImportImage, Op, Overlay, PushBlob, TagUpdate, View};
+use flotilla_state::{Command, CommandBatch, HOUR_MS, ImportImage, Op, Overlay, PushBlob, TagUpdate, View};
 use flotilla_storage::Sled;
 
 /// The number of commands in one log entry, which is limited to 64 KiB.
@@ -25,6 +25,7 @@ const COMMANDS_PER_WRITE: usize = 20_000;
 const TAG_PROPOSER: NodeId = NodeId(u64::MAX);
 const REPOSITORY_PROPOSER: NodeId = NodeId(u64::MAX - 1);
 const BLOB_PROPOSER: NodeId = NodeId(u64::MAX - 2);
+const PULL_PROPOSER: NodeId = NodeId(u64::MAX - 3);
 
 struct StoppedNode {
     store: Arc<Sled>,
@@ -69,6 +70,18 @@ pub fn repositories(data: &Path, numbers: Range<usize>) {
     StoppedNode::open(data).apply(REPOSITORY_PROPOSER, numbers, |number| Op::CreateRepository {
         name: format!("filled/r{number}").parse().expect("a repository"),
         settings: Box::default(),
+    });
+}
+
+/// Gives each repository that [`repositories`] has added as many pulls as its number, spread over three days.
+///
+/// # Panics
+/// See [`tags`].
+pub fn pulls(data: &Path, numbers: Range<usize>) {
+    let hour = now().0 / HOUR_MS;
+    StoppedNode::open(data).apply(PULL_PROPOSER, numbers, |number| {
+        let name = || format!("filled/r{number}").parse().expect("a repository");
+        Op::CountPulls((0..3).map(|day| (name(), hour - 24 * day, (number as u64 + day) / 3)).collect())
     });
 }
 

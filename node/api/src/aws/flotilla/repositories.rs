@@ -48,13 +48,18 @@ async fn describe_repository_settings(
     })
 }
 
-async fn shape(call: Call<'_>, repository: Repository) -> RepositorySettings {
+/// Returns the kind of key that really encrypts the repository, and why its KMS key cannot be used.
+pub(super) async fn encryption_facts(call: Call<'_>, repository: &Repository) -> (&'static str, Option<String>) {
     let keys = &call.services().keys;
-    let (encrypted_with, key_problem) = match keys.effective_key(&repository) {
+    match keys.effective_key(repository) {
         None => ("NONE", None),
         Some(KeyId::CLUSTER) => ("CLUSTER_KEY", None),
         Some(key) => ("KMS_KEY", keys.check(key).await.err().map(|error| error.to_string())),
-    };
+    }
+}
+
+async fn shape(call: Call<'_>, repository: Repository) -> RepositorySettings {
+    let (encrypted_with, key_problem) = encryption_facts(call, &repository).await;
     RepositorySettings {
         repository: call.repository_shape(&repository),
         tags: shapes::resource_tags_shape(&repository.settings.resource_tags),
