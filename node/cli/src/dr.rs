@@ -268,7 +268,7 @@ fn done_text(status: &GetRecoveryStatusOutput, done: &PromoteNodeOutput) -> Stri
 /// Prints `losses` and, unless `is_confirmed`, asks for confirmation. Fails if it has to ask and standard input is not
 /// a terminal.
 fn confirm(losses: &str, is_confirmed: bool) -> Result<bool, CliError> {
-    let mut out = io::stderr();
+    let mut out = crate::output::terminal::stderr();
     out.write_all(plain_lines(losses).as_bytes()).and_then(|()| out.write_all(b"\n")).map_err(CliError::Write)?;
     if is_confirmed {
         return Ok(true);

@@ -1,9 +1,10 @@
 //! Formats text output: tables, name-value lists, durations and digests.
 
 pub(crate) mod progress;
+pub(crate) mod terminal;
 
 use comfy_table::{CellAlignment, Table, presets};
-use flotilla_base::Timestamp;
+use flotilla_base::{Timestamp, terminal::is_control};
 
 const MINUTE_S: u64 = 60;
 const HOUR_S: u64 = 60 * MINUTE_S;
@@ -27,9 +28,9 @@ pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, Option<String>)>) -> 
     facts.iter().map(|(name, value)| format!("{name:width$}  {}\n", plain(value))).collect()
 }
 
-/// Replaces control characters, so that text from a server cannot manipulate the terminal.
+/// Replaces control characters, also tabs and line breaks, so that text from a server stays in its line and column.
 pub(crate) fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if is_control(c) { '\u{fffd}' } else { c }).collect()
 }
 
 /// Replaces control characters like [`plain`], but keeps line breaks.

@@ -37,7 +37,7 @@ use crate::{
     error::CliError,
     files::{atomic_file, input},
     options::ClientOptions,
-    output::plain,
+    output::{plain, terminal},
     registry::rule::describe,
     session::{Report, Session, json},
     settings,
@@ -70,6 +70,17 @@ pub struct RewriteOptions {
     /// Use these rules instead of asking a node: the output of `flotilla rule list --json`
     #[arg(long, value_name = "FILE")]
     pub rules: Option<PathBuf>,
+}
+
+impl RewriteOptions {
+    fn reads_stdin(&self) -> bool {
+        self.files.iter().any(|file| file.as_os_str() == input::STDIN)
+    }
+
+    /// Returns whether the output is a file or a diff, in which every byte counts.
+    pub(crate) fn prints_data(&self) -> bool {
+        !self.check && (self.diff || self.reads_stdin())
+    }
 }
 
 /// The result for one file.
@@ -132,13 +143,12 @@ pub(crate) async fn run(
         file.references = edited.references;
         files.files.push(file);
     }
-    let reads_stdin = command.files.iter().any(|file| file.as_os_str() == input::STDIN);
     let text = if options.json {
         json(&files)
-    } else if command.check || (changes_files && !reads_stdin) {
-        files.list(command.check)
-    } else {
+    } else if command.prints_data() {
         report_text(output)?
+    } else {
+        files.list(command.check)
     };
     let mut report = Report::of(text);
     report.notes = files.notes();
@@ -157,7 +167,7 @@ pub(crate) async fn run(
 /// straight to standard output instead, and the result is an empty string.
 fn report_text(output: Vec<u8>) -> Result<String, CliError> {
     String::from_utf8(output).or_else(|other| {
-        let mut stdout = io::stdout().lock();
+        let mut stdout = terminal::data_output();
         match stdout.write_all(other.as_bytes()).and_then(|()| stdout.flush()) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Write(error)),
             _ => Ok(String::new()),

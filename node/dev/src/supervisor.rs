@@ -441,5 +441,5 @@ fn describe_exit(status: std::io::Result<ExitStatus>) -> String {
 
 #[expect(clippy::print_stderr, reason = "prints to the terminal, beside the nodes' log lines")]
 fn print_notice(text: &str) {
-    eprintln!("flotilla dev: {text}");
+    eprintln!("flotilla dev: {}", flotilla_base::terminal::escape(text));
 }

@@ -49,6 +49,7 @@ pub use arguments::{BackupArguments, RestoreArguments};
 pub use config::BackupConfig;
 use drill::Scratch;
 use error::BackupError;
+use flotilla_base::terminal::escape;
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, connect};
 use flotilla_runtime::{
     Host,
@@ -182,19 +183,17 @@ fn run_and_report<T: Report>(json: bool, work: impl Future<Output = Result<T, Ba
     let report = match outcome {
         Ok(report) => report,
         Err(error) => {
-            eprintln!("flotilla: {}", error.chain());
+            eprintln!("flotilla: {}", escape(&error.chain()));
             return error.exit_code();
         }
     };
     if json {
-        println!(
-            "{}",
-            serde_json::to_string_pretty(&report).expect("the report has only string keys, so serialising cannot fail")
-        );
+        let text = serde_json::to_string_pretty(&report);
+        println!("{}", escape(&text.expect("the report has only string keys, so serialising cannot fail")));
     } else {
-        print!("{}", report.text());
+        print!("{}", escape(&report.text()));
     }
     let Some(problem) = report.problem() else { return ExitCode::SUCCESS };
-    eprintln!("flotilla: {problem}");
+    eprintln!("flotilla: {}", escape(&problem));
     ExitCode::FAILURE
 }

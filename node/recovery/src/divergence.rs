@@ -18,7 +18,7 @@ mod tests;
 use std::{collections::BTreeSet, path::Path, process::ExitCode, sync::Arc};
 
 use flotilla_aws::flotilla::PromotionRecord;
-use flotilla_base::{LogIndex, Timestamp, causes};
+use flotilla_base::{LogIndex, Timestamp, causes, terminal::escape};
 use flotilla_cli::{Client, ClientOptions, DivergenceOptions, connect, default_data_folder, table};
 use flotilla_consensus::{FormerLog, FormerLogError};
 use flotilla_oci::{Digest, Name, Tag};
@@ -138,12 +138,12 @@ pub fn run(options: &DivergenceOptions, client: &ClientOptions) -> ExitCode {
     };
     match outcome {
         Ok(CommandOutput { text, problems }) => {
-            print!("{text}");
-            problems.iter().for_each(|trouble| eprintln!("flotilla: {trouble}"));
+            print!("{}", escape(&text));
+            problems.iter().for_each(|trouble| eprintln!("flotilla: {}", escape(trouble)));
             if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
-            eprintln!("flotilla: {}", error.chain());
+            eprintln!("flotilla: {}", escape(&error.chain()));
             error.exit_code()
         }
     }

@@ -1,5 +1,5 @@
 use std::{
-    io::{self, IsTerminal, Write},
+    io::{self, Write},
     time::Duration,
 };
 
@@ -74,6 +74,7 @@ pub(crate) async fn watch(
             }
             Err(error) => format!("{}\n", error.chain()),
         };
+        let text = flotilla_base::terminal::escape(&text);
         // On a terminal, clear the screen before each refresh. Otherwise separate the refreshes with a blank line.
         let drawn = if is_terminal { format!("\u{1b}[H\u{1b}[2J{text}") } else { format!("{text}\n") };
         match out.write_all(drawn.as_bytes()).and_then(|()| out.flush()) {
@@ -112,10 +113,6 @@ impl<'a> StatusPoller<'a> {
             }
         }
     }
-}
-
-pub(crate) fn is_terminal() -> bool {
-    io::stdout().is_terminal()
 }
 
 fn text(status: &GetStatusOutput, session: &Session) -> String {

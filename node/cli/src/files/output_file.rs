@@ -3,13 +3,13 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, BufWriter, Write},
+    io::{self, BufWriter, IsTerminal, Write},
     os::{fd::AsFd, unix::fs::MetadataExt},
     path::{Path, PathBuf},
 };
 
 use super::atomic_file;
-use crate::error::CliError;
+use crate::{error::CliError, output::terminal};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -57,6 +57,14 @@ impl OutputFile {
         self.is_stdout
     }
 
+    /// Refuses a terminal, which would act on the control characters in binary data.
+    pub(crate) fn for_binary_data(self) -> Result<Self, CliError> {
+        match self.file.get_ref().is_terminal() {
+            true => Err(failed(&self.path)(io::Error::other("it is a terminal; name a file, or use a pipe"))),
+            false => Ok(self),
+        }
+    }
+
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.file.write_all(bytes).map_err(failed(&self.path))
     }
@@ -87,7 +95,7 @@ impl Drop for OutputFile {
 
 /// Returns standard output if `path` leads to it. Opening it again by name fails for a socket or another user's pipe.
 fn stdout_at(path: &Path) -> Option<File> {
-    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+    let stdout = File::from(terminal::stdout().unescaped().as_fd().try_clone_to_owned().ok()?);
     let (own, named) = (stdout.metadata().ok()?, fs::metadata(path).ok()?);
     ((own.dev(), own.ino()) == (named.dev(), named.ino())).then_some(stdout)
 }

@@ -74,7 +74,7 @@ pub(super) async fn run(
     let names = options.images.iter().map(|text| ImageName::parse(text, authority));
     let names = names.collect::<Result<Vec<_>, _>>()?;
     let registry = RegistryClient::sign_in(session).await?;
-    let output = OutputFile::create(&environment.path(&options.output))?;
+    let output = OutputFile::create(&environment.path(&options.output))?.for_binary_data()?;
     let is_stdout = output.is_stdout();
     let mut export = Export::begin(&registry, authority, Archive(output));
     for name in &names {

@@ -4,7 +4,7 @@
 mod rate;
 mod terminal;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::Write;
 
 use self::terminal::Terminal;
 use crate::output::{duration, plain};
@@ -46,7 +46,11 @@ impl Default for Progress {
 
 impl Progress {
     pub fn new() -> Self {
-        Self { terminal: io::stderr().is_terminal().then(Terminal::start), printed: String::new(), is_hidden: false }
+        Self {
+            terminal: super::terminal::stderr().is_terminal().then(Terminal::start),
+            printed: String::new(),
+            is_hidden: false,
+        }
     }
 
     /// Returns a display that shows nothing, for work that a node does by itself.
@@ -87,9 +91,10 @@ impl Progress {
     }
 }
 
+/// Writes a line whose parts have passed [`plain`].
 fn write(text: &str) {
     // A failure to show progress must not fail the operation.
-    let _ = io::stderr().write_all(text.as_bytes());
+    let _ = super::terminal::stderr().unescaped().write_all(text.as_bytes());
 }
 
 fn per_cent(done: u64, all: u64) -> usize {

@@ -1,7 +1,6 @@
 //! Draws the progress line on a terminal. The line never wraps, because only its last row could be redrawn.
 
 use std::{
-    io,
     sync::{
         Arc,
         mpsc::{self, RecvTimeoutError},
@@ -18,7 +17,7 @@ use super::{
     rate::{Rate, Speed},
     write,
 };
-use crate::output::{DAY_S, HOUR_S, MINUTE_S, duration, plain};
+use crate::output::{DAY_S, HOUR_S, MINUTE_S, duration, plain, terminal::stderr};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// The width of a terminal that does not report one.
@@ -89,7 +88,7 @@ impl Drop for Terminal {
 
 impl Screen {
     fn draw(&mut self) {
-        let size = rustix::termios::tcgetwinsize(io::stderr()).ok().filter(|size| size.ws_col > 0);
+        let size = rustix::termios::tcgetwinsize(stderr().unescaped()).ok().filter(|size| size.ws_col > 0);
         // Some terminals wrap as soon as the last column is written.
         let columns = size.map_or(DEFAULT_COLUMNS, |size| size.ws_col.into()) - 1;
         let line = match &self.content {
