@@ -7,6 +7,10 @@ use crate::BlockReason;
 /// The longest pause after a 429 that a request waits out, instead of passing the 429 on to its client.
 const MAX_BRIEF_PAUSE: Duration = Duration::from_secs(2);
 
+/// The status by which nodes tell each other of an [`UpstreamError::credential_failure`]. An older node reads it as an
+/// unexpected status, whereas it could not read a new kind of message.
+pub const CREDENTIAL_FAILURE_STATUS: u16 = 498;
+
 /// The reason why a request to an upstream failed. `host` is the upstream's canonical name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum UpstreamError {
@@ -104,6 +108,9 @@ pub enum AuthFailure {
     TokenService,
     #[error("it does not accept the credential or token")]
     NotAccepted,
+    /// The credential itself is refused, whatever the repository.
+    #[error("it refuses the credential, which may be mistyped, expired or revoked")]
+    Credential,
     #[error("it answered 401 without a supported challenge")]
     NoChallenge,
     #[error("the secret holds AWS keys, but the upstream is not an Amazon ECR registry and has no ecr_endpoint")]
@@ -179,12 +186,24 @@ impl UpstreamError {
         matches!(self, Self::NotFound { .. })
     }
 
+    /// Returns why the rule's credential or role does not work, if that is the cause of this error.
+    pub fn credential_failure(&self) -> Option<AuthFailure> {
+        use AuthFailure::{NoChallenge, NotAccepted, TokenService, WantsPassword};
+        match self {
+            // Registries also answer in these ways for a repository that does not exist.
+            Self::Unauthorized { reason: WantsPassword | TokenService | NotAccepted | NoChallenge, .. } => None,
+            Self::Unauthorized { reason, .. } => Some(*reason),
+            _ => None,
+        }
+    }
+
     /// Returns whether a GET might succeed after a HEAD failed with this error.
     pub fn may_be_specific_to_head(&self) -> bool {
         match self {
             Self::Unauthorized { reason, .. } => matches!(
                 reason,
                 AuthFailure::NotAccepted
+                    | AuthFailure::Credential
                     | AuthFailure::NoChallenge
                     | AuthFailure::WantsPassword
                     | AuthFailure::TokenService

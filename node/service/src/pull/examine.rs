@@ -253,6 +253,9 @@ fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState) -> E
 /// Returns advice for the operator on how to fix an upstream error.
 fn hint(error: &UpstreamError, rule: &Prefix) -> String {
     match error {
+        _ if error.credential_failure().is_some() => {
+            format!("replace the credential of rule '{rule}', in its form or with `flotilla secret put`")
+        }
         UpstreamError::NotFound { .. } => {
             "check the name and the tag; Docker Hub's official images are library/NAME".to_owned()
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
-use flotilla_upstream::{AuthFailure, HttpError, UpstreamError};
+use flotilla_upstream::{AuthFailure, CREDENTIAL_FAILURE_STATUS, HttpError, UpstreamError};
 use serde::{Deserialize, Serialize};
 
 use crate::TransferError;
@@ -61,6 +61,7 @@ impl FailureReason {
             }
             TransferError::Upstream(error) => match &**error {
                 UpstreamError::NotFound { .. } => Self::Absent,
+                error if error.credential_failure().is_some() => Self::Status { status: CREDENTIAL_FAILURE_STATUS },
                 UpstreamError::Unauthorized { .. } => Self::Unauthorized,
                 UpstreamError::Denied { .. } => Self::Denied,
                 UpstreamError::Throttled { retry_after, .. } => Self::Throttled { retry_after_ms: retry_after.map(ms) },
@@ -101,6 +102,9 @@ impl FailureReason {
             }
             Self::Loop => upstream(UpstreamError::Loop { host }),
             Self::Unusable => upstream(UpstreamError::NotARegistry { host, reason: "another node could not use it" }),
+            Self::Status { status: CREDENTIAL_FAILURE_STATUS } => {
+                upstream(UpstreamError::Unauthorized { host, reason: AuthFailure::Credential })
+            }
             Self::Status { status } => upstream(UpstreamError::Status { host, status }),
             Self::Unavailable { status } => {
                 let target = host.clone();

@@ -115,9 +115,10 @@ impl UpstreamSession {
                 }
             }
             authorization = Some(match granted {
-                Err(UpstreamError::Unauthorized { reason: AuthFailure::TokenService, .. })
-                    if next.scope != named_scope =>
-                {
+                Err(UpstreamError::Unauthorized {
+                    reason: AuthFailure::TokenService | AuthFailure::Credential,
+                    ..
+                }) if next.scope != named_scope => {
                     next.scope = named_scope;
                     self.authorize(name, &next, hop).await?
                 }

@@ -119,12 +119,32 @@ impl UpstreamSession {
         {
             answer = posted;
         }
-        let token = self.read_token(answer, service).await;
+        let mut token = self.read_token(answer, service).await;
+        if let Err(UpstreamError::Unauthorized { reason: reason @ AuthFailure::TokenService, .. }) = &mut token
+            && basic.is_some()
+            && (key.scope.is_none() || self.refuses_login(key, service, basic.as_ref()).await)
+        {
+            *reason = AuthFailure::Credential;
+        }
         // The Amazon ECR password was rejected before it expired. Drop it, so that the next request fetches a new one.
         if let (Err(UpstreamError::Unauthorized { .. }), Some(Authorization::Token(key, granted))) = (&token, &basic) {
             self.shared.tokens.drop_refused(key, &granted.token);
         }
         token
+    }
+
+    /// Returns whether the service refuses even a token for no repository, as `docker login` requests it. GitHub
+    /// answers 403 for a wrong credential, and other services do so for a repository that it may not read.
+    async fn refuses_login(&self, key: &TokenKey, service: &Hop, basic: Option<&Authorization>) -> bool {
+        let mut url = service.url.clone();
+        url.query_pairs_mut().extend_pairs(key.service.as_deref().map(|name| ("service", name)));
+        let Ok(mut answer) = self.send_to_service(url, service, basic, None).await else { return false };
+        let is_refused = match answer.status {
+            StatusCode::FORBIDDEN => !is_block_page(&answer.headers, &mut answer.body, false).await,
+            status => status == StatusCode::UNAUTHORIZED,
+        };
+        answer.body.discard().await;
+        is_refused
     }
 
     /// Sends a request to a token service and follows its redirects. The request is a POST if `form` is given, and a
@@ -181,6 +201,7 @@ impl UpstreamSession {
                 let source = HttpError::Status { target: body.target().clone(), status };
                 UpstreamError::Unavailable { host, source, retry_after }
             }
+            401 if service.gets_credential => UpstreamError::Unauthorized { host, reason: AuthFailure::Credential },
             400 | 401 | 403 => UpstreamError::Unauthorized { host, reason: AuthFailure::TokenService },
             429 => UpstreamError::Throttled { host, retry_after },
             _ => UpstreamError::Malformed { host, reason: "its token service answers with an unexpected status" },

@@ -223,7 +223,11 @@ impl UpstreamSession {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(answer),
             StatusCode::NOT_FOUND | StatusCode::GONE => UpstreamError::NotFound { host: host() },
             StatusCode::UNAUTHORIZED => {
-                let reason = if answer.authorized { AuthFailure::NotAccepted } else { AuthFailure::NoChallenge };
+                let reason = match &answer.address.authorization {
+                    Some(Authorization::Basic(_)) if !answer.redirected => AuthFailure::Credential,
+                    _ if answer.authorized => AuthFailure::NotAccepted,
+                    _ => AuthFailure::NoChallenge,
+                };
                 UpstreamError::Unauthorized { host: host(), reason }
             }
             StatusCode::FORBIDDEN => match is_block_page(&answer.headers, &mut answer.body, answer.redirected).await {

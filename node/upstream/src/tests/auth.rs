@@ -255,3 +255,22 @@ async fn a_realm_that_moves_to_another_host_is_checked_again() {
     }
     assert_eq!(elsewhere.accepted(), 0);
 }
+
+#[tokio::test]
+async fn only_a_refusal_of_the_login_itself_blames_the_credential() {
+    // The token service's answers for one repository and for none.
+    for (scoped, unscoped, is_blamed) in [(401, 401, true), (403, 403, true), (403, 200, false), (403, 503, false)] {
+        let server = Server::start(move |request| {
+            let realm = format!(r#"Bearer realm="http://{}/token""#, request.header("host").unwrap());
+            match request.target.starts_with("/token") {
+                true => Reply::new(if request.target.contains("scope=") { scoped } else { unscoped }),
+                false => Reply::new(401).header("WWW-Authenticate", realm),
+            }
+        })
+        .await;
+        let node = Node::new(&server);
+        let error = node.user("wrong").head(&name(), &tag()).await.unwrap_err();
+        assert_eq!(error.credential_failure().is_some(), is_blamed, "{scoped} {unscoped}: {error}");
+        assert_eq!(node.anonymous().head(&name(), &tag()).await.unwrap_err().credential_failure(), None);
+    }
+}

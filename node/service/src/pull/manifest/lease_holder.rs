@@ -16,7 +16,7 @@ use flotilla_peer::{Answer, Class as Connection, Fault, FaultKind, Kind, Peer, P
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::ByteStream;
 use flotilla_transfer::{HeldBy, LeaseGuard, LeaseKey};
-use flotilla_upstream::{Priority, SharedPriority, UpstreamError};
+use flotilla_upstream::{AuthFailure, CREDENTIAL_FAILURE_STATUS, Priority, SharedPriority, UpstreamError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -437,8 +437,9 @@ impl From<Failure> for WireFailure {
             Failure::Upstream(UpstreamError::Throttled { host, retry_after }) => {
                 Self::Throttled { host: host.to_string(), retry_after }
             }
-            Failure::Upstream(UpstreamError::Unauthorized { host, .. }) => {
-                Self::Status { host: host.to_string(), status: 401 }
+            Failure::Upstream(ref error @ UpstreamError::Unauthorized { ref host, .. }) => {
+                let status = error.credential_failure().map_or(401, |_| CREDENTIAL_FAILURE_STATUS);
+                Self::Status { host: host.to_string(), status }
             }
             Failure::Upstream(UpstreamError::Denied { host }) => Self::Status { host: host.to_string(), status: 403 },
             Failure::Upstream(UpstreamError::Status { host, status }) => {
@@ -476,6 +477,9 @@ impl From<WireFailure> for Failure {
             }
             WireFailure::Status { host, status: 401 | 403 } => {
                 Self::Upstream(UpstreamError::Denied { host: host.into() })
+            }
+            WireFailure::Status { host, status: CREDENTIAL_FAILURE_STATUS } => {
+                Self::Upstream(UpstreamError::Unauthorized { host: host.into(), reason: AuthFailure::Credential })
             }
             WireFailure::Status { host, status } => Self::Upstream(UpstreamError::Status { host: host.into(), status }),
         }

@@ -9,7 +9,7 @@ use flotilla_aws::{
 };
 use flotilla_oci::Reference;
 use flotilla_registry::{Refusal, access::Action, image::ImageId};
-use flotilla_service::{ObjectionKind, RequestedContent, ServiceError};
+use flotilla_service::{ObjectionKind, RequestedContent, ServedPull, ServiceError};
 use flotilla_state::ImageDeletion;
 use flotilla_transfer::TransferError;
 use flotilla_upstream::UpstreamError;
@@ -98,6 +98,9 @@ async fn batch_get_image(call: Call<'_>, input: BatchGetImageInput) -> Result<Ba
             output.failures.push(failed(requested, (failure::IMAGE_INACCESSIBLE, reason)));
             continue;
         };
+        let (tag, is_index) = (id.tag.as_ref(), found.media_type.is_index());
+        let pull = ServedPull { repository: &name, tag, digest: &found.digest, is_index, is_download: true };
+        call.services().pull_log.record(permit, pull);
         output.images.push(Image {
             registry_id: registry_id.clone(),
             repository_name: input.repository_name.clone(),
@@ -172,6 +175,8 @@ fn failed(image_id: ImageIdentifier, (code, reason): FailureReason) -> ImageFail
 /// call.
 fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, ServiceError> {
     const DENIED: FailureReason = (failure::UPSTREAM_ACCESS_DENIED, "The upstream registry denied access to the image");
+    const CREDENTIAL: FailureReason =
+        (failure::UPSTREAM_ACCESS_DENIED, "The upstream registry refuses the credential of the cache rule");
     const FILTERED: FailureReason = (
         failure::UPSTREAM_ACCESS_DENIED,
         "The filters of the cache rule exclude this image from the upstream registry",
@@ -193,6 +198,7 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
     let upstream = |error: &UpstreamError| match error {
         UpstreamError::Schema1 { .. } => SCHEMA_1,
         UpstreamError::NotFound { .. } => NOT_FOUND,
+        _ if error.credential_failure().is_some() => CREDENTIAL,
         UpstreamError::Unauthorized { .. } | UpstreamError::Denied { .. } => DENIED,
         UpstreamError::Throttled { .. } | UpstreamError::Reserved { .. } => THROTTLED,
         _ => UNAVAILABLE,
