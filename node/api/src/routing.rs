@@ -5,6 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use flotilla_runtime::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::Incoming;
+use tokio::sync::oneshot;
 
 use crate::{
     AppState, aws, console,
@@ -27,7 +28,7 @@ impl BoundListeners {
 }
 
 impl RequestHandler for AppState {
-    async fn handle(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+    async fn handle(self: &Arc<Self>, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         match self.trail(request.headers()) {
             Some(trail) => Box::pin(trail.scope(self.route(context, request))).await,
             None => oci::refuse_loop(&context),
@@ -40,7 +41,7 @@ impl RequestHandler for AppState {
 }
 
 impl AppState {
-    async fn route(&self, mut context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+    async fn route(self: &Arc<Self>, mut context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         // No client can pull through the socket, so replies name an address that clients can use.
         if context.listener_kind == ListenerKind::Socket
             && context.public_url.is_loopback()
@@ -55,7 +56,10 @@ impl AppState {
             return oci::serve(self, &context, request).await;
         }
         if console::wants(self, &context, &request) {
-            return Box::pin(console::serve(self, &context, request)).await;
+            return match is_read {
+                true => Box::pin(console::serve(self, &context, request)).await,
+                false => self.submit_form(context, request).await,
+            };
         }
         // The mirror and admin listeners do not serve the AWS API.
         if matches!(context.listener_kind, ListenerKind::Mirror | ListenerKind::Admin) && !is_read {
@@ -73,5 +77,20 @@ impl AppState {
                 response
             }
         }
+    }
+
+    /// Serves a form of the console in a task of its own. A browser drops its request at a second click, and that must
+    /// not stop a save between two of its steps.
+    async fn submit_form(self: &Arc<Self>, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+        let (app, (sender, receiver)) = (self.clone(), oneshot::channel());
+        self.host.tasks.spawn("console form", async move {
+            // The browser may have gone.
+            let _ = sender.send(Box::pin(console::serve(&app, &context, request)).await);
+        });
+        receiver.await.unwrap_or_else(|_| {
+            let mut response = Response::new(Body::from("the form ended without an answer\n"));
+            *response.status_mut() = http::StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        })
     }
 }

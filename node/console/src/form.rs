@@ -1,22 +1,30 @@
 //! Forms. A page describes its fields, and derives from their values the calls that the form makes. The same
 //! description then shows the form, shows the equivalent commands, and carries out a submission.
+//!
+//! Every form refuses a stale save (`seen.rs`) and a second submit (`token.rs`).
 
 mod field;
+mod seen;
 mod step;
+mod subject;
+mod token;
 
 use askama::Template;
 use flotilla_aws::ErrorCode;
 use http::StatusCode;
 
+use self::seen::Changes;
 pub(crate) use self::{
     field::{Choice, Control, Field},
-    step::{Step, flotilla_command},
+    seen::unsaved,
+    step::{Outputs, Step, flotilla_command},
+    token::{Admission, admit},
 };
 use crate::{
     ApiError,
     context::Context,
     format::sentence,
-    html::{Html, Tone},
+    html::{Html, Tone, link},
     page::{Outcome, Page, Reply},
     url::{Parameters, url},
     widgets,
@@ -34,6 +42,7 @@ pub(crate) struct Form<'a> {
     /// An error that concerns no single field.
     error: String,
     status: StatusCode,
+    changes: Changes,
 }
 
 #[derive(Template)]
@@ -44,6 +53,17 @@ struct FormView<'a> {
     cancel: &'a str,
     command: Html,
     shows_command: bool,
+    token: String,
+    /// The fingerprints of the stored things that the form would replace.
+    seen: String,
+    /// The details of the error.
+    details: Html,
+}
+
+impl FormView<'_> {
+    fn is_secret(field: &Field) -> bool {
+        matches!(field.control, Control::Password)
+    }
 }
 
 #[derive(Template)]
@@ -62,20 +82,36 @@ pub(crate) fn filter(cx: &Context<'_>, mut fields: Vec<Field>, button: &str) -> 
     Html::of(&Filter { action: url(cx.path, &[]), fields, button })
 }
 
+fn intent<'a>(cx: &'a Context<'_>) -> &'a str {
+    let of = |submission: &'a Parameters| Some(submission.get("intent")).filter(|it| !it.is_empty()).unwrap_or("save");
+    cx.submission.as_ref().map_or("", of)
+}
+
 impl<'a> Form<'a> {
     /// Creates a form. If the request is a submission, the submitted values replace those of `fields`.
     pub(crate) fn new(cx: &'a Context<'a>, button: &'static str, mut fields: Vec<Field>) -> Self {
+        let mut changes = Changes::default();
         if let Some(submission) = &cx.submission {
             for field in fields.iter_mut().filter(|field| !matches!(field.control, Control::Fixed)) {
                 let values = submission.pairs().filter(|(name, _)| *name == field.name).map(|(_, value)| value);
                 field.value = field::normalized(&values.collect::<Vec<_>>().join("\n"));
                 // Changes are measured against what the user saw, so that a save does not undo somebody else's.
                 let seen = submission.pairs().find(|(name, _)| name.strip_prefix("was.") == Some(field.name));
-                field.initial = seen.map_or_else(|| field.initial.clone(), |(_, value)| field::normalized(value));
+                let Some((_, seen)) = seen else {
+                    // The opened form lacked this field, so the user has not emptied it.
+                    if field.value.is_empty() && submission.optional("formToken").is_some() {
+                        field.value.clone_from(&field.initial);
+                    }
+                    continue;
+                };
+                let stored = std::mem::replace(&mut field.initial, field::normalized(seen));
+                if intent(cx) == "save" {
+                    changes.merge(field, stored);
+                }
             }
         }
         let (lead, error, status) = Default::default();
-        Self { cx, fields, button: (button, Tone::Accent), preview_button: "", lead, error, status }
+        Self { cx, fields, button: (button, Tone::Accent), preview_button: "", lead, error, status, changes }
     }
 
     /// Creates a form that asks the user to confirm something destructive.
@@ -121,9 +157,7 @@ impl<'a> Form<'a> {
 
     /// Returns why the form was submitted: `save`, `preview` or `command`. It is empty if it is only being opened.
     pub(crate) fn intent(&self) -> &'a str {
-        let of =
-            |submission: &'a Parameters| Some(submission.get("intent")).filter(|it| !it.is_empty()).unwrap_or("save");
-        self.cx.submission.as_ref().map_or("", of)
+        intent(self.cx)
     }
 
     /// Refuses the submission, with a message beside the field `name`, or at the top if there is no such field.
@@ -177,13 +211,50 @@ impl<'a> Form<'a> {
 
     /// Runs the steps if the user submitted the form, and leads on to `next` with the message that `done` selects.
     /// Otherwise, or if a step fails, shows the form on `page`.
-    pub(crate) async fn finish(mut self, page: Page, steps: Vec<Step>, next: &str, done: &str) -> Reply {
+    pub(crate) async fn finish(self, page: Page, steps: Vec<Step>, next: &str, done: &str) -> Reply {
+        let separator = if next.contains('?') { '&' } else { '?' };
+        let saved = self.save(page, steps, next).await;
+        Ok(saved.map_or_else(Outcome::Page, |_| Outcome::redirect(format!("{next}{separator}done={done}"))))
+    }
+
+    /// Works like [`Form::finish`], but answers with the page that `show` makes of the steps' outputs, such as a new
+    /// secret. A second submit only links to `next`.
+    pub(crate) async fn finish_showing(
+        self,
+        page: Page,
+        steps: Vec<Step>,
+        next: &str,
+        show: impl FnOnce(Outputs) -> Page,
+    ) -> Reply {
+        Ok(self.save(page, steps, next).await.map_or_else(Outcome::Page, |outputs| show(outputs).into()))
+    }
+
+    /// Returns the outputs of the steps if they all ran, and otherwise `page` with the form.
+    async fn save(mut self, page: Page, steps: Vec<Step>, next: &str) -> Result<Outputs, Box<Page>> {
         let needed: Vec<&Step> = steps.iter().filter(|step| step.is_needed).collect();
-        if self.intent() == "save" && self.status.is_success() && self.run(&needed).await {
-            let separator = if next.contains('?') { '&' } else { '?' };
-            return Ok(Outcome::redirect(format!("{next}{separator}done={done}")));
+        let mut seen = self.cx.submission.as_ref().map_or("", |it| it.get("seen")).to_owned();
+        let mut details = Html::default();
+        // A preview keeps the fingerprints of the opening, because it tells the user of no change.
+        if matches!(self.intent(), "" | "save") {
+            match self.changes.compare(self.cx, &steps, &seen).await {
+                Ok(current) => seen = current,
+                Err(error) if self.intent().is_empty() => return Err(Box::new(page.failed(&error))),
+                Err(error) => self.refuse_for(&error),
+            }
         }
-        let shown = if needed.is_empty() { steps.iter().collect() } else { needed };
+        if self.intent() == "save" {
+            details = self.refuse_if_outdated(next);
+            if self.status.is_success() {
+                if let Some(outputs) = self.run(&needed).await {
+                    return Ok(outputs);
+                }
+                // The steps that ran before the error are the user's own changes.
+                if needed.len() > 1 {
+                    seen = Changes::default().compare(self.cx, &steps, "").await.unwrap_or(seen);
+                }
+            }
+        }
+        let shown = if needed.is_empty() { steps.iter().filter(|step| !step.is_watch).collect() } else { needed };
         let commands: Vec<String> = shown.iter().map(|step| step.command(self.cx)).collect();
         let cancel = page.parents.last().map_or("", |parent| &parent.href);
         let view = Html::of(&FormView {
@@ -192,38 +263,78 @@ impl<'a> Form<'a> {
             cancel: if page.tabs.is_empty() { cancel } else { "" },
             command: widgets::command(&commands.join("\n")),
             shows_command: self.intent() == "command",
+            token: token::issue(self.cx),
+            seen,
+            details,
         });
-        Ok(Page { status: self.status, ..page.add(view) }.into())
+        Err(Box::new(Page { status: self.status, ..page.add(view) }))
     }
 
-    /// Returns whether all steps succeeded.
-    async fn run(&mut self, steps: &[&Step]) -> bool {
+    /// Refuses a stale save or a second submit, and returns the details for the user. The form is shown again with a
+    /// new token and the current fingerprints, so that its button then goes ahead.
+    fn refuse_if_outdated(&mut self, next: &str) -> Html {
+        let (button, is_stale) = (self.button.0, self.changes.is_stale());
+        let changes = if is_stale { self.changes.describe() } else { Html::default() };
+        let (why, details) = match &self.cx.admission {
+            Admission::Repeated => (
+                "This form was already submitted, so nothing was changed this time.".to_owned(),
+                link("See the result", next) + changes,
+            ),
+            _ if is_stale => (
+                format!(
+                    "Nothing was changed, because somebody changed this after you opened the form. Your input is \
+                     kept. Check it against what is stored now, and choose \"{button}\" again to go ahead."
+                ),
+                changes,
+            ),
+            Admission::Failed(error) => {
+                self.refuse_for(error);
+                return Html::default();
+            }
+            Admission::Granted => return Html::default(),
+        };
+        (self.error, self.status) = (why, StatusCode::CONFLICT);
+        details
+    }
+
+    /// Refuses the submission for an error that came before its first step.
+    fn refuse_for(&mut self, error: &ApiError) {
+        let why = if error.is_temporary { "The cluster cannot take it now. Try again soon." } else { &error.message };
+        self.refuse("", &format!("Nothing was changed. {}", sentence(why)));
+        if !self.status.is_success() {
+            self.status = error.status();
+        }
+    }
+
+    /// Returns the outputs if all steps succeeded.
+    async fn run(&mut self, steps: &[&Step]) -> Option<Outputs> {
         // The last step is the form's main one. Earlier ones may only repeat its mistakes.
         for step in steps.iter().rev() {
             if let Some(invalid) = step.invalid() {
                 self.report(&invalid, step.field);
-                return false;
+                return None;
             }
         }
         if !self.can_change() {
-            return false;
+            return None;
         }
+        let mut outputs = Outputs::default();
         for (at, step) in steps.iter().enumerate() {
-            let Err(error) = step.run(self.cx).await else { continue };
+            let Err(error) = step.run(self.cx, &mut outputs).await else { continue };
             self.report(&error, step.field);
             // A step that stays may need the ones before it. After a temporary error, the failed step may stay too.
             let mut staying = at;
             while !error.is_temporary
                 && let Some(undo) = steps[..staying].last().and_then(|earlier| earlier.undo.as_ref())
-                && undo.run(self.cx).await.is_ok()
+                && undo.run(self.cx, &mut outputs).await.is_ok()
             {
                 staying -= 1;
             }
             if staying > 0 {
                 self.error = format!("{} Some of your changes were saved before this error.", self.error);
             }
-            return false;
+            return None;
         }
-        true
+        Some(outputs)
     }
 }

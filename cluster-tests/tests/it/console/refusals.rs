@@ -14,14 +14,14 @@ use crate::support::{
 
 const SETTINGS: &str = "/console/repository/settings?name=app";
 
-fn session(cluster: &Cluster, key: &Aws) -> Client {
+pub(super) fn session(cluster: &Cluster, key: &Aws) -> Client {
     let node = cluster.node(0).client();
     let cookie = cookie(&sign_in(&node, key));
     node.with("Cookie", &cookie)
 }
 
 /// Opens a form, and returns a function that submits its hidden inputs with further fields and returns the status.
-fn open<'a>(session: &'a Client, path: &str) -> impl Fn(&[(&str, &str)]) -> u16 + use<'a> {
+pub(super) fn open<'a>(session: &'a Client, path: &str) -> impl Fn(&[(&str, &str)]) -> u16 + use<'a> {
     let (page, path) = (session.get(path).text(), path.to_owned());
     let hidden = page.split("<input type=\"hidden\"").skip(1);
     let hidden: Vec<_> =

@@ -25,7 +25,7 @@ pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Handles requests. Errors are returned as responses.
 pub(crate) trait RequestHandler: Send + Sync + 'static {
     fn handle(
-        &self,
+        self: &Arc<Self>,
         context: RequestContext,
         request: Request<Incoming>,
     ) -> impl Future<Output = Response<Body>> + Send;

@@ -42,7 +42,7 @@ struct Stub {
 }
 
 impl RequestHandler for Stub {
-    async fn handle(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+    async fn handle(self: &Arc<Self>, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         let announced = |len: usize, body| Response::builder().header(header::CONTENT_LENGTH, len).body(body).unwrap();
         let chunk = || Ok(Bytes::from(vec![7; MIB]));
         match request.uri().path() {

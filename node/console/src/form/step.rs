@@ -1,9 +1,10 @@
 //! One call that a form makes, and the command that makes the same call.
 
-use flotilla_aws::{ErrorCode, Operation, validate::Checked};
+use flotilla_aws::{ErrorCode, Operation, Service, json, validate::Checked};
 use flotilla_base::shell_quote;
 use serde_json::Value;
 
+use super::subject::{self, Subject};
 use crate::{ApiError, Call, context::Context};
 
 pub(crate) struct Step {
@@ -14,14 +15,33 @@ pub(crate) struct Step {
     /// The field beside which an error appears if it names no other.
     pub(super) field: &'static str,
     pub(super) is_needed: bool,
+    /// Whether the step only names a subject. It neither runs nor has a command.
+    pub(super) is_watch: bool,
     /// The step that reverses this one if a later step fails.
     pub(super) undo: Option<Box<Step>>,
+}
+
+/// The outputs of the steps that ran, each with its service and operation.
+#[derive(Default)]
+pub(crate) struct Outputs(Vec<(Service, &'static str, Vec<u8>)>);
+
+impl Outputs {
+    /// Returns the output of the last step that called `O`.
+    pub(crate) fn of<O: Operation>(&self) -> Option<O::Output> {
+        let (.., output) = self.0.iter().rfind(|(service, name, _)| (*service, *name) == (O::SERVICE, O::NAME))?;
+        json::decode(output).ok()
+    }
 }
 
 impl Step {
     pub(crate) fn new<O: Operation>(input: &O::Input) -> Self {
         let call = Call::new::<O>(input);
-        Self { call, checked: O::check(input), command: None, field: "", is_needed: true, undo: None }
+        Self { call, checked: O::check(input), command: None, field: "", is_needed: true, is_watch: false, undo: None }
+    }
+
+    /// Stands for a step that the form has only after certain input. The opened form must already note its subject.
+    pub(crate) fn watch<O: Operation>(input: &O::Input) -> Self {
+        Self { is_needed: false, is_watch: true, ..Self::new::<O>(input) }
     }
 
     pub(crate) fn about(self, field: &'static str) -> Self {
@@ -60,8 +80,14 @@ impl Step {
         self.checked.clone().err().map(ApiError::from)
     }
 
-    pub(super) async fn run(&self, cx: &Context<'_>) -> Result<(), ApiError> {
-        let output: Value = serde_json::from_slice(&cx.backend.call(&self.call).await?).unwrap_or_default();
+    pub(super) fn subjects(&self) -> Vec<Subject> {
+        subject::of(&self.call)
+    }
+
+    pub(super) async fn run(&self, cx: &Context<'_>, outputs: &mut Outputs) -> Result<(), ApiError> {
+        let encoded = cx.backend.call(&self.call).await?;
+        let output: Value = serde_json::from_slice(&encoded).unwrap_or_default();
+        outputs.0.push((self.call.service, self.call.operation, encoded));
         // A batch operation succeeds as a whole, and lists what it could not do.
         match output["failures"][0]["failureReason"].as_str() {
             Some(reason) => Err(ApiError::new(ErrorCode::VALIDATION, reason)),
@@ -87,12 +113,13 @@ fn aws_command(call: &Call, region: &str, endpoint: &str) -> String {
 }
 
 /// Returns the option for one member of the input. Returns `None` if the `aws` command would not take the value as
-/// text: it reads a leading dash as another option, and replaces `file://…` and other URLs with their content.
+/// text: it reads a leading dash as another option, and replaces `file://…` and other URLs with their content. No
+/// argument can hold NUL.
 fn option((member, value): (&String, &Value)) -> Option<String> {
     let name = kebab_case(member);
     let word = |text: &str| {
         let is_url = text.split_once("://").is_some_and(|(scheme, _)| scheme.chars().all(char::is_alphanumeric));
-        (!text.starts_with('-') && !is_url).then(|| shell_quote(text))
+        (!text.starts_with('-') && !is_url && !text.contains('\0')).then(|| shell_quote(text))
     };
     Some(match value {
         Value::Bool(true) => format!("--{name}"),
@@ -137,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_value_that_the_aws_command_would_interpret_is_passed_as_json() {
-        for value in ["file:///etc/passwd", "fileb://a", "https://example.com", "--debug"] {
+        for value in ["file:///etc/passwd", "fileb://a", "https://example.com", "--debug", "a\0b"] {
             let command = command(value);
             assert!(command.contains("--cli-input-json '{") && !command.contains("--description"), "{command}");
         }

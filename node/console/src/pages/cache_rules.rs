@@ -1,5 +1,6 @@
 //! Pull through cache rules.
 
+use flotilla_aws::secretsmanager::{PutSecretValue, PutSecretValueInput};
 use flotilla_registry::upstream::DOCKER_HUB;
 
 use super::{credential_fields as credential, prelude::*};
@@ -102,7 +103,7 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
     };
     let url_help = match prefix {
         "other" => "A registry that is not built in must be listed in the nodes' setting `rules.allowed_upstreams`.",
-        "ecr" => "Amazon ECR needs AWS keys as its credential. Store them with `flotilla secret put`.",
+        "ecr" => "Amazon ECR needs AWS keys as its credential.",
         _ => "",
     };
     let mut inputs = vec![
@@ -152,7 +153,9 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         ..Default::default()
     };
     let update = Step::new::<UpdatePullThroughCacheRule>(&input).only_if(input.credential_arn.is_some());
-    let steps = new_secret.into_iter().chain([update]).chain(options_step(cx, &form, prefix)).collect();
+    let new_token = |secret_id| Step::watch::<PutSecretValue>(&PutSecretValueInput { secret_id, ..Default::default() });
+    let steps = [new_secret, Some(update), options_step(cx, &form, prefix), rule.credential_arn.map(new_token)];
+    let steps = steps.into_iter().flatten().collect();
     let page = Page::new(format!("Edit rule: {prefix}")).below(TITLE, url(PATH, &[]));
     form.finish(page, steps, &url(PATH, &[]), "saved").await
 }

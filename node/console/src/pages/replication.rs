@@ -112,7 +112,10 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
 /// Adds a rule, or changes the one that the URL names.
 pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     let mut rules = rules(cx).await?;
-    let is_new = cx.path.ends_with("/create");
+    let was_open = cx.submission.as_ref().is_some_and(|it| it.optional("seen").is_some());
+    // If the rule has gone while its form was open, the input is offered as a new rule.
+    let is_gone = cx.path.ends_with("/edit") && was_open && position(cx, &rules).is_err();
+    let is_new = cx.path.ends_with("/create") || is_gone;
     rules.extend(is_new.then(ReplicationRule::default));
     let at = if is_new { rules.len() - 1 } else { position(cx, &rules)? };
     let rule = &mut rules[at];
@@ -131,7 +134,13 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         .value(prefixes(rule).join(", "))
         .help("For example `prod/, docker-hub/`. If this is empty, the rule covers all repositories.");
     let title = if is_new { "Add rule" } else { "Edit rule" };
-    let mut form = Form::new(cx, if is_new { title } else { "Save" }, vec![destinations, filters]);
+    let mut inputs = vec![destinations, filters];
+    if let Some(submission) = cx.submission.as_ref().filter(|_| is_gone) {
+        // No stored rule replaces the values that the user left as they were.
+        let seen = ["was.destinations", "was.repositoryFilters"].map(|name| submission.get(name));
+        inputs = inputs.into_iter().zip(seen).map(|(field, seen)| field.value(seen)).collect();
+    }
+    let mut form = Form::new(cx, if is_new { title } else { "Save" }, inputs);
     let regions = form.list("destinations");
     if regions.is_empty() {
         form.refuse("destinations", "Choose at least one region.");
@@ -146,6 +155,10 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     let filter = |filter| RepositoryFilter { filter, filter_type: "PREFIX_MATCH".to_owned() };
     let filters: Vec<_> = form.list("repositoryFilters").into_iter().map(filter).collect();
     rule.repository_filters = (!filters.is_empty()).then_some(filters);
+    let edited = fingerprint(rule);
+    if is_new && rules[..at].iter().any(|other| fingerprint(other) == edited) {
+        form.refuse("", "This rule exists already.");
+    }
     let page = Page::new(title)
         .below(TITLE, url(PATH, &[]))
         .intro("A rule covers the images that arrive from now on. `flotilla replication backfill` copies older ones.");
