@@ -14,10 +14,12 @@ use flotilla_state::{Op, View};
 use flotilla_storage::Keyring;
 use flotilla_upstream::{WebhookAuth, Webhooks};
 
-use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer, scans::READ_FINDINGS};
+use crate::{Parts, Permit, ServiceError, Visibility, access::PolicyEngine, proposer::Proposer, scans::READ_FINDINGS};
 
 /// Maximum attempts to change a rule that is being changed concurrently.
 const MAX_ATTEMPTS: u32 = 8;
+/// Maximum number of events that one listing reads in search of those that its caller may see.
+const MAX_SCANNED: usize = 5_000;
 
 pub struct Events {
     clock: Clock,
@@ -177,32 +179,53 @@ impl Events {
     }
 
     /// Lists at most `limit` events starting at number `from`, or the latest events if `from` is `None`. Leaves
-    /// out the findings that the caller may not read.
+    /// out the repositories that the caller is denied, and the findings that the caller may not read.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
     pub fn list_events(&self, permit: Permit<'_>, from: Option<u64>, limit: usize) -> Result<EventPage, ServiceError> {
-        let view = self.view.load();
-        let range = view.events;
-        // `from` may lie beyond the last event, because restoring a backup resets the numbering to an earlier point.
-        let wanted =
-            from.map_or_else(|| range.next.saturating_sub(limit as u64).max(range.first), |from| from.min(range.next));
-        let first = wanted.max(range.first);
-        let registrar = view.registrar();
-        let stored = view.tables().events(first, limit)?;
-        let begin = stored.first().map_or(first, |(number, _)| *number);
-        let next = stored.last().map_or(first, |(number, _)| number.saturating_add(1));
-        let (authorizer, mut events) = (self.policy.authorizer(permit.caller())?, Vec::new());
-        for (number, event) in stored {
-            if let EventKind::Finding(finding) | EventKind::FindingGroup(finding, _) = &event.what {
-                let repository = view.tables().repository(&finding.repository)?;
-                if !repository.map_or(Ok(false), |repository| authorizer.is_allowed(READ_FINDINGS, &repository))? {
-                    continue;
+        let (view, authorizer) = (self.view.load(), self.policy.authorizer(permit.caller())?);
+        let (range, visibility) = (view.events, Visibility::new(&self.policy, permit)?);
+        let is_shown = |what: &EventKind| -> Result<bool, ServiceError> {
+            Ok(match what {
+                EventKind::Finding(finding) | EventKind::FindingGroup(finding, _) => {
+                    let repository = view.tables().repository(&finding.repository)?;
+                    visibility.shows(&finding.repository)
+                        && repository.map_or(Ok(false), |it| authorizer.is_allowed(READ_FINDINGS, &it))?
+                }
+                EventKind::Block { what, .. } => visibility.shows_image(what),
+                other => other.repository().is_none_or(|repository| visibility.shows(repository)),
+            })
+        };
+        // Nearly always, the caller may see the first events that are read.
+        let (mut page, mut shown) = (EventPage::default(), Vec::new());
+        for count in [limit, MAX_SCANNED.max(limit)] {
+            let latest = range.next.saturating_sub(count as u64).max(range.first);
+            // `from` may lie beyond the last event, because restoring a backup resets the numbering.
+            let wanted = from.map_or(latest, |from| from.min(range.next));
+            let first = wanted.max(range.first);
+            let stored = view.tables().events(first, count)?;
+            let is_exhausted = stored.len() < count;
+            page.missed = stored.first().map_or(first, |(number, _)| *number).saturating_sub(wanted);
+            page.next = first;
+            shown.clear();
+            for (number, event) in stored {
+                if from.is_some() && shown.len() == limit {
+                    break;
+                }
+                page.next = number.saturating_add(1);
+                if is_shown(&event.what)? {
+                    shown.push((number, event));
                 }
             }
-            events.push((number, Envelope::of(&registrar, number, &event)));
+            if is_exhausted || shown.len() >= limit {
+                break;
+            }
         }
-        Ok(EventPage { events, next, missed: begin.saturating_sub(wanted) })
+        let (registrar, latest) = (view.registrar(), &shown[shown.len().saturating_sub(limit)..]);
+        page.events =
+            latest.iter().map(|(number, event)| (*number, Envelope::of(&registrar, *number, event))).collect();
+        Ok(page)
     }
 
     fn record(&self, name: &str) -> Option<(DocumentRecord, EventRule)> {

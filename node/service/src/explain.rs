@@ -127,6 +127,14 @@ impl Explain {
             Err(error) => return Err(error),
         };
         let mut steps = vec![mapping_step(request, &target)];
+        if !self.access.visibility(permit)?.shows(&target.repository) {
+            let text = "a policy denies you this repository, so it is not examined";
+            let denied = ExplainedStep::failed(Step::Decision, text, "ask someone who may read it");
+            // The decision about another puller would reveal the repository's policy.
+            let own = (request.puller.principal == permit.caller().principal).then(|| self.decision(request, &target));
+            steps.push(own.transpose()?.filter(|own| own.finding == StepResult::Failed).unwrap_or(denied));
+            return Ok(Explanation { repository: Some(target.repository), steps, ..Explanation::default() });
+        }
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
         let mut decision = self.decision(request, &target)?;
         if decision.finding == StepResult::Ok {

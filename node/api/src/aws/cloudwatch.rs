@@ -49,13 +49,16 @@ async fn list_metrics(call: Call<'_>, input: ListMetricsInput) -> Result<ListMet
         && input.dimensions.iter().all(|dimension| dimension.name == DIMENSION);
     let (counts, since) = (&call.services().pull_counts, (call.app.host.clock.now().0 / HOUR_MS).saturating_sub(hours));
     let mut values = input.dimensions.iter().filter_map(|dimension| dimension.value.as_ref());
-    let (names, next) = match values.next().map(|first| (first.parse::<Name>(), values.all(|other| other == first))) {
+    let (mut names, next) = match values.next().map(|first| (first.parse::<Name>(), values.all(|other| other == first)))
+    {
         None if is_ours => counts.pulled_since(call.permit, since, page.after.as_deref())?,
         Some((Ok(name), true)) if is_ours && counts.by_hour(call.permit, &name)?.range(since..).next().is_some() => {
             (vec![name], None)
         }
         _ => (Vec::new(), None),
     };
+    let visibility = call.services().access.visibility(call.permit)?;
+    names.retain(|name| visibility.shows(name));
     let metric = |name: Name| Metric {
         namespace: NAMESPACE.to_owned(),
         metric_name: METRIC.to_owned(),
@@ -74,7 +77,8 @@ fn sums(call: Call<'_>, stat: &MetricStat, range: [Option<MetricTime>; 2]) -> Re
         [Dimension { name, value: Some(value) }] if is_ours && name == DIMENSION => value.parse::<Name>().ok(),
         _ => None,
     };
-    let Some(repository) = repository else { return Ok(Vec::new()) };
+    let visibility = call.services().access.visibility(call.permit)?;
+    let Some(repository) = repository.filter(|name| visibility.shows(name)) else { return Ok(Vec::new()) };
     let (hours, period_hours) =
         (start.at.0 / HOUR_MS..end.at.0.div_ceil(HOUR_MS), u64::from(period.div_ceil(3600).max(1)));
     let mut sums = BTreeMap::<u64, f64>::new();

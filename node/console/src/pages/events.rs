@@ -11,12 +11,15 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let from_number = end.map(|end| end.saturating_sub(PAGE_SIZE as u64));
     let mut found = cx.call::<ListEvents>(&ListEventsInput { from_number, max_results: Some(PAGE_SIZE) }).await?;
     found.events.retain(|event| end.is_none_or(|end| event.number < end));
-    let oldest = from_number.or(found.events.first().map(|event| event.number));
+    // A page is empty if its events concern only repositories that the user is denied.
+    let latest = found.next_number.checked_sub(PAGE_SIZE as u64);
+    let oldest = from_number.or(found.events.first().map(|event| event.number)).or(latest);
+    let nothing = if oldest.is_some() { "There are no events on this page." } else { "There are no events." };
     let next = oldest.filter(|number| *number > 0 && (found.missed == 0 || !found.events.is_empty()));
     let rows = found.events.iter().rev().map(|numbered| row(&numbered.event));
     let page = Page::new("Events").intro("What happened to images, newest first. Webhooks receive the same events.");
     Ok(Page { is_live: end.is_none(), ..page }
-        .add(card("", None, table(["Time (UTC)", "Event", "Image", "Details"], rows, "There are no events.")))
+        .add(card("", None, table(["Time (UTC)", "Event", "Image", "Details"], rows, nothing)))
         .add(pager(cx, next.map(|number| number.to_string()).as_deref()))
         .into())
 }

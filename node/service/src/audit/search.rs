@@ -1,22 +1,15 @@
 //! Searches the audit logs of all nodes, newest lines first.
-//!
-//! The lines of all nodes are sorted into one fixed order. So each page of results continues exactly where the previous
-//! page ended, even if new lines were written in between.
 
-use std::{cell::RefCell, collections::BTreeMap, fmt, io, str::FromStr, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::{ByteStream, RotatingLogSnapshot};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use super::{Audit, AuditOutcome, AuditRecord};
-use crate::{Permit, ServiceError};
-
-/// Maximum size of another node's response. A thousand lines need far less.
-const ANSWER_LIMIT_BYTES: usize = 8 << 20;
+use crate::{LogPosition, Permit, ServiceError, log_search::ask_nodes};
 
 /// Prevents a search from skipping a log file by mistake. A search skips files that are too old, judging by their
 /// modification time. But the lines get their timestamps from a different clock, so they may be slightly newer than
@@ -38,14 +31,7 @@ pub struct AuditQuery {
     pub limit: u64,
 }
 
-/// The sort key of an audit log line. It puts the lines of all nodes into one order: by time, then by node, then by
-/// line number.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct AuditPosition {
-    time: Timestamp,
-    node: String,
-    number: u64,
-}
+pub type AuditPosition = LogPosition;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditPage {
@@ -89,36 +75,19 @@ impl Audit {
     /// # Errors
     /// `NoNode` if `node` is not a member of the cluster. `Unexpected` if this node's own log cannot be read.
     pub async fn list(&self, _: Permit<'_>, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
-        let mut others = JoinSet::new();
-        let (mut page, mut found, mut includes_self) = (AuditPage::default(), Matches::new(), false);
-        for (id, name) in self.nodes_to_query(node)? {
-            if id == self.node {
-                includes_self = true;
-            } else if self.health.load().is_suspect(id) {
-                page.unreachable.push(name);
-            } else {
-                let (peers, query) = (self.peers.clone(), query.clone());
-                others.spawn(async move {
-                    let lines = match peers.call::<SearchAuditLog>(id, &query).await {
-                        Ok(answer) => collect(answer.body).await,
-                        Err(_) => None,
-                    };
-                    (name, lines)
-                });
-            }
-        }
-        if includes_self {
-            found = self.search(query.clone()).await.map_err(|error| {
-                tracing::error!(%error, "failed to read the audit log");
-                ServiceError::Unexpected("reading the audit log")
-            })?;
-        }
-        while let Some(answered) = others.join_next().await {
-            // These tasks do not panic and are never aborted, so the join does not fail.
-            let Ok((name, lines)) = answered else { continue };
-            match lines {
-                Some(lines) => found.extend(lines.split(|byte| *byte == b'\n').filter_map(read)),
-                None => page.unreachable.push(name),
+        let (own, others): (Vec<_>, _) = self.nodes_to_query(node)?.into_iter().partition(|(id, _)| *id == self.node);
+        let own = async { if own.is_empty() { Ok(Matches::new()) } else { self.search(query.clone()).await } };
+        let health = self.health.load();
+        let (own, answers) = tokio::join!(own, ask_nodes::<SearchAuditLog>(&self.peers, &health, others, &query));
+        let mut found = own.map_err(|error| {
+            tracing::error!(%error, "failed to read the audit log");
+            ServiceError::Unexpected("reading the audit log")
+        })?;
+        let mut page = AuditPage::default();
+        for (name, answer) in answers {
+            match answer {
+                Ok(((), lines)) => found.extend(lines.split(|byte| *byte == b'\n').filter_map(read)),
+                Err(_) => page.unreachable.push(name),
             }
         }
         page.unreachable.sort_unstable();
@@ -181,17 +150,6 @@ fn read(line: &[u8]) -> Option<(AuditPosition, AuditRecord)> {
     Some((AuditPosition::of(&record), record))
 }
 
-async fn collect(mut body: ByteStream) -> Option<Bytes> {
-    let mut text = BytesMut::new();
-    while let Some(chunk) = body.chunk().await {
-        text.extend_from_slice(&chunk.ok()?);
-        if text.len() > ANSWER_LIMIT_BYTES {
-            return None;
-        }
-    }
-    Some(text.freeze())
-}
-
 impl AuditQuery {
     fn matches(&self, position: &AuditPosition, record: &AuditRecord) -> bool {
         let has = |wanted: &Option<String>, text: &str| wanted.as_ref().is_none_or(|wanted| text.contains(wanted));
@@ -210,25 +168,3 @@ impl AuditPosition {
         Self { time: record.time, node: record.node.clone(), number: record.number }
     }
 }
-
-impl fmt::Display for AuditPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.time.0, self.number, self.node)
-    }
-}
-
-impl FromStr for AuditPosition {
-    type Err = InvalidPosition;
-
-    fn from_str(text: &str) -> Result<Self, InvalidPosition> {
-        let mut parts = text.splitn(3, '/');
-        let mut number = || parts.next()?.parse().ok();
-        let (time, number) = (number().ok_or(InvalidPosition)?, number().ok_or(InvalidPosition)?);
-        let node = parts.next().ok_or(InvalidPosition)?.to_owned();
-        Ok(Self { time: Timestamp(time), node, number })
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid audit log position")]
-pub struct InvalidPosition;

@@ -268,7 +268,11 @@ impl Keys {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub async fn overview(&self, _: Permit<'_>, reads_repositories: bool) -> Result<EncryptionOverview, ServiceError> {
+    pub async fn overview(
+        &self,
+        permit: Permit<'_>,
+        reads_repositories: bool,
+    ) -> Result<EncryptionOverview, ServiceError> {
         let view = self.view.load();
         let keys = || view.documents.all::<KmsKey>().map(|(_, key)| key).filter(|key| key.id != KeyId::CLUSTER);
         let mut warnings = Vec::new();
@@ -289,7 +293,9 @@ impl Keys {
                 named(&templates)
             ));
         }
-        let repositories = if reads_repositories { self.repositories_lacking_keys().await? } else { Vec::new() };
+        let mut repositories = if reads_repositories { self.repositories_lacking_keys().await? } else { Vec::new() };
+        let visibility = self.access.visibility(permit)?;
+        repositories.retain(|name| visibility.shows_image(name));
         let aes256 = view.settings.encrypts_aes256();
         if !repositories.is_empty() {
             let state = if aes256 { "are encrypted only with the cluster's key" } else { "are not encrypted" };

@@ -4,12 +4,15 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{self as service, AuditPosition, AuditQuery};
+use flotilla_service::{self as service, AuditPage, AuditPosition, AuditQuery};
 
 use crate::aws::{
     Call, Failure, Handle,
-    page::{Page, invalid_token},
+    page::{Page, invalid_token, token},
 };
+
+/// The numbers of further records that a call reads while those that the caller may see do not fill its page.
+const FURTHER_READS: [usize; 3] = [1_000; 3];
 
 impl Handle for ListAuditRecords {
     const ACTION: Action = Action("flotilla:ListAuditRecords");
@@ -23,7 +26,7 @@ impl Handle for ListAuditRecords {
         let after = page.after.as_deref().map(str::parse).transpose().map_err(|_| invalid_token())?;
         // Input validation bounds the value, so the conversion cannot overflow.
         let instant = |seconds: f64| Timestamp((seconds * 1000.0) as u64);
-        let query = AuditQuery {
+        let mut query = AuditQuery {
             principal: input.principal,
             action: input.action,
             resource: input.resource,
@@ -31,11 +34,27 @@ impl Handle for ListAuditRecords {
             until: input.until.map(instant),
             denied: input.denied_only.unwrap_or(false),
             after,
-            limit: page.fetch_count() as u64,
+            limit: 0,
         };
-        let mut found = call.services().audit.list(call.permit, query, input.node.as_deref()).await?;
+        let (visibility, mut found) = (call.services().access.visibility(call.permit)?, AuditPage::default());
+        for count in [page.fetch_count()].into_iter().chain(FURTHER_READS) {
+            query.limit = count as u64;
+            let read = call.services().audit.list(call.permit, query.clone(), input.node.as_deref()).await?;
+            query.after = read.records.last().filter(|_| read.records.len() == count).map(AuditPosition::of);
+            let is_shown = |it: &service::AuditRecord| it.image().is_none_or(|image| visibility.shows_image(image));
+            found.records.extend(read.records.into_iter().filter(is_shown));
+            found.unreachable.extend(read.unreachable);
+            if query.after.is_none() || found.records.len() > page.limit() {
+                break;
+            }
+        }
+        found.unreachable.sort_unstable();
+        found.unreachable.dedup();
         let position = |record: &service::AuditRecord| AuditPosition::of(record).to_string();
-        let next_token = page.truncate::<Self, _>(call, &mut found.records, position)?;
+        let next_token = match page.truncate::<Self, _>(call, &mut found.records, position)? {
+            None => query.after.map(|last_read| token::<Self>(call, &last_read.to_string())).transpose()?,
+            full => full,
+        };
         let audit_records = found.records.into_iter().map(shape).collect();
         Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, next_token })
     }

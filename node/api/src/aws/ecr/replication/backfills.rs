@@ -49,6 +49,8 @@ pub(super) async fn describe(
     };
     let key = |result: &BackfillResult| format!("{} {}", result.repository, result.digest);
     let next_token = page.truncate::<DescribeReplicationBackfillResults, _>(call, &mut results, key)?;
+    let visibility = call.services().access.visibility(call.permit)?;
+    results.retain(|result| visibility.shows(&result.repository));
     let ReplicationBackfillSummary { destination, status, started_at, failure_code, progress, ended_at, .. } =
         summary(&account, &backfill);
     Ok(DescribeReplicationBackfillResultsOutput {

@@ -36,6 +36,7 @@ impl Handle for GetRecoveryStatus {
     async fn handle(call: Call<'_>, _: GetRecoveryStatusInput) -> Result<GetRecoveryStatusOutput, Failure> {
         let admin = call.admin();
         let status = admin.recovery.recovery_status(call.permit).await?;
+        let visibility = call.services().access.visibility(call.permit)?;
         Ok(GetRecoveryStatusOutput {
             node_name: admin.local.node().name.clone(),
             cluster_epoch: status.cluster_epoch,
@@ -46,7 +47,7 @@ impl Handle for GetRecoveryStatus {
             blobs: status.blobs,
             missing_blobs: status.missing_blobs,
             bucket_only_blobs: status.bucket_only_blobs,
-            missing_in: status.repositories,
+            missing_in: status.repositories.into_iter().filter(|name| visibility.shows_image(name)).collect(),
             complete: status.is_complete,
             regions: status.regions.into_iter().map(region_shape).collect(),
             promised_to: status.promised_to,

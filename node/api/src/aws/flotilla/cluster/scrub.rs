@@ -6,6 +6,7 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 use flotilla_registry::access::{Action, Resource};
+use flotilla_service::Visibility;
 
 use crate::aws::{Call, Failure, Handle};
 
@@ -18,17 +19,25 @@ impl Handle for StartScrub {
 
     async fn handle(call: Call<'_>, _: StartScrubInput) -> Result<StartScrubOutput, Failure> {
         let nodes = call.admin().reports.start_scrub(call.permit).await;
-        Ok(StartScrubOutput { nodes: nodes.into_iter().map(integrity_shape).collect() })
+        Ok(StartScrubOutput { nodes: integrity_shapes(call, nodes)? })
     }
 }
 
-pub(in crate::aws::flotilla) fn integrity_shape(node: flotilla_admin::NodeIntegrity) -> NodeIntegrity {
+pub(in crate::aws::flotilla) fn integrity_shapes(
+    call: Call<'_>,
+    nodes: Vec<flotilla_admin::NodeIntegrity>,
+) -> Result<Vec<NodeIntegrity>, Failure> {
+    let visibility = call.services().access.visibility(call.permit)?;
+    Ok(nodes.into_iter().map(|node| integrity_shape(node, &visibility)).collect())
+}
+
+fn integrity_shape(node: flotilla_admin::NodeIntegrity, visibility: &Visibility<'_>) -> NodeIntegrity {
     let failure = node.report.as_ref().err().cloned();
     let report = node.report.unwrap_or_default();
     let blobs = report.blobs.into_iter().map(|blob| DamagedBlob {
         digest: blob.digest.to_string(),
         state: blob.state.as_str().to_owned(),
-        images: blob.images,
+        images: blob.images.into_iter().filter(|image| visibility.shows_image(image)).collect(),
     });
     NodeIntegrity {
         node_name: node.name,

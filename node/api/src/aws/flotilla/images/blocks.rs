@@ -44,7 +44,9 @@ async fn list_blocked_images(
 ) -> Result<ListBlockedImagesOutput, Failure> {
     let page = Page::read::<ListBlockedImages>(call, input.next_token.as_deref(), input.max_results)?;
     let configuration = &call.services().configuration;
-    let mut blocks = configuration.list_dated::<Block>(call.permit, page.after.as_deref(), page.fetch_count());
+    let mut blocks = configuration.list_dated::<Block>(call.permit, page.after.as_deref(), usize::MAX);
+    let visibility = call.services().access.visibility(call.permit)?;
+    blocks.retain(|(_, block)| visibility.shows(&block.repository));
     let next_token = page.truncate::<ListBlockedImages, _>(call, &mut blocks, |(_, block)| block.what.clone())?;
     Ok(ListBlockedImagesOutput { blocked_images: blocks.into_iter().map(shape).collect(), next_token })
 }

@@ -94,7 +94,8 @@ impl Handle for DescribeWarmings {
             Some(id) => vec![warmings.find(call.permit, id).await?],
             None => warmings.list(call.permit)?,
         };
-        Ok(DescribeWarmingsOutput { warmings: found.into_iter().map(shape).collect() })
+        let visibility = call.services().access.visibility(call.permit)?;
+        Ok(DescribeWarmingsOutput { warmings: found.into_iter().map(|it| visible_shape(it, &visibility)).collect() })
     }
 }
 
@@ -107,7 +108,7 @@ impl Handle for CancelWarming {
 
     async fn handle(call: Call<'_>, input: CancelWarmingInput) -> Result<CancelWarmingOutput, Failure> {
         let found = call.services().warmings.cancel(call.permit, &input.warming_id).await?;
-        Ok(CancelWarmingOutput { warming: shape(found) })
+        Ok(CancelWarmingOutput { warming: visible_shape(found, &call.services().access.visibility(call.permit)?) })
     }
 }
 
@@ -140,6 +141,13 @@ async fn allow_warming(call: Call<'_>, repository: &Name) -> Result<(), Failure>
 fn platforms(texts: &[String]) -> Result<Vec<Platform>, InvalidParameter> {
     let platforms = texts.iter().map(|text| text.parse::<Platform>()).collect::<Result<Vec<_>, _>>();
     platforms.map_err(|error| InvalidParameter::new("platforms", error.to_string()))
+}
+
+/// Returns a job without the images of the repositories that the caller is denied.
+fn visible_shape(mut stored: StoredWarming, visibility: &service::Visibility<'_>) -> Warming {
+    stored.warming.waiting.retain(|image| visibility.shows(&image.repository));
+    stored.warming.failed.retain(|image| visibility.shows(&image.repository));
+    shape(stored)
 }
 
 fn shape(StoredWarming { warming, created_at, changed_at, .. }: StoredWarming) -> Warming {
