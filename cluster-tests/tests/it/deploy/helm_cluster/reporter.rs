@@ -14,12 +14,13 @@ fn the_reporter_marks_the_digest_that_runs_and_the_images_of_templates() {
     let [running, moved, idle] =
         [1, 2, 3].map(|seed| Image::of_layers(seed, vec![Content::files(&[("sleep", 0o755, program.clone().into())])]));
     site.hub.put("library/app", "v1", &running);
-    site.install("--set mirror.enabled=true --set 'templates.team.AppliedFor={CREATE_ON_PUSH}'");
+    site.install(r#"--set "mirror.enabled=true,mirror.hostsDir=$PWD/certs.d""#);
+    site.sh(&admin("repository create team/job"));
     site.push("team/job:v1", &idle);
     site.sh(&format!(
         "kubectl rollout status daemonset/flotilla-mirror
         kubectl create deployment web --image app:v1 -- /sleep inf
-        kubectl rollout status deployment/web
+        kubectl rollout status deployment/web --timeout 2m
         kubectl create deployment parked --image {SERVICE}/team/job:v1 --replicas 0
         kubectl create cronjob nightly --image {SERVICE}/team/job:v1 --schedule '0 0 29 2 *'"
     ));
