@@ -9,6 +9,7 @@ mod other_credentials;
 mod policies;
 mod principal_operations;
 mod roles;
+pub mod trust;
 mod users;
 
 pub use common::*;

@@ -84,7 +84,7 @@ pub struct AccessKey {
     pub created_at: Timestamp,
 }
 
-/// A principal for a machine, `user/<name>`, which may only pull.
+/// A principal for a machine, `user/<name>`. It may pull, and push to the repositories that a separate row lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Robot {
     /// 1 to 64 letters, digits or `+=,.@_-`, like an IAM user name.
@@ -122,6 +122,8 @@ pub enum Resource {
     KeyAlias(String),
     /// The ARN of a role at AWS that a cache rule is about to use.
     Role(String),
+    /// All repositories below a prefix, taken together.
+    Prefix(crate::Prefix),
 }
 
 #[cfg(test)]

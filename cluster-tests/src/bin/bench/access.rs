@@ -68,11 +68,15 @@ fn callers(flotilla: &Flotilla) -> Vec<(&'static str, Option<String>)> {
     let realm = format!("/v2/token?service=flotilla&scope=repository:{REPOSITORY}:pull");
     let token = flotilla.client().with("Authorization", &key).get(&realm).json();
     let bearer = format!("Bearer {}", token["token"].as_str().expect("a token"));
+    let robot = flotilla.run(&["key", "create", "--push", "--name", "ci", "--prefix", "docker-hub", "--json"]);
+    let robot: serde_json::Value = serde_json::from_str(&robot).expect("JSON");
+    let member = |name: &str| robot["accessKey"][name].as_str().expect("a key");
     vec![
         (ANONYMOUS, None),
         ("Basic, access key", Some(key)),
         ("Basic, login token", Some(login)),
         ("Bearer token", Some(bearer)),
+        ("Basic, key of a robot that pushes", Some(basic(member("accessKeyId"), member("secretAccessKey")))),
     ]
 }
 

@@ -54,7 +54,7 @@ impl Key {
 
 async fn robot(world: &World, name: &str, repositories: &[&str], expires_at: Option<f64>) -> Key {
     let repositories = repositories.iter().map(|glob| (*glob).to_owned()).collect();
-    let input = CreateRobotInput { robot_name: name.into(), repositories, expires_at };
+    let input = CreateRobotInput { robot_name: name.into(), repositories, expires_at, ..Default::default() };
     let made = world.call::<CreateRobot>(&input).await.unwrap();
     assert_eq!(made.access_key.principal_arn, format!("arn:aws:iam::{ACCOUNT}:user/{name}"));
     assert_eq!(made.access_key.secret_access_key.len(), 40);
@@ -160,10 +160,10 @@ async fn tokens_are_revoked_with_their_key_or_robot() {
     assert_eq!(statuses(&all).await, [200, 401, 401], "enabling a key again must not revive its old tokens");
 
     let again = token(&world, scope, &[&all[0]]).await;
-    let second = world.call::<CreateAccessKey>(&CreateAccessKeyInput { robot_name: Some("ci".into()) }).await.unwrap();
+    let another = CreateAccessKeyInput { robot_name: Some("ci".into()), expires_at: None };
+    let second = world.call::<CreateAccessKey>(&another).await.unwrap();
     let second = second.access_key;
-    let limit =
-        world.call::<CreateAccessKey>(&CreateAccessKeyInput { robot_name: Some("ci".into()) }).await.unwrap_err();
+    let limit = world.call::<CreateAccessKey>(&another).await.unwrap_err();
     assert_eq!(limit.code, "LimitExceededException");
     let listed = world.call::<ListAccessKeys>(&ListAccessKeysInput::default()).await.unwrap();
     assert_eq!(listed.access_keys.len(), 3);

@@ -55,7 +55,7 @@ pub(super) fn policy_set(inline: &str, attached: &[&str]) -> IdentityPolicies {
 pub(super) async fn user(world: &World, name: &str, policies: IdentityPolicies) -> Key {
     put(world, User { name: name.into(), path: "/".into(), id: "AIDAEXAMPLE".into(), policies, ..User::default() })
         .await;
-    let input = CreateAccessKeyInput { robot_name: Some(name.into()) };
+    let input = CreateAccessKeyInput { robot_name: Some(name.into()), expires_at: None };
     let key = world.call::<CreateAccessKey>(&input).await.unwrap().access_key;
     Key { id: key.access_key_id, secret: key.secret_access_key }
 }
@@ -317,7 +317,9 @@ async fn every_operation_fails_without_its_permission() {
     let (mut denied, mut rows) = (0, 0);
     for (service, name, action) in crate::aws::operations() {
         // These operations need no permission. They give callers only their own identity, or what they may read anyway.
-        if ["GetCallerIdentity", "GetSessionToken", "CreateConsoleLink", "ListScannedImages"].contains(&name) {
+        if ["GetCallerIdentity", "GetSessionToken", "CreateConsoleLink", "DescribeSignIn", "ListScannedImages"]
+            .contains(&name)
+        {
             continue;
         }
         rows += 1;

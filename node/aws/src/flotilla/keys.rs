@@ -1,6 +1,6 @@
-//! Operations on robots (pull-only principals) and access keys. A key's secret is returned only by the call that
-//! creates it.
+//! Operations on robots and access keys. A key's secret is returned only by the call that creates it.
 
+use flotilla_base::shell_quote;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -16,7 +16,7 @@ const ACCESS_KEY_ID_PATTERN: &str = "[A-Z0-9]{12,128}";
 const PAGE_MAX: i64 = 1000;
 
 operation!(
-    /// Creates a robot, which may only pull, and its first access key.
+    /// Creates a robot and its first access key. A robot that pushes also needs `flotilla:CreatePushingRobot`.
     Flotilla::CreateRobot(CreateRobotInput) -> CreateRobotOutput, check = check_create_robot
 );
 operation!(
@@ -48,9 +48,12 @@ shapes! {
     CreateRobotInput {
         robot_name: String,
         /// Globs of the repositories that the robot may pull from, where `*` matches any text. An empty list allows
-        /// all.
+        /// all, or only `push_repositories` if there are any.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         repositories: Vec<String>,
+        /// Globs of the repositories that the robot may push to, and also pull from. An empty list allows none.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        push_repositories: Vec<String>,
         + /// When the robot expires, in seconds since the Unix epoch.
         expires_at: f64,
     }
@@ -64,6 +67,8 @@ shapes! {
         robot_name: String,
         principal_arn: String,
         repositories: Vec<String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        push_repositories: Vec<String>,
         + expires_at: f64,
         expired: bool,
         created_at: f64,
@@ -88,6 +93,8 @@ shapes! {
     CreateAccessKeyInput {
         + /// The robot that gets the key. If absent, the key is for root.
         robot_name: String,
+        + /// The robot's new expiry time. If the robot has already expired, its earlier keys are deleted.
+        expires_at: f64,
     }
 
     CreateAccessKeyOutput {
@@ -143,6 +150,14 @@ pub struct NewAccessKey {
     pub principal_arn: String,
 }
 
+impl NewAccessKey {
+    /// Returns the command that signs docker in at `host` with this key.
+    pub fn docker_login(&self, host: &str) -> String {
+        let [secret, id, host] = [self.secret_access_key.as_str(), &self.access_key_id, host].map(shell_quote);
+        format!("echo {secret} | docker login --username {id} --password-stdin {host}")
+    }
+}
+
 impl std::fmt::Debug for NewAccessKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { access_key_id, principal_arn, .. } = self;
@@ -155,22 +170,36 @@ impl std::fmt::Debug for NewAccessKey {
 
 fn check_create_robot(input: &CreateRobotInput) -> Checked {
     robot_name(&input.robot_name)?;
-    validate::count("repositories", &input.repositories, 0, REPOSITORY_PATTERNS_MAX)?;
-    for (index, glob) in input.repositories.iter().enumerate() {
-        let member = format!("repositories.{}.member", index + 1);
+    check_globs("repositories", &input.repositories)?;
+    check_globs("pushRepositories", &input.push_repositories)?;
+    check_expiry("expiresAt", input.expires_at)
+}
+
+fn check_globs(member: &str, globs: &[String]) -> Checked {
+    validate::count(member, globs, 0, REPOSITORY_PATTERNS_MAX)?;
+    for (index, glob) in globs.iter().enumerate() {
+        let member = format!("{member}.{}.member", index + 1);
         let is_letter = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || b"._/*-".contains(&c);
         matches(&member, glob, 1..=256, is_letter, REPOSITORY_PATTERN)?;
     }
-    match input.expires_at {
+    Ok(())
+}
+
+pub(super) fn check_expiry(member: &str, expires_at: Option<f64>) -> Checked {
+    match expires_at {
         // Reject implausible times, such as milliseconds passed as seconds.
         Some(at) if !(at.is_finite() && at > 0.0 && at < 1e11) => {
-            Err(InvalidParameter::new("expiresAt", "must be seconds since 1970"))
+            Err(InvalidParameter::new(member, "must be seconds since 1970"))
         }
         _ => Ok(()),
     }
 }
 
 fn check_create_key(input: &CreateAccessKeyInput) -> Checked {
+    if input.robot_name.is_none() && input.expires_at.is_some() {
+        return Err(InvalidParameter::new("expiresAt", "must be given only for a robot"));
+    }
+    check_expiry("expiresAt", input.expires_at)?;
     input.robot_name.as_deref().map_or(Ok(()), robot_name)
 }
 
@@ -182,7 +211,7 @@ fn check_update_key(input: &UpdateAccessKeyInput) -> Checked {
     }
 }
 
-fn check_page(next_token: Option<&str>, max_results: Option<i64>) -> Checked {
+pub(super) fn check_page(next_token: Option<&str>, max_results: Option<i64>) -> Checked {
     if next_token == Some("") {
         return Err(InvalidParameter::new("nextToken", "must have length greater than or equal to 1"));
     }
@@ -226,7 +255,7 @@ mod tests {
     fn robot_names_globs_and_expiry_times_are_validated() {
         let robot = |name: &str, glob: &str, expires_at| {
             let repositories = vec![glob.to_owned()];
-            let input = CreateRobotInput { robot_name: name.into(), repositories, expires_at };
+            let input = CreateRobotInput { robot_name: name.into(), repositories, expires_at, ..Default::default() };
             CreateRobot::check(&input).map_err(|error| error.member)
         };
         assert_eq!(robot("ci.bot+1@x", "team-*/app", Some(2e9)), Ok(()));
@@ -239,6 +268,11 @@ mod tests {
         for bad in [0.0, -1.0, f64::NAN, f64::INFINITY, 1e300] {
             assert_eq!(robot("ci", "a", Some(bad)), Err("expiresAt".into()), "{bad}");
         }
+        let push_repositories = vec!["Team/*".to_owned()];
+        let pusher = CreateRobotInput { robot_name: "ci".into(), push_repositories, ..Default::default() };
+        assert_eq!(CreateRobot::check(&pusher).unwrap_err().member, "pushRepositories.1.member");
+        let for_root = CreateAccessKeyInput { robot_name: None, expires_at: Some(2e9) };
+        assert_eq!(CreateAccessKey::check(&for_root).unwrap_err().member, "expiresAt");
         let update = UpdateAccessKeyInput { access_key_id: "AKIA00000000".into(), enabled: None };
         assert_eq!(UpdateAccessKey::check(&update).unwrap_err().member, "enabled");
         for max_results in [0, 1001] {

@@ -33,20 +33,23 @@ pub enum HolderPolicyCommand {
         policy: String,
     },
     /// Attach a managed policy
-    #[command(after_long_help = "Example:\n  flotilla user policy attach dev \
-        arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly\n\n\
+    #[command(after_long_help = "Example:\n  flotilla user policy attach dev ReadOnly\n\n\
+        Built in are PullOnly, ReadOnly, PowerUser, FullAccess and Administrator, also under AWS's names. \
+        A team has PREFIX-read and PREFIX-write. \
         `aws iam create-policy` creates managed policies of your own.")]
     Attach {
         /// Name of the user or role
         name: String,
-        /// ARN of the policy
+        /// Name or ARN of the policy, such as ReadOnly
+        #[arg(value_name = "POLICY")]
         arn: String,
     },
     /// Detach a managed policy
     Detach {
         /// Name of the user or role
         name: String,
-        /// ARN of the policy
+        /// Name or ARN of the policy
+        #[arg(value_name = "POLICY")]
         arn: String,
     },
 }
@@ -75,7 +78,8 @@ macro_rules! policy_commands {
                     let input = of::PolicyToPut { owner, policy_name, policy_document };
                     let done = session.call::<of::$put>(&input).await?;
                     let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));
-                    Ok(session.report(&done, || format!("{owner} has the policy {policy}\n")))
+                    let report = session.report(&done, || format!("{owner} has the policy {policy}\n"));
+                    Ok($crate::access::policy::warn_of_other_accounts(report, &input.policy_document, session).await)
                 }
                 Command::Show { name: owner, policy: policy_name } => {
                     let shown = session.call::<of::$get>(&of::PolicyNamed { owner, policy_name }).await?;
@@ -87,13 +91,15 @@ macro_rules! policy_commands {
                     let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));
                     Ok(session.report(&done, || format!("removed the policy {policy} from {owner}\n")))
                 }
-                Command::Attach { name: owner, arn: policy_arn } => {
+                Command::Attach { name: owner, arn } => {
+                    let policy_arn = $crate::access::policy_name::resolve(&arn, session).await?;
                     let input = of::PolicyAt { owner, policy_arn };
                     let done = session.call::<of::$attach>(&input).await?;
                     let (arn, owner) = (plain(&input.policy_arn), plain(&input.owner));
                     Ok(session.report(&done, || format!("attached {arn} to {owner}\n")))
                 }
-                Command::Detach { name: owner, arn: policy_arn } => {
+                Command::Detach { name: owner, arn } => {
+                    let policy_arn = $crate::access::policy_name::resolve(&arn, session).await?;
                     let input = of::PolicyAt { owner, policy_arn };
                     let done = session.call::<of::$detach>(&input).await?;
                     let (arn, owner) = (plain(&input.policy_arn), plain(&input.owner));

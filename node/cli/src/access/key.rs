@@ -1,11 +1,11 @@
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use flotilla_aws::{
     flotilla::{
-        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateRobot, CreateRobotInput,
-        DeleteAccessKey, DeleteAccessKeyInput, DeleteRobot, DeleteRobotInput, ListAccessKeys, ListAccessKeysInput,
-        ListAccessKeysOutput, ListRobots, ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput,
+        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, DeleteAccessKey, DeleteAccessKeyInput,
+        DeleteRobot, DeleteRobotInput, ListAccessKeys, ListAccessKeysInput, ListAccessKeysOutput, ListRobots,
+        ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput,
     },
     iam,
 };
@@ -13,6 +13,7 @@ use flotilla_base::Timestamp;
 use serde::Serialize;
 
 use crate::{
+    access::robot,
     cluster::authority,
     error::CliError,
     files::private_file::PrivateFile,
@@ -23,23 +24,30 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyCommand {
-    /// Create an access key for a user, or for a new robot (an identity that may only pull)
+    /// Create an access key for a user, or for a new robot (an identity that may only pull, or also push)
     #[command(after_long_help = "Examples:\n  \
         flotilla key create --user dev\n  \
         flotilla key create --pull-only --name ci\n  \
-        flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n\n\
+        flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n  \
+        flotilla key create --push --name builder --prefix team --repositories 'docker-hub/*' --expires 90d\n\n\
         The secret is shown once. `docker login -u ID -p SECRET` takes the key as it is.")]
     Create {
         /// User who gets the key; a user can have two keys
-        #[arg(long, value_name = "NAME", conflicts_with_all = ["pull_only", "name", "repositories", "expires"])]
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["robot", "name", "prefixes", "repositories", "expires"])]
         user: Option<String>,
         /// Create a robot, which is an identity that may only pull
-        #[arg(long, required_unless_present = "user", requires = "name")]
+        #[arg(long, group = "robot", required_unless_present_any = ["user", "push"], requires = "name")]
         pull_only: bool,
+        /// Create a robot that may also push below its prefixes, but can neither delete nor change settings
+        #[arg(long, group = "robot", requires = "name", requires = "prefixes")]
+        push: bool,
         /// Name of the robot
-        #[arg(long, requires = "pull_only")]
+        #[arg(long, requires = "robot")]
         name: Option<String>,
-        /// Repositories that the robot may pull from, where `*` matches any text; default: all
+        /// Limit the robot to the repositories below this prefix (repeatable)
+        #[arg(long = "prefix", value_name = "PREFIX")]
+        prefixes: Vec<String>,
+        /// Repositories that the robot may pull from, where `*` matches any text; default: its prefixes, or all
         #[arg(long, value_name = "GLOB", num_args = 1..)]
         repositories: Vec<String>,
         /// When the robot expires: after a duration such as 90d, 12h or 30m, or at a time such as 2027-01-31T12:00:00Z
@@ -78,6 +86,9 @@ pub enum KeyCommand {
         /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
         #[arg(long, value_name = "FILE", conflicts_with = "cluster")]
         write: Option<PathBuf>,
+        /// Move the expiry of the key's robot: to after a duration such as 90d, or to a time
+        #[arg(long, value_name = "WHEN", conflicts_with = "cluster")]
+        expires: Option<String>,
         /// Replace the key that encrypts all secrets in the cluster; users have to sign in again
         #[arg(long)]
         cluster: bool,
@@ -106,23 +117,9 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             let shown = output_secret(&mut key, file)?;
             Ok(session.report(&CreateAccessKeyOutput { access_key: key }, || shown))
         }
-        KeyCommand::Create { user: None, pull_only: _, name, repositories, expires, write } => {
-            let name = name.unwrap_or_default();
-            let expires_at = expires.map(|when| time_arg::parse(&when, session.now)).transpose()?;
-            let file = write.as_deref().map(PrivateFile::create).transpose()?;
-            let input =
-                CreateRobotInput { robot_name: name, repositories, expires_at: expires_at.map(Timestamp::seconds) };
-            let mut made = match session.call::<CreateRobot>(&input).await {
-                Ok(made) => made,
-                Err(error) => return Err(discard_file(file, error)),
-            };
-            let shown = output_secret(&mut made.access_key, file)?;
-            Ok(session.report(&made, || {
-                let robot = &made.robot;
-                let pulls = if robot.repositories.is_empty() { "all".to_owned() } else { robot.repositories.join(" ") };
-                let ends = robot.expires_at.map(|at| format!("in {}", duration((at - session.now.seconds()) as u64)));
-                facts([("robot", Some(robot.robot_name.clone())), ("pulls", Some(pulls)), ("ends", ends)]) + &shown
-            }))
+        KeyCommand::Create { user: None, pull_only: _, push, name, prefixes, repositories, expires, write } => {
+            let new = robot::NewRobot { name: name.unwrap_or_default(), push, prefixes, repositories, expires };
+            robot::create(new, write.as_deref(), session).await
         }
         KeyCommand::List => {
             let ListAccessKeysOutput { access_keys, .. } =
@@ -144,31 +141,45 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             Ok(session.report(&done, || format!("removed {}\n", plain(&access_key_id))))
         }
         KeyCommand::Rotate { cluster: true, .. } => authority::rotate_key(session).await,
-        KeyCommand::Rotate { id, write, cluster: false } => {
-            let id = id.unwrap_or_default();
-            let keys = session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?.access_keys;
-            let old = keys.into_iter().find(|key| key.access_key_id == id);
-            let old = old.ok_or_else(|| CliError::Usage(format!("there is no key '{id}'; see `flotilla key list`")))?;
-            let file = write.as_deref().map(PrivateFile::create).transpose()?;
-            let made = match old.user_name {
-                Some(user) => {
-                    create_user_key(session, user).await.map(|access_key| CreateAccessKeyOutput { access_key })
-                }
-                None => session.call::<CreateAccessKey>(&CreateAccessKeyInput { robot_name: old.robot_name }).await,
-            };
-            let mut made = match made {
-                Ok(made) => made,
-                Err(error) => return Err(discard_file(file, error)),
-            };
-            let shown = output_secret(&mut made.access_key, file)?;
-            let mut report = session.report(&made, || shown);
-            report.notes.push(format!(
-                "{id} is still valid: once all clients use the new key, run `flotilla key disable {id}`, \
-                 and if nothing breaks, `flotilla key remove {id}`"
-            ));
-            Ok(report)
+        KeyCommand::Rotate { id, write, expires, cluster: false } => {
+            let expires_at = expires.map(|when| time_arg::parse(&when, session.now)).transpose()?;
+            rotate(&id.unwrap_or_default(), expires_at.map(Timestamp::seconds), write.as_deref(), session).await
         }
     }
+}
+
+async fn rotate(
+    id: &str,
+    expires_at: Option<f64>,
+    write: Option<&Path>,
+    session: &Session,
+) -> Result<Report, CliError> {
+    let keys = session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?.access_keys;
+    let old = keys.into_iter().find(|key| key.access_key_id == id);
+    let old = old.ok_or_else(|| CliError::Usage(format!("there is no key '{id}'; see `flotilla key list`")))?;
+    if expires_at.is_some() && old.robot_name.is_none() {
+        return Err(CliError::Usage(format!("{id} is no robot's key, and only robots expire")));
+    }
+    let file = write.map(PrivateFile::create).transpose()?;
+    let input = CreateAccessKeyInput { robot_name: old.robot_name, expires_at };
+    let made = match old.user_name {
+        Some(user) => create_user_key(session, user).await.map(|access_key| CreateAccessKeyOutput { access_key }),
+        None => session.call::<CreateAccessKey>(&input).await,
+    };
+    let mut made = match made {
+        Ok(made) => made,
+        Err(error) => return Err(discard_file(file, error)),
+    };
+    let shown = output_secret(&mut made.access_key, file)?;
+    let mut report = session.report(&made, || shown);
+    if let Some(name) = &input.robot_name {
+        report.notes.extend(robot::expiry_note(name, expires_at, session).await);
+    }
+    report.notes.push(format!(
+        "once all clients use the new key, run `flotilla key disable {id}`, and if nothing breaks, \
+         `flotilla key remove {id}`"
+    ));
+    Ok(report)
 }
 
 async fn create_user_key(session: &Session, user_name: String) -> Result<NewAccessKey, CliError> {
@@ -203,8 +214,7 @@ fn list(listed: &KeyListing, now: Timestamp) -> String {
             key.robot_name.as_ref().or(key.user_name.as_ref()).cloned().unwrap_or_else(|| "root".into()),
             state.to_owned(),
             match robot {
-                Some(robot) if robot.repositories.is_empty() => "pull all".into(),
-                Some(robot) => format!("pull {}", robot.repositories.join(" ")),
+                Some(robot) => robot::rights(robot),
                 None if key.user_name.is_some() => "as its policies say".into(),
                 None => "everything".into(),
             },
@@ -217,7 +227,7 @@ fn list(listed: &KeyListing, now: Timestamp) -> String {
 }
 
 /// Removes the empty key file after creating the key has failed, and returns `error`.
-fn discard_file(file: Option<PrivateFile>, error: CliError) -> CliError {
+pub(super) fn discard_file(file: Option<PrivateFile>, error: CliError) -> CliError {
     if let Some(file) = file {
         file.discard();
     }
@@ -227,7 +237,7 @@ fn discard_file(file: Option<PrivateFile>, error: CliError) -> CliError {
 /// Returns the text to print for a new access key. This is the user's only chance to get the key's secret.
 ///
 /// If `file` is given, the secret is written there and removed from `key`. Otherwise it is part of the returned text.
-fn output_secret(key: &mut NewAccessKey, file: Option<PrivateFile>) -> Result<String, CliError> {
+pub(super) fn output_secret(key: &mut NewAccessKey, file: Option<PrivateFile>) -> Result<String, CliError> {
     let Some(file) = file else {
         return Ok(facts([("key", Some(key.access_key_id.clone())), ("secret", Some(key.secret_access_key.clone()))])
             + "the secret is not shown again; `docker login` takes key and secret as user name and password\n");
@@ -313,7 +323,7 @@ mod tests {
     async fn a_rotation_makes_a_key_of_the_same_principal_and_says_how_to_retire_the_old_one() {
         let keys = r#"{"accessKeys": [{"accessKeyId": "AKIA0", "robotName": "ci", "enabled": true}]}"#;
         let made = r#"{"accessKey": {"accessKeyId": "AKIA1", "secretAccessKey": "hush"}}"#;
-        let node = FakeNode::start(&[(200, keys), (200, made), (200, keys)]).await;
+        let node = FakeNode::start(&[(200, keys), (200, made), (200, "{}"), (200, keys)]).await;
         let report = execute_line(&node, &["key", "rotate", "AKIA0"]).await.unwrap();
         assert!(
             report.text.starts_with("key     AKIA1\nsecret  hush\nthe secret is not shown again"),

@@ -6,6 +6,8 @@ use flotilla_aws::{
     iam::{
         CreateRole, CreateRoleInput, DeleteRole, GetRole, ListRoles, ListRolesInput, Role, RoleInput,
         UpdateAssumeRolePolicy, UpdateAssumeRolePolicyInput,
+        role::{AttachRolePolicy, PolicyAt},
+        trust::PERSON_SESSION_SECONDS,
     },
 };
 use serde::Serialize;
@@ -13,7 +15,10 @@ use serde::Serialize;
 use crate::{
     access::{
         holder,
-        holder::{HolderPolicyCommand, listed, policy_commands, read_document, tags_text},
+        holder::{HolderPolicyCommand, listed, policy_commands, tags_text},
+        policy::warn_of_other_accounts,
+        policy_name,
+        trust::{OPTIONS, TRUSTED, TrustOptions},
     },
     error::CliError,
     output::{age, duration, facts, plain, plain_lines, table},
@@ -23,23 +28,32 @@ use crate::{
 #[derive(Subcommand, Clone, Debug)]
 pub enum RoleCommand {
     /// Create a role, which principals can assume temporarily
-    #[command(after_long_help = "A trust policy says who may take the role, for example:\n  \
+    #[command(after_long_help = "Examples:\n  \
+        flotilla role create admin --group platform --policy Administrator\n  \
+        flotilla role create shop-pods --issuer https://kubernetes.default.svc --service-account 'shop/*' \
+        --policy shop-read\n  \
+        flotilla role create deploy --trust trust.json --policy PowerUser\n\n\
+        A trust policy says who may take the role, for example:\n  \
         {\"Version\": \"2012-10-17\", \"Statement\": [{\"Effect\": \"Allow\", \"Action\": \"sts:AssumeRole\",\n   \
-        \"Principal\": {\"AWS\": \"arn:aws:iam::000000000000:user/dev\"}}]}\n\n\
-        Then: flotilla role policy attach NAME ARN; aws sts assume-role --role-arn … --role-session-name …")]
+        \"Principal\": {\"AWS\": \"arn:aws:iam::000000000000:user/dev\"}}]}")]
     Create {
         /// Name of the role
         name: String,
         /// File with the trust policy (JSON), `-` for standard input
-        #[arg(long, value_name = "FILE")]
-        trust: PathBuf,
+        #[arg(long, value_name = "FILE", required_unless_present_any = TRUSTED, conflicts_with_all = OPTIONS)]
+        trust: Option<PathBuf>,
+        #[command(flatten)]
+        trusted: TrustOptions,
+        /// Managed policy to attach, such as ReadOnly or Administrator (repeatable)
+        #[arg(long = "policy", value_name = "POLICY")]
+        policies: Vec<String>,
         /// Path in the role's ARN, such as /teams/a/
         #[arg(long)]
         path: Option<String>,
         /// Description of the role
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
-        /// Maximum duration of a session in seconds, from 3600 to 43200
+        /// Maximum duration of a session in seconds, from 3600 to 43200; default: 8 hours for groups, otherwise 1
         #[arg(long, value_name = "SECONDS")]
         max_session: Option<i64>,
         /// Tag, as KEY=VALUE (repeatable)
@@ -58,7 +72,10 @@ pub enum RoleCommand {
         /// Name of the role
         name: String,
         /// File with the trust policy (JSON), `-` for standard input
-        file: PathBuf,
+        #[arg(required_unless_present_any = TRUSTED, conflicts_with_all = OPTIONS)]
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        trusted: TrustOptions,
     },
     /// Remove a role; its sessions end
     Delete {
@@ -104,27 +121,25 @@ impl Paged for ListRoles {
 
 pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        RoleCommand::Create { name, trust, path, description, max_session, tags } => {
+        RoleCommand::Create { name, trust, trusted, policies, path, description, max_session, tags } => {
             let input = CreateRoleInput {
                 role_name: name,
                 path,
-                assume_role_policy_document: read_document(&trust)?,
+                assume_role_policy_document: trusted.policy(trust.as_deref(), session).await?,
                 description,
-                max_session_duration: max_session,
+                max_session_duration: max_session.or(trusted.is_for_people().then_some(PERSON_SESSION_SECONDS)),
                 permissions_boundary: None,
                 tags,
             };
-            let made = session.call::<CreateRole>(&input).await?;
-            Ok(session.report(&made, || {
-                facts([("role", Some(made.role.role_name.clone())), ("arn", Some(made.role.arn.clone()))])
-            }))
+            create(&input, &policies, session).await
         }
         RoleCommand::List => {
             let all = session.call_all::<ListRoles>(ListRolesInput::default()).await?;
             let row = |role: &Role| {
-                [role.role_name.clone(), role.arn.clone(), age(role.create_date.0.seconds(), session.now)]
+                let used = last_use(role, session).unwrap_or_else(|| "-".into());
+                [role.role_name.clone(), role.arn.clone(), age(role.create_date.0.seconds(), session.now), used]
             };
-            Ok(session.report(&all, || table(["ROLE", "ARN", "AGE"], all.roles.iter().map(row))))
+            Ok(session.report(&all, || table(["ROLE", "ARN", "AGE", "USED"], all.roles.iter().map(row))))
         }
         RoleCommand::Show { name } => {
             let role = session.call::<GetRole>(&RoleInput { role_name: name.clone() }).await?.role;
@@ -132,10 +147,12 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
             let details = RoleDetails { role, policy_names, attached_policies };
             Ok(session.report(&details, || show(&details, session)))
         }
-        RoleCommand::Trust { name, file } => {
-            let input = UpdateAssumeRolePolicyInput { role_name: name, policy_document: read_document(&file)? };
+        RoleCommand::Trust { name, file, trusted } => {
+            let policy_document = trusted.policy(file.as_deref(), session).await?;
+            let input = UpdateAssumeRolePolicyInput { role_name: name, policy_document };
             let done = session.call::<UpdateAssumeRolePolicy>(&input).await?;
-            Ok(session.report(&done, || format!("{} has a new trust policy\n", plain(&input.role_name))))
+            let report = session.report(&done, || format!("{} has a new trust policy\n", plain(&input.role_name)));
+            Ok(warn_of_other_accounts(report, &input.policy_document, session).await)
         }
         RoleCommand::Delete { name, force } => {
             if force {
@@ -149,6 +166,35 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
     }
 }
 
+async fn create(input: &CreateRoleInput, policies: &[String], session: &Session) -> Result<Report, CliError> {
+    // A mistyped policy must not leave a role behind.
+    let mut arns = Vec::new();
+    for policy in policies {
+        arns.push(policy_name::resolve(policy, session).await?);
+    }
+    let made = session.call::<CreateRole>(input).await?;
+    let (mut attached, mut outcome) = (Vec::new(), Ok(()));
+    for arn in arns {
+        let attachment = PolicyAt { owner: input.role_name.clone(), policy_arn: arn };
+        match session.call::<AttachRolePolicy>(&attachment).await {
+            Ok(_) => attached.push(attachment.policy_arn),
+            Err(error) => outcome = Err(error),
+        }
+    }
+    let (name, arn) = (made.role.role_name.clone(), made.role.arn.clone());
+    let mut report =
+        session.report(&made, || facts([("role", Some(name)), ("arn", Some(arn)), ("attached", listed(&attached))]));
+    if attached.is_empty() {
+        let name = &input.role_name;
+        report.notes.push(format!("the role may do nothing yet: `flotilla role policy attach {name} POLICY`"));
+    }
+    Ok(warn_of_other_accounts(Report { outcome, ..report }, &input.assume_role_policy_document, session).await)
+}
+
+fn last_use(role: &Role, session: &Session) -> Option<String> {
+    role.role_last_used.as_ref().map(|last| format!("{} ago", age(last.last_used_date.0.seconds(), session.now)))
+}
+
 fn show(details: &RoleDetails, session: &Session) -> String {
     let role = &details.role;
     facts([
@@ -156,6 +202,7 @@ fn show(details: &RoleDetails, session: &Session) -> String {
         ("arn", Some(role.arn.clone())),
         ("description", role.description.clone()),
         ("created", Some(format!("{} ago", age(role.create_date.0.seconds(), session.now)))),
+        ("used", last_use(role, session)),
         ("sessions", Some(format!("up to {}", duration(role.max_session_duration.unsigned_abs())))),
         ("tags", tags_text(&role.tags)),
         ("policies", listed(&details.policy_names)),
@@ -165,7 +212,31 @@ fn show(details: &RoleDetails, session: &Session) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::{fake_node::FakeNode, run::tests::execute_line};
+    use crate::{
+        fake_node::FakeNode,
+        run::tests::{calls, execute_line},
+    };
+
+    #[tokio::test]
+    async fn a_role_for_pods_is_made_without_json() {
+        let made = r#"{"Role": {"RoleName": "pods"}}"#;
+        let node = FakeNode::start(&[(200, r#"{"Account": "012"}"#), (200, "{}"), (200, made), (200, "{}")]).await;
+        let line = "role create pods --issuer https://k8s.example/ --service-account shop/* --policy pullonly";
+        execute_line(&node, &line.split(' ').collect::<Vec<_>>()).await.unwrap();
+        let calls = calls(&node);
+        for part in ["arn:aws:iam::012:oidc-provider/k8s.example", "k8s.example:sub", "system:serviceaccount:shop:*"] {
+            assert!(calls[2].1.contains(part), "{part} is not in {}", calls[2].1);
+        }
+        assert!(calls[3].1.contains("arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryPullOnly"), "{calls:?}");
+        for wrong in ["", " --service-account a/b", " --group a --trust f", " --group a --issuer b --subject c"] {
+            let line = format!("role create pods{wrong}");
+            assert_eq!(
+                execute_line(&node, &line.split(' ').collect::<Vec<_>>()).await.unwrap_err().code(),
+                2,
+                "{line}"
+            );
+        }
+    }
 
     #[tokio::test]
     async fn a_role_is_shown_with_its_trust_policy() {

@@ -23,7 +23,7 @@ pub enum UserCommand {
     /// Create a user, who has no permissions until you add a policy
     #[command(after_long_help = "Example:\n  \
         flotilla user create dev\n  \
-        flotilla user policy attach dev arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryPowerUser\n  \
+        flotilla user policy attach dev PowerUser\n  \
         flotilla key create --user dev")]
     Create {
         /// Name of the user

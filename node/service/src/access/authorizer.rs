@@ -6,7 +6,7 @@ use flotilla_base::{LogIndex, store::StoreError};
 use flotilla_oci::Name;
 use flotilla_registry::{
     Repository,
-    access::{Action, Resource, Robot},
+    access::{Action, Resource},
     kms::KmsKey,
     policy::{
         ConditionContext, Evaluation, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request, ResourceScope,
@@ -17,7 +17,7 @@ use flotilla_state::View;
 
 use super::{
     decision::{AccessRequest, AllowReason, AnonymousFacts, Cause, Denial, Requester, RuleFacts, decide},
-    engine::PolicyEngine,
+    engine::{PolicyEngine, RobotRights},
     policy_cache::{IamIdentity, PolicySnapshot},
 };
 use crate::Caller;
@@ -45,11 +45,15 @@ const IDENTITY_ONLY_ACTION: &str = "ecr:GetAuthorizationToken";
 
 pub(super) const DESCRIBE_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 
+/// The listings that a caller may request if they are allowed on at least one repository.
+const FILTERED_LISTINGS: [Action; 3] =
+    [DESCRIBE_REPOSITORIES, Action("flotilla:ListPulls"), Action("flotilla:DescribeUsage")];
+
 /// The caller's principal, resolved against the state.
 pub(super) enum ResolvedPrincipal {
     Root,
     Iam(Arc<IamIdentity>),
-    Robot(Arc<Robot>),
+    Robot(Arc<RobotRights>),
     Anonymous,
     Unknown,
 }
@@ -90,14 +94,6 @@ struct KeyFacts {
 }
 
 impl Authorizer<'_> {
-    /// Returns whether the caller is root, who sees every repository unless a policy explicitly denies it.
-    ///
-    /// A listing normally reads extra rows, to make up for those that the caller may not see. For root, it can skip
-    /// that.
-    pub(crate) fn sees_nearly_all(&self) -> bool {
-        matches!(self.resolved, ResolvedPrincipal::Root)
-    }
-
     /// Returns whether the caller may see the repository in listings.
     ///
     /// # Errors
@@ -203,9 +199,14 @@ impl Authorizer<'_> {
             }
             Resource::KeyAlias(name) => self.key_facts(name, None, false),
             Resource::Role(arn) => ResourceFacts { arn: arn.clone(), ..any_resource(ResourceScope::One) },
+            // The ARN ends with the prefix's slash, so a pattern matches it if it covers everything below.
+            Resource::Prefix(prefix) => {
+                let arn = format!("arn:aws:ecr::{account_id}:repository/{}", prefix.beginning());
+                ResourceFacts { arn, ..any_resource(ResourceScope::One) }
+            }
             // Allow the listing if the caller has access to at least one repository. Repositories that the caller may
             // not see are filtered out later.
-            Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
+            Resource::Registry if matches!(actions, [action] if FILTERED_LISTINGS.contains(action)) => {
                 let arn = format!("arn:aws:ecr::{account_id}:repository/*");
                 ResourceFacts { arn, tags: None, ..any_resource(ResourceScope::Some) }
             }
@@ -235,6 +236,7 @@ impl Authorizer<'_> {
             Resource::Key { reference, is_via_ecr } => (4 + u8::from(*is_via_ecr), reference.as_str()),
             Resource::KeyAlias(name) => (6, name.as_str()),
             Resource::Role(arn) => (7, arn.as_str()),
+            Resource::Prefix(prefix) => (8, prefix.as_str()),
         };
         // Include the kind of principal, so that a cached decision is not reused after the kind has changed. For
         // example, an ARN is `Unknown` at first, and becomes `Robot` when a robot with that name is created. Creating a
@@ -318,7 +320,7 @@ impl Authorizer<'_> {
             },
             name: match &self.resolved {
                 ResolvedPrincipal::Iam(member) if member.kind == SubjectKind::User => Some(&member.name),
-                ResolvedPrincipal::Robot(robot) => Some(&robot.name),
+                ResolvedPrincipal::Robot(rights) => Some(&rights.robot.name),
                 _ => None,
             },
             tags: member.map_or(&NO_TAGS, |member| &member.tags),
@@ -355,9 +357,10 @@ impl Authorizer<'_> {
             ResolvedPrincipal::Root => about(&Requester::Root),
             ResolvedPrincipal::Iam(_) => about(&Requester::Iam),
             ResolvedPrincipal::Unknown => about(&Requester::Unknown),
-            ResolvedPrincipal::Robot(robot) => {
+            ResolvedPrincipal::Robot(rights) => {
+                let RobotRights { robot, pushes } = &**rights;
                 let expired = self.engine.is_expired(robot);
-                about(&Requester::Robot { repositories: &robot.repositories, expired })
+                about(&Requester::Robot { repositories: &robot.repositories, pushes, expired })
             }
             ResolvedPrincipal::Anonymous => about(&Requester::Anonymous(self.anonymous(name)?)),
         })

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, Timestamp, store::StoreError};
 use flotilla_registry::{
+    Glob,
     access::{Action, PrincipalArn, Resource, Robot},
     policy::{Kind, Policies, Policy, Tags},
 };
@@ -19,12 +20,18 @@ use super::{
 };
 use crate::Caller;
 
-/// Capacity of the cache of robots (pull-only machine accounts). It fits the maximum number of robots.
+/// Capacity of the cache of robots. It fits the maximum number of robots.
 const MAX_CACHED_ROBOTS: usize = 1000;
 
 /// How long a robot account stays cached at most. A longer time would not help, because every change to the replicated
 /// state invalidates the cache. Even an idle cluster makes about one change a minute.
 const ROBOT_TTL: Duration = Duration::from_secs(60);
+
+/// A robot with the repositories that it may push to.
+pub(super) struct RobotRights {
+    pub(super) robot: Robot,
+    pub(super) pushes: Vec<Glob>,
+}
 
 pub(crate) struct PolicyEngine {
     clock: Clock,
@@ -32,7 +39,7 @@ pub(crate) struct PolicyEngine {
     anonymous: Anonymous,
     /// Cached robot accounts by name, each with the log index at which it was read. An entry is valid only until the
     /// next log entry is applied.
-    robots: TtlCache<String, (LogIndex, Arc<Robot>)>,
+    robots: TtlCache<String, (LogIndex, Arc<RobotRights>)>,
     policy_cache: PolicyCache,
     /// Recent policy evaluations, keyed by a hash of the request.
     pub(super) evaluations: TtlCache<[u8; 32], Arc<CachedEvaluation>>,
@@ -100,15 +107,15 @@ impl PolicyEngine {
         Ok(robot.map_or(ResolvedPrincipal::Unknown, ResolvedPrincipal::Robot))
     }
 
-    fn robot(&self, view: &View, name: &str) -> Result<Option<Arc<Robot>>, StoreError> {
+    fn robot(&self, view: &View, name: &str) -> Result<Option<Arc<RobotRights>>, StoreError> {
         if let Some((_, robot)) = self.robots.get(name).filter(|(cached_at, _)| *cached_at == view.applied) {
             return Ok(Some(robot));
         }
-        let robot = view.tables().robot(name)?.map(Arc::new);
-        if let Some(robot) = &robot {
-            self.robots.put(name.to_owned(), (view.applied, robot.clone()), ROBOT_TTL);
-        }
-        Ok(robot)
+        let tables = view.tables();
+        let Some(robot) = tables.robot(name)? else { return Ok(None) };
+        let rights = Arc::new(RobotRights { robot, pushes: tables.robot_pushes(name)? });
+        self.robots.put(name.to_owned(), (view.applied, rights.clone()), ROBOT_TTL);
+        Ok(Some(rights))
     }
 
     pub(super) fn is_expired(&self, robot: &Robot) -> bool {

@@ -72,6 +72,7 @@ fn to_simulation(decided: Result<AllowReason<'_>, Denial>) -> Simulation {
             "everybody who may pull through the cache rule may import, too (PULL_THROUGH_IMPORT_PERMISSION)"
         }
         Ok(AllowReason::Robot) => "robots may pull their repositories",
+        Ok(AllowReason::PushingRobot) => "the robot may push to this repository",
         Ok(AllowReason::OpenToAnonymous) => "it is open to anonymous callers",
         Ok(AllowReason::AlwaysAllowed) => "everybody who signs in may do it",
         Err(denial) => {

@@ -1,20 +1,21 @@
-//! Manages users, roles and robots (pull-only machine accounts), with their policies and access keys.
+//! Manages users, roles and robots, with their policies and access keys.
 
 mod active;
 mod attachments;
 mod document_store;
 mod identities;
 mod key_usage;
+mod robots;
 
 use std::sync::Arc;
 
 use flotilla_base::{Secret, Timestamp, store::StoreError};
 use flotilla_registry::{
-    Glob, Refusal,
-    access::{AccessKey, PrincipalArn, Robot},
+    Refusal,
+    access::{AccessKey, PrincipalArn},
 };
 use flotilla_runtime::{Clock, Entropy, Published};
-use flotilla_state::{KeyUse, Op, Outcome, View};
+use flotilla_state::{KeyUse, Op, View};
 use flotilla_storage::Keyring;
 
 pub(crate) use self::active::{ActivePrincipal, active_principal};
@@ -24,6 +25,7 @@ pub use self::{
     document_store::DocumentEntry,
     identities::RoleUpdate,
     key_usage::KeyUses,
+    robots::RobotView,
 };
 use crate::{ACCESS_KEY_PURPOSE, Parts, Permit, ServiceError, proposer::Proposer};
 
@@ -50,14 +52,6 @@ pub struct NewKey {
     pub principal: PrincipalArn,
 }
 
-/// A robot (pull-only machine account) as shown in listings.
-#[derive(Clone, Debug)]
-pub struct RobotView {
-    pub robot: Robot,
-    pub principal: PrincipalArn,
-    pub is_expired: bool,
-}
-
 impl Principals {
     pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
         Self {
@@ -68,61 +62,6 @@ impl Principals {
             documents: DocumentStore::new(parts.view.clone(), proposer.clone()),
             proposer,
         }
-    }
-
-    /// Creates a robot (a machine account that may only pull) and its first access key.
-    ///
-    /// # Errors
-    /// - `Refused(RobotExists)` if a robot has this name, or `Refused(DocumentExists)` if a user has it.
-    /// - `Refused(Limit)` if there are too many robots.
-    /// - `Invalid` if `expires_at` is in the past.
-    pub async fn create_robot(
-        &self,
-        permit: Permit<'_>,
-        name: &str,
-        repositories: Vec<Glob>,
-        expires_at: Option<Timestamp>,
-    ) -> Result<(Robot, NewKey), ServiceError> {
-        if expires_at.is_some_and(|expires_at| expires_at <= self.clock.now()) {
-            return Err(ServiceError::Invalid { member: "expiresAt", why: "must be in the future".into() });
-        }
-        let created_at = self.clock.now();
-        let robot = Robot { name: name.to_owned(), repositories, expires_at, created_at };
-        let (key, new) = self.make_key(PrincipalArn::user(&self.view.load().settings.account_id, name));
-        let op = Op::CreateRobot { robot: Box::new(robot), key: Box::new(key) };
-        match self.proposer.propose_without_key(permit, op).await? {
-            Outcome::Robot(robot) => Ok((*robot, new)),
-            _ => Err(ServiceError::Unexpected("CreateRobot")),
-        }
-    }
-
-    /// Lists at most `limit` robots in name order, starting after `after`.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    pub async fn list_robots(
-        &self,
-        _: Permit<'_>,
-        after: Option<&str>,
-        limit: usize,
-    ) -> Result<Vec<RobotView>, ServiceError> {
-        let view = self.view.load();
-        let now = self.clock.now();
-        let to_view = |robot: Robot| RobotView {
-            principal: PrincipalArn::user(&view.settings.account_id, &robot.name),
-            is_expired: robot.expires_at.is_some_and(|expires_at| expires_at <= now),
-            robot,
-        };
-        Ok(view.tables().robots(after, limit)?.into_iter().map(to_view).collect())
-    }
-
-    /// Deletes a robot, a pull-only machine account. Its keys and all their tokens become invalid immediately.
-    ///
-    /// # Errors
-    /// `Refused(NoRobot)` if there is no robot with this name.
-    pub async fn delete_robot(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
-        self.proposer.propose(permit, Op::DeleteRobot { name: name.to_owned() }).await?;
-        Ok(())
     }
 
     /// Lists at most `limit` access keys in id order, starting after `after`, each with its last use. The secrets stay

@@ -49,8 +49,7 @@ impl Push {
         if let Some(incarnation) = find()? {
             return Ok(incarnation);
         }
-        let resource = Resource::Repository(name.clone());
-        let permit = self.access.allow(permit.caller(), Action("ecr:CreateRepository"), &resource).await?;
+        let permit = self.access.allow_creation_on_push(permit.caller(), name)?;
         let op = Op::CreateRepositoryOnPush { name: name.clone() };
         match self.proposer.propose_without_key(permit, op).await {
             Ok(Outcome::Repository(repository)) => Ok(repository.incarnation),

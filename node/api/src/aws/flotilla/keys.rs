@@ -15,10 +15,14 @@ use flotilla_registry::{
     access::{self, Action, PrincipalArn, Resource},
     document::User,
 };
-use flotilla_service::NewKey;
+use flotilla_service::{NewKey, RobotView};
 use flotilla_state::KeyUse;
 
 use super::super::{Call, Failure, Handle, page::Page};
+
+/// The further permission for creating a robot that pushes. It is separate, because `flotilla:CreateRobot` has been
+/// granted to people who may only hand out pulls.
+pub(super) const CREATE_PUSHING_ROBOT: Action = Action("flotilla:CreatePushingRobot");
 
 impl Handle for CreateRobot {
     const ACTION: Action = Action("flotilla:CreateRobot");
@@ -28,13 +32,17 @@ impl Handle for CreateRobot {
     }
 
     async fn handle(call: Call<'_>, input: CreateRobotInput) -> Result<CreateRobotOutput, Failure> {
-        let repositories = input.repositories.into_iter().map(Glob).collect();
-        // Input validation guarantees a time between 1970 and a few thousand years from now, so the cast is safe.
-        let expires_at = input.expires_at.map(|seconds| Timestamp((seconds * 1000.0) as u64));
+        if !input.push_repositories.is_empty() {
+            call.requiring(CREATE_PUSHING_ROBOT, &Resource::Cluster).await?;
+        }
+        // A stored empty list allows all pulls, which a caller who names only pushes does not mean.
+        let pulls = if input.repositories.is_empty() { &input.push_repositories } else { &input.repositories };
+        let pulls = pulls.iter().cloned().map(Glob).collect();
+        let pushes = input.push_repositories.into_iter().map(Glob).collect();
+        let expires_at = input.expires_at.map(expiry);
         let principals = &call.services().principals;
-        let (robot, key) = principals.create_robot(call.permit, &input.robot_name, repositories, expires_at).await?;
-        let robot = robot_shape(robot, key.principal.to_string(), false);
-        Ok(CreateRobotOutput { robot, access_key: new_key(&key) })
+        let (robot, key) = principals.create_robot(call.permit, &input.robot_name, pulls, pushes, expires_at).await?;
+        Ok(CreateRobotOutput { robot: robot_shape(robot), access_key: new_key(&key) })
     }
 }
 
@@ -50,9 +58,7 @@ impl Handle for ListRobots {
         let principals = &call.services().principals;
         let mut found = principals.list_robots(call.permit, page.after.as_deref(), page.fetch_count()).await?;
         let next_token = page.truncate::<Self, _>(call, &mut found, |view| view.robot.name.clone())?;
-        let robots = found.into_iter();
-        let robots = robots.map(|view| robot_shape(view.robot, view.principal.to_string(), view.is_expired)).collect();
-        Ok(ListRobotsOutput { robots, next_token })
+        Ok(ListRobotsOutput { robots: found.into_iter().map(robot_shape).collect(), next_token })
     }
 }
 
@@ -77,12 +83,12 @@ impl Handle for CreateAccessKey {
     }
 
     async fn handle(call: Call<'_>, input: CreateAccessKeyInput) -> Result<CreateAccessKeyOutput, Failure> {
-        let account_id = call.app.account_id();
-        let principal = match input.robot_name {
-            Some(name) => PrincipalArn::user(&account_id, &name),
-            None => PrincipalArn::root(&account_id),
+        let (principals, account_id) = (&call.services().principals, call.app.account_id());
+        let key = match (input.robot_name, input.expires_at) {
+            (Some(name), Some(at)) => principals.renew_robot(call.permit, &name, expiry(at)).await?,
+            (Some(name), None) => principals.create_key(call.permit, PrincipalArn::user(&account_id, &name)).await?,
+            (None, _) => principals.create_key(call.permit, PrincipalArn::root(&account_id)).await?,
         };
-        let key = call.services().principals.create_key(call.permit, principal).await?;
         Ok(CreateAccessKeyOutput { access_key: new_key(&key) })
     }
 }
@@ -132,6 +138,11 @@ impl Handle for DeleteAccessKey {
     }
 }
 
+/// Converts an expiry time. Input validation guarantees one between 1970 and a few thousand years from now.
+fn expiry(seconds: f64) -> Timestamp {
+    Timestamp((seconds * 1000.0) as u64)
+}
+
 fn new_key(key: &NewKey) -> NewAccessKey {
     NewAccessKey {
         access_key_id: key.id.clone(),
@@ -158,13 +169,14 @@ fn key_shape(call: Call<'_>, key: &access::AccessKey, last: Option<&KeyUse>) -> 
     }
 }
 
-fn robot_shape(robot: access::Robot, principal_arn: String, expired: bool) -> Robot {
+pub(super) fn robot_shape(RobotView { robot, pushes, principal, is_expired }: RobotView) -> Robot {
     Robot {
         robot_name: robot.name,
-        principal_arn,
+        principal_arn: principal.to_string(),
         repositories: robot.repositories.into_iter().map(|glob| glob.0).collect(),
+        push_repositories: pushes.into_iter().map(|glob| glob.0).collect(),
         expires_at: robot.expires_at.map(Timestamp::seconds),
-        expired,
+        expired: is_expired,
         created_at: robot.created_at.seconds(),
     }
 }

@@ -43,7 +43,7 @@ fn root_is_allowed_everything_and_unknown_principals_nothing() {
 #[test]
 fn a_robot_may_only_pull_from_its_own_repositories() {
     let globs = [Glob("hub/team-*".into()), Glob("own/app".into())];
-    let robot = Requester::Robot { repositories: &globs, expired: false };
+    let robot = Requester::Robot { repositories: &globs, pushes: &[], expired: false };
     let may = |action, cause, on: &Resource| decide(&robot, Action(action), cause, on);
     let (own, foreign) = (repository("hub/team-a/x"), repository("hub/other"));
     for action in READS {
@@ -66,12 +66,37 @@ fn a_robot_may_only_pull_from_its_own_repositories() {
     }
     assert_eq!(may("ecr:ListImages", Cause::Call, &repository("own/app")), Ok(()));
     assert_eq!(may("ecr:ListImages", Cause::Call, &repository("own/app2")), Err(Denial::Repository));
-    let all = Requester::Robot { repositories: &[], expired: false };
+    let all = Requester::Robot { repositories: &[], pushes: &[], expired: false };
     assert_eq!(decide(&all, Action("ecr:ListImages"), Cause::Call, &foreign), Ok(()));
-    let expired = Requester::Robot { repositories: &[], expired: true };
+    let expired = Requester::Robot { repositories: &[], pushes: &[], expired: true };
     for action in READS.into_iter().chain(ROBOT_REGISTRY_ACTIONS) {
         assert_eq!(decide(&expired, Action(action), Cause::Call, &foreign), Err(Denial::Expired), "{action}");
     }
+}
+
+#[test]
+fn a_pushing_robot_may_add_images_to_its_repositories_and_change_nothing_else() {
+    let (pulls, pushes) = ([Glob("hub/*".into())], [Glob("team/*".into())]);
+    let robot = Requester::Robot { repositories: &pulls, pushes: &pushes, expired: false };
+    let may = |action, cause, on: &Resource| decide(&robot, Action(action), cause, on);
+    let (own, cached, foreign) = (repository("team/app"), repository("hub/a"), repository("team-b/app"));
+    for (action, cause) in PUSHES.map(|action| (action, Cause::Call)).into_iter().chain([(CREATE, Cause::Push)]) {
+        assert_eq!(may(action, cause, &own), Ok(()), "{action}");
+        for on in [&cached, &foreign] {
+            assert_eq!(may(action, cause, on), Err(Denial::PushRepository), "{action}");
+        }
+    }
+    for action in READS {
+        let decided = [&own, &cached, &foreign].map(|on| may(action, Cause::Call, on));
+        assert_eq!(decided, [Ok(()), Ok(()), Err(Denial::Repository)], "{action}");
+    }
+    for action in OTHER_ACTIONS.into_iter().filter(|action| !PUSHES.contains(action)).chain([CREATE]) {
+        for on in [&own, &Resource::Registry, &Resource::Cluster] {
+            assert_eq!(may(action, Cause::Call, on), Err(Denial::NotPullOrPush), "{action}");
+        }
+    }
+    let expired = Requester::Robot { repositories: &pulls, pushes: &pushes, expired: true };
+    assert_eq!(decide(&expired, Action("ecr:PutImage"), Cause::Call, &own), Err(Denial::Expired));
 }
 
 #[test]
@@ -146,7 +171,7 @@ fn an_explicit_deny_applies_to_every_kind_of_caller() {
     let (denied, on) = (PolicyDecision::Denied(ruling.clone()), repository("hub/a"));
     let open = Anonymous { pull: true, ..Anonymous::default() };
     let facts = AnonymousFacts { config: &open, is_source_allowed: true, rule: None, is_private: false, exists: true };
-    let robot = Requester::Robot { repositories: &[], expired: false };
+    let robot = Requester::Robot { repositories: &[], pushes: &[], expired: false };
     let asked = |action| AccessRequest { action, cause: Cause::Pull, on: &on, imports_by_rule: true };
     for requester in [Requester::Root, Requester::Iam, robot, Requester::Anonymous(facts)] {
         for action in READS.into_iter().chain(IMPORTS) {

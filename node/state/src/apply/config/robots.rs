@@ -1,8 +1,8 @@
-//! Robots (principals that may only pull), and the access keys of all principals.
+//! Robots, and the access keys of all principals.
 
-use flotilla_base::store::StoreError;
+use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_registry::{
-    Refusal,
+    Glob, Refusal,
     access::{AccessKey, PrincipalArn, Robot},
     document::{DocumentId, DocumentType, User},
 };
@@ -10,7 +10,7 @@ use flotilla_registry::{
 use crate::{
     Outcome,
     apply::{Applier, OpError},
-    format::{ACCESS_KEYS, KEY_USES, ROBOTS},
+    format::{ACCESS_KEYS, KEY_USES, ROBOT_PUSHES, ROBOTS},
 };
 
 const MAX_ROBOTS: usize = 1000;
@@ -42,6 +42,37 @@ impl Applier<'_, '_> {
         self.put_access_key(&AccessKey { created_at: self.meta.time, ..key })?;
         self.put(ROBOTS, robot.name.clone().into_bytes(), &robot)?;
         Ok(Outcome::Robot(Box::new(robot)))
+    }
+
+    pub(in crate::apply) fn create_pushing_robot(
+        &mut self,
+        robot: Robot,
+        key: AccessKey,
+        pushes: &[Glob],
+    ) -> Result<Outcome, OpError> {
+        let name = robot.name.clone().into_bytes();
+        let created = self.create_robot(robot, key)?;
+        self.put(ROBOT_PUSHES, name, &pushes.to_vec())?;
+        Ok(created)
+    }
+
+    /// Gives a robot a new key and a new expiry time. Keys that have already expired are deleted, because they would
+    /// otherwise work again.
+    pub(in crate::apply) fn renew_robot(
+        &mut self,
+        name: String,
+        key: AccessKey,
+        expires_at: Timestamp,
+    ) -> Result<Outcome, OpError> {
+        let Some(robot) = self.tables().robot(&name)? else { return Err(Refusal::NoRobot(name).into()) };
+        if robot.expires_at.is_some_and(|at| at <= self.meta.time) {
+            for expired in self.keys_of(&key.principal)? {
+                self.forget_key(expired.id)?;
+            }
+        }
+        self.change_access_key(key)?;
+        self.put(ROBOTS, name.into_bytes(), &Robot { expires_at: Some(expires_at), ..robot })?;
+        Ok(Outcome::Done)
     }
 
     /// Creates or updates an access key.
@@ -105,6 +136,9 @@ impl Applier<'_, '_> {
         let account_id = self.tables().settings()?.account_id;
         for key in self.keys_of(&PrincipalArn::user(&account_id, &name))? {
             self.forget_key(key.id)?;
+        }
+        if self.meta.knows_teams() {
+            self.remove(ROBOT_PUSHES, name.clone().into_bytes())?;
         }
         self.remove(ROBOTS, name.into_bytes())?;
         Ok(Outcome::Robot(Box::new(robot)))
