@@ -86,15 +86,15 @@ fn finding_badge(worst: &str) -> Html {
     }
 }
 
-/// Returns the first part of all names, if the page is the whole list. The member of a team thus sees its usage.
+/// Returns the longest prefix of all names, if the page is the whole list. A team's member thus sees its usage.
 fn shared_prefix<'a>(
     input: &ListRepositorySummariesInput,
     found: &'a ListRepositorySummariesOutput,
 ) -> Option<&'a str> {
     let is_whole = input.text.is_none() && input.next_token.is_none() && found.next_token.is_none();
-    let mut prefixes = found.repositories.iter().map(|it| it.repository.repository_name.split_once('/').map(|it| it.0));
-    let first = prefixes.next()??;
-    (is_whole && prefixes.all(|prefix| prefix == Some(first))).then_some(first)
+    let names = || found.repositories.iter().map(|summary| summary.repository.repository_name.as_str());
+    let first = names().next().filter(|_| is_whole)?;
+    first.rmatch_indices('/').map(|(at, _)| &first[..=at]).find(|prefix| names().all(|name| name.starts_with(prefix)))
 }
 
 fn why_empty(input: &ListRepositorySummariesInput, found: &ListRepositorySummariesOutput) -> &'static str {
