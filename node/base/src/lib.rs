@@ -12,6 +12,7 @@ mod secret;
 mod shell;
 mod size;
 pub mod store;
+pub mod terminal;
 pub mod text;
 mod time;
 

@@ -44,7 +44,7 @@ pub use self::{
     warming::{FailedImage, Warming, WarmingEnd, WarmingImage, WarmingRequester},
 };
 use crate::{
-    Encrypted,
+    ByteLimit, Encrypted,
     event::{ApiDestination, BusRule, CONNECTION_PURPOSE, Connection, EventRule, WEBHOOK_PURPOSE},
     kms::{KEY_PURPOSE, KeyAlias, KmsKey, PrivateKeys},
 };
@@ -86,6 +86,7 @@ pub enum Document {
     BucketUse(BucketUse),
     BackupHistory(BackupHistory),
     NextHttpAuthority(NextHttpAuthority),
+    ByteLimit(ByteLimit),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -122,6 +123,7 @@ pub enum Family {
     BucketUse,
     BackupHistory,
     NextHttpAuthority,
+    ByteLimit,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -204,6 +206,7 @@ filed! {
     BucketUse => |_| "",
     BackupHistory => |_| "",
     NextHttpAuthority => |_| "",
+    ByteLimit => |limit| limit.prefix.as_str(),
 }
 
 impl Document {
@@ -242,6 +245,7 @@ impl Document {
             Self::BucketUse(held) => id(held),
             Self::BackupHistory(held) => id(held),
             Self::NextHttpAuthority(held) => id(held),
+            Self::ByteLimit(held) => id(held),
         }
     }
 
@@ -273,7 +277,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -304,6 +308,7 @@ impl Family {
         Self::BucketUse,
         Self::BackupHistory,
         Self::NextHttpAuthority,
+        Self::ByteLimit,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -338,6 +343,7 @@ impl Family {
             Self::BucketUse => "bucket",
             Self::BackupHistory => "backup history",
             Self::NextHttpAuthority => "next authority for clients",
+            Self::ByteLimit => "quota",
         }
     }
 
@@ -372,6 +378,7 @@ impl Family {
             | Self::Block
             | Self::ScanGate
             | Self::Gate
+            | Self::ByteLimit
             | Self::KmsKey
             | Self::KeyAlias => 1000,
             // Each cache rule can have one document of each of these kinds, so the limit is high.

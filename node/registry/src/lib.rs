@@ -28,7 +28,7 @@ pub use encrypted::Encrypted;
 pub use flotilla_base::Glob;
 pub use node::{Member, NodeRecord, NodeState};
 pub use prefix::{InvalidPrefix, Prefix};
-pub use quota::Quota;
+pub use quota::{ByteLimit, OverLimit, Quota};
 pub use refusal::Refusal;
 pub use replication::ReplicationFailure;
 pub use repository::Repository;

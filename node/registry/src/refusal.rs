@@ -2,7 +2,7 @@ use flotilla_base::NodeId;
 use flotilla_oci::{Digest, Name, Tag};
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeState, Prefix, document::DocumentId};
+use crate::{NodeState, OverLimit, Prefix, document::DocumentId};
 
 /// The reason why the registry refuses a request. Both the state machine and the `service` crate return it, and each
 /// API maps it to its own error codes. Variants may only be appended, because refusals are stored and sent between
@@ -134,6 +134,8 @@ pub enum Refusal {
     BackfillOver,
     #[error("the image was already scanned within the last 24 hours")]
     ScanQuota,
+    #[error("{0}")]
+    OverLimit(Box<OverLimit>),
 }
 
 fn listed(digests: &[Digest]) -> String {

@@ -37,7 +37,7 @@ pub use durable::{read_file, write_file, write_private_file};
 pub use entropy::Entropy;
 pub use host::Host;
 pub use published::{Published, Publisher};
-pub use rotating_log::{RotatingLog, RotatingLogSnapshot, RotationLimits};
+pub use rotating_log::{LogFile, RotatingLog, RotatingLogSnapshot, RotationLimits};
 pub use single_flight::{Flight, Lead, SingleFlight};
 pub use stream::{BoxFuture, ByteStream, StreamError};
 #[cfg(any(test, feature = "test-support"))]

@@ -12,10 +12,13 @@ mod deletion;
 mod events;
 mod foreign_layers;
 mod gates;
+mod grades;
+mod image_uses;
 mod images;
 mod import;
 mod keys;
 mod level_11;
+mod level_14;
 mod lifecycle;
 mod membership;
 mod objects;
@@ -24,6 +27,7 @@ mod referrers;
 mod replication;
 mod repositories;
 mod scans;
+mod sizes;
 mod time;
 mod undelete;
 mod unproven_links;
@@ -213,6 +217,8 @@ impl Applier<'_, '_> {
             Op::PutSecret { expect_revision, secret } => self.put_secret(expect_revision, *secret),
             Op::DeleteSecret { name, expect_revision } => self.delete_secret(&name, expect_revision),
             Op::CreateRobot { robot, key } => self.create_robot(*robot, *key),
+            Op::CreatePushingRobot { robot, key, pushes } => self.create_pushing_robot(*robot, *key, &pushes),
+            Op::RenewRobot { name, key, expires_at } => self.renew_robot(name, *key, expires_at),
             Op::DeleteRobot { name } => self.delete_robot(name),
             Op::DeleteAccessKey { id } => self.delete_access_key(id),
             Op::CreateCacheRuleWithOptions { rule, options } => self.create_rule(*rule, Some(*options)),
@@ -274,6 +280,9 @@ impl Applier<'_, '_> {
             Op::UseToken { id, expires_at, owner } => self.use_token(id, expires_at, &owner),
             Op::CountTraffic(buckets) => self.count_traffic(buckets),
             Op::ChangeObject(change) => self.change_object(&change),
+            Op::ChangeMarks(changes) => self.change_marks(*changes),
+            Op::ForgetReporter { cluster } => self.forget_reporter(&cluster),
+            Op::ExpireImages { repository, images } => self.expire_images(&repository, &images),
         }
     }
 

@@ -15,7 +15,7 @@ use flotilla_base::{
 };
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
-    Member, NodeRecord, NodeState, Prefix, Refusal, Repository,
+    Glob, Member, NodeRecord, NodeState, Prefix, Refusal, Repository,
     access::{AccessKey, PrincipalArn, Robot},
     cache_rule::{CacheRule, CacheRuleOptions},
     document::{Document, DocumentId, DocumentRecord},
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Authority, Backfill, BackfillPage, ClusterNode, FinishScan, ImageDeletion, ImportImage, Join, JoinRequest,
-    JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, ObjectChange, Promotion, PushBlob, PushImage,
+    JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, MarkChanges, ObjectChange, Promotion, PushBlob, PushImage,
     RecordReferrers, ReplicationReport, ScanDetails, ScanFiles, ScannerRecord, Traffic, UsageReport,
 };
 
@@ -432,6 +432,31 @@ pub enum Op {
     // The following operations need level 13.
     /// Records, replaces or forgets a blob's object in the bucket.
     ChangeObject(Box<ObjectChange>),
+
+    // The following operations need level 14.
+    /// Creates a robot that may push to the repositories that `pushes` match, and its first access key.
+    CreatePushingRobot {
+        robot: Box<Robot>,
+        key: Box<AccessKey>,
+        pushes: Vec<Glob>,
+    },
+    /// Gives a robot another access key and a new expiry time.
+    RenewRobot {
+        name: String,
+        key: Box<AccessKey>,
+        expires_at: Timestamp,
+    },
+    /// Records a report of the images that a Kubernetes cluster uses.
+    ChangeMarks(Box<MarkChanges>),
+    /// Removes a bounded number of a cluster's marks, and its reporter with the last of them.
+    ForgetReporter {
+        cluster: String,
+    },
+    /// Deletes up to [`crate::MAX_LIFECYCLE_IMAGES`] idle images, except those that are in use.
+    ExpireImages {
+        repository: Name,
+        images: Vec<Digest>,
+    },
 }
 
 /// The initial values of a new cluster.

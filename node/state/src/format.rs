@@ -162,9 +162,23 @@ pub(crate) const RETAINED_LAYERS: Table = Table(62);
 pub(crate) const SCAN_DETAILS: Table = Table(63);
 /// The start of a manifest's digest → `Vec<FormerCounts>`, oldest first. Sharing rows bounds the table's size.
 pub(crate) const FORMER_COUNTS: Table = Table(64);
+/// robot's name → the globs of the repositories that it may push to. The row is absent for a robot that only pulls.
+pub(crate) const ROBOT_PUSHES: Table = Table(65);
+/// cluster's name → `Reporter`
+pub(crate) const REPORTERS: Table = Table(66);
+/// cluster's name, name, digest → `ImageMark`
+pub(crate) const IMAGE_MARKS: Table = Table(67);
+/// `UseKind`, digest, name → `BlobUse`
+pub(crate) const BLOB_USES: Table = Table(68);
+/// name → `RepositoryUsage`
+pub(crate) const REPOSITORY_USAGE: Table = Table(69);
+/// number of slashes, prefix with its slash → `Usage`. The row is absent if the usage is 0.
+pub(crate) const PREFIX_USAGE: Table = Table(70);
+/// name, digest → `Grades`, as the repository's usage counts them
+pub(crate) const IMAGE_GRADES: Table = Table(71);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 65] = [
+pub const TABLES: [Table; 72] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -230,6 +244,13 @@ pub const TABLES: [Table; 65] = [
     RETAINED_LAYERS,
     SCAN_DETAILS,
     FORMER_COUNTS,
+    ROBOT_PUSHES,
+    REPORTERS,
+    IMAGE_MARKS,
+    BLOB_USES,
+    REPOSITORY_USAGE,
+    PREFIX_USAGE,
+    IMAGE_GRADES,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

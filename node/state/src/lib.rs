@@ -19,6 +19,7 @@ mod command;
 mod deleted;
 mod format;
 mod hash;
+mod image_uses;
 mod known_row;
 mod meta;
 mod objects;
@@ -35,6 +36,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod usage;
 mod view;
 
 pub use apply::{ApplyError, MAX_UNSETTLED_EPOCHS, apply, apply_at_level};
@@ -46,6 +48,9 @@ pub use command::{
 pub use deleted::{DeletedImage, UNDELETE_WINDOW};
 pub use format::{BOOKKEEPING, TABLES, decode_error};
 pub use hash::StateHash;
+pub use image_uses::{
+    ImageMark, MAX_MARKS, MAX_REPORTER_SILENCE, MAX_REPORTERS, MarkChange, MarkChanges, Reporter, Workload,
+};
 pub use known_row::BackupRow;
 pub use meta::{MAX_LEVEL, Meta};
 pub use objects::{BucketObject, OBJECT_FOLDER, ObjectChange, ObjectId};
@@ -67,13 +72,14 @@ pub use payloads::{
     },
 };
 pub use protection::{KeyShare, Protection};
-pub use pull_counts::{HOUR_MS, MAX_PULL_COUNTS, PULL_COUNT_HOURS, PullCounts};
+pub use pull_counts::{DailyPulls, HOUR_MS, MAX_PULL_COUNTS, PULL_COUNT_HOURS, PullCounts};
 pub use recent_blobs::RecentBlobs;
 pub use records::{
     ArchiveRecord, BlobRecord, EventRange, KeyUse, LinkRecord, MIN_BLOB_GRACE, ManifestRecord, Placement, TagRecord,
 };
 pub use refounding::Refounding;
-pub use repository_names::RepositoryNames;
+pub use repository_names::{RepositoryNames, RepositorySummary};
 pub use tables::Tables;
 pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};
+pub use usage::{RepositoryUsage, Usage, WorstFinding};
 pub use view::View;

@@ -54,6 +54,7 @@ impl Op {
                 Family::KmsKey | Family::KeyAlias => 9,
                 Family::Gate | Family::Vex => 12,
                 Family::BucketUse | Family::BackupHistory | Family::NextHttpAuthority => 13,
+                Family::ByteLimit => 14,
                 _ => 5,
             };
             let is_user_data = !matches!(
@@ -174,6 +175,11 @@ impl Op {
             Self::AddScanFiles(_) => (12, OwnNode, Crash),
             Self::ExpediteScan { .. } => (12, OwnNode, Crash),
             Self::ChangeObject(_) => (13, OwnNode, Crash),
+            Self::CreatePushingRobot { .. } => (14, AllNodes, Disaster),
+            Self::RenewRobot { .. } => (14, AllNodes, Disaster),
+            Self::ChangeMarks(_) => (14, OwnNode, Crash),
+            Self::ForgetReporter { .. } => (14, OwnNode, Crash),
+            Self::ExpireImages { .. } => (14, AllNodes, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

@@ -1,4 +1,4 @@
-use std::ops::Bound;
+use std::{collections::BTreeSet, ops::Bound};
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -13,8 +13,8 @@ use crate::{
     StateHash, Tables,
     format::{
         self, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, KEY_APPLIED, KEY_CONSENSUS,
-        KEY_HASH, MEMBERS, NODES, REPLICATION_QUEUE, REPOSITORIES, RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS,
-        TEMPLATES, VOTERS,
+        KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REPLICATION_QUEUE, REPOSITORIES, REPOSITORY_USAGE, RINGS, RULE_OPTIONS,
+        SCAN_QUEUE, SCANNERS, SETTINGS, TEMPLATES, VOTERS,
     },
 };
 
@@ -38,8 +38,10 @@ pub struct Changes {
     /// Whether a policy, or another document that is needed to handle requests, has changed. Nodes keep these documents
     /// in memory; see [`flotilla_registry::document::Family::is_watched`].
     pub documents: bool,
-    /// The keys of the repository records that were created, changed or deleted. A record includes the policy.
-    pub repositories: Vec<Vec<u8>>,
+    /// Whether a repository record was created, changed or deleted. A record includes the policy.
+    pub repositories: bool,
+    /// The changed rows from which the summaries of repositories are made. Repository records sort first.
+    pub summaries: BTreeSet<(Table, Vec<u8>)>,
     pub events: bool,
     /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
@@ -111,7 +113,10 @@ impl<'a> Overlay<'a> {
             }
             REPLICATION_QUEUE | BACKFILLS => self.changes.replication = true,
             SCAN_QUEUE | SCANNERS => self.changes.scans = true,
-            REPOSITORIES => self.changes.repositories.push(key.clone()),
+            REPOSITORIES | REPOSITORY_USAGE | PULL_COUNTS => {
+                self.changes.repositories |= table == REPOSITORIES;
+                self.changes.summaries.insert((table, key.clone()));
+            }
             EVENTS => self.changes.events = true,
             NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES => self.changes.cluster = true,
             _ => {}
@@ -142,7 +147,8 @@ impl Rows for Overlay<'_> {
         while !out.is_full() {
             let page = self.base.page(table, &from, limit)?;
             let Some((last, _)) = page.last() else {
-                for ((_, key), new) in writes {
+                // A migration writes very many rows, so a page must not visit the ones after it.
+                while let Some(((_, key), new)) = writes.next_if(|_| !out.is_full()) {
                     put(&mut out, key, new);
                 }
                 break;

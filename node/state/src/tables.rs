@@ -14,7 +14,7 @@ use flotilla_base::{
 };
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
-    NodeRecord, Prefix, Repository, Settings,
+    Glob, NodeRecord, Prefix, Repository, Settings,
     access::{AccessKey, Robot},
     cache_rule::{CacheRule, CacheRuleOptions, CacheRules},
     image::ImageRecord,
@@ -123,6 +123,11 @@ impl<'a> Tables<'a> {
 
     pub fn robot(&self, name: &str) -> Result<Option<Robot>, StoreError> {
         self.row(ROBOTS, name.as_bytes())
+    }
+
+    /// Returns the globs of the repositories that a robot may push to.
+    pub fn robot_pushes(&self, name: &str) -> Result<Vec<Glob>, StoreError> {
+        Ok(self.row(ROBOT_PUSHES, name.as_bytes())?.unwrap_or_default())
     }
 
     pub fn robots(&self, after: Option<&str>, limit: usize) -> Result<Vec<Robot>, StoreError> {
@@ -271,6 +276,10 @@ impl<'a> Tables<'a> {
 
     pub(crate) fn counters(&self) -> Result<Counters, StoreError> {
         Ok(self.row(META, KEY_COUNTERS)?.unwrap_or_default())
+    }
+
+    pub(crate) fn raw_row(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.0.get(table, key)
     }
 
     pub(crate) fn row<T: DeserializeOwned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, StoreError> {

@@ -105,8 +105,10 @@ impl View {
         if changes.documents {
             next.documents = Arc::new(tables.watched_documents()?);
         }
-        for key in &changes.repositories {
-            next.repository_names.update(&tables, key)?;
+        for (table, key) in &changes.summaries {
+            next.repository_names.update(&tables, *table, key)?;
+        }
+        if changes.repositories {
             next.repositories_since = applied;
         }
         if changes.replication {

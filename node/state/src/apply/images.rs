@@ -39,6 +39,8 @@ impl Applier<'_, '_> {
                         blob.pushed_references = blob.pushed_references.saturating_add(1);
                     })?;
                 }
+                self.count_usage(name, manifest, Provenance::Cached, -1)?;
+                self.count_usage(name, manifest, Provenance::Pushed, 1)?;
                 let pushed_at = self.meta.time;
                 self.put(IMAGES, digest_key(name, &digest), &ImageRecord { provenance, pushed_at, ..stored })?;
                 self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
@@ -70,6 +72,7 @@ impl Applier<'_, '_> {
         };
         self.put(IMAGES, digest_key(name, &digest), &image)?;
         self.add_foreign_layers(name, &image, manifest)?;
+        self.count_usage(name, manifest, provenance, 1)?;
         if provenance == Provenance::Pushed {
             self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
         }
@@ -101,6 +104,7 @@ impl Applier<'_, '_> {
         self.forget_replications(name, digest)?;
         self.forget_scan(name, digest)?;
         self.forget_absent_layers(name, digest, &manifest)?;
+        self.count_usage(name, &manifest, image.provenance, -1)?;
         let key = self.key_of(name)?;
         for blob in self.counted_blobs(name, &manifest)? {
             self.change_share(key, &blob, |share| share.references = share.references.saturating_sub(1))?;
@@ -134,8 +138,7 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Unlinks a blob from repository `name` if no image uses it any more. Images in other repositories count too,
-    /// because the state does not count references per repository.
+    /// Unlinks a blob from repository `name` if no image uses it any more. Images in other repositories count too.
     ///
     /// A blob that was pushed is not unlinked yet, because a running push may need it. Instead, its link's timestamp is
     /// renewed. Garbage collection unlinks it later, unless a new image uses it by then.

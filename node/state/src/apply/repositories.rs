@@ -16,8 +16,8 @@ use super::{Applier, OpError};
 use crate::{
     Outcome,
     format::{
-        DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES, TAGS,
-        TAGS_BY_DIGEST, empty_row, read_digest, read_tag, repository_prefix,
+        DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES,
+        REPOSITORY_USAGE, TAGS, TAGS_BY_DIGEST, empty_row, read_digest, read_tag, repository_prefix,
     },
 };
 
@@ -102,6 +102,7 @@ impl Applier<'_, '_> {
         self.remove(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec())?;
         self.remove(LIFECYCLE_RUNS, name.as_str().as_bytes().to_vec())?;
         self.remove(PULL_COUNTS, name.as_str().as_bytes().to_vec())?;
+        self.remove(REPOSITORY_USAGE, name.as_str().as_bytes().to_vec())?;
         self.forget_document(&DocumentId::of::<LifecyclePreview>(name.as_str()))?;
         self.forget_gate(&name)?;
         self.counters.repositories = self.counters.repositories.saturating_sub(1);

@@ -78,6 +78,7 @@ impl Applier<'_, '_> {
         self.expire_backfills()?;
         self.expire_deleted()?;
         self.expire_keys()?;
+        self.expire_reporters()?;
         self.expire_used_tokens(MAX_EXPIRED_ROWS)?;
         self.expire_traffic(MAX_EXPIRED_ROWS)?;
         Ok(Outcome::Done)

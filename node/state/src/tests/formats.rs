@@ -5,9 +5,11 @@
 
 mod buckets;
 mod gates;
+mod image_uses;
 mod keys;
 mod samples;
 mod scans;
+mod usage;
 
 use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
@@ -27,9 +29,11 @@ use serde::{Serialize, de::DeserializeOwned};
 use self::{
     buckets::{bucket_records, change_object},
     gates::{gate_ops, gate_records},
+    image_uses::{mark_ops, mark_records},
     keys::{count_pulls, key_records},
     samples::*,
     scans::{scan_ops, scan_records},
+    usage::usage_records,
 };
 use crate::{
     ArchiveRecord, BlobRecord, ClusterNode, CommandBatch, DesiredVoters, EventRange, JoinRequest, JoinToken,
@@ -272,6 +276,10 @@ fn record_encodings_match_the_stored_fixtures() {
     console_ops().iter().for_each(|op| fixtures.operation(op));
     gate_records(&mut fixtures);
     bucket_records(&mut fixtures);
+    fixtures.record("robot-pushes", &vec![Glob("a/*".into())]);
+    robot_ops().iter().for_each(|op| fixtures.operation(op));
+    mark_records(&mut fixtures);
+    usage_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -307,13 +315,22 @@ fn console_ops() -> Vec<Op> {
     vec![use_token, Op::CountTraffic(vec![(5, TRAFFIC_SAMPLE)])]
 }
 
+fn robot_ops() -> Vec<Op> {
+    let key = || Box::new(access_key());
+    vec![
+        Op::CreatePushingRobot { robot: Box::new(robot("ci")), key: key(), pushes: vec![Glob("a/*".into())] },
+        Op::RenewRobot { name: "ci".into(), key: key(), expires_at: START },
+    ]
+}
+
 /// The log stores an operation by its variant index, so the order of the variants must never change.
 #[test]
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
     let newest = [scan_ops(), vec![count_pulls()], console_ops(), gate_ops(), vec![change_object()]].concat();
-    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest].concat();
+    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest, robot_ops()].concat();
+    let ops = [ops, mark_ops()].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -323,7 +340,8 @@ fn operations_keep_their_numbers() {
             78 => 9,
             79..81 => 10,
             81..84 => 12,
-            _ => 13,
+            84 => 13,
+            _ => 14,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -368,7 +386,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..65).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..72).collect::<Vec<u8>>());
 }
 
 #[test]

@@ -51,12 +51,16 @@ impl Applier<'_, '_> {
         check_level(to, self.supported_level)?;
         let had_strict_proofs = self.meta.has_strict_proofs();
         let counted_foreign_layers = self.meta.counts_foreign_layers();
+        let knew_teams = self.meta.knows_teams();
         self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
         }
         if !counted_foreign_layers && self.meta.counts_foreign_layers() {
             self.migrate_to_level_11()?;
+        }
+        if !knew_teams && self.meta.knows_teams() {
+            self.migrate_to_level_14()?;
         }
         Ok(Outcome::Done)
     }
