@@ -48,9 +48,9 @@ use crate::{
     },
 };
 
-/// Maximum body size of a request without an AWS signature. Only `AssumeRoleWithWebIdentity` is called that way. The
-/// limit fits that call's identity token and session policy, both percent-encoded.
-const UNSIGNED_LIMIT_BYTES: usize = 32 << 10;
+/// Maximum body size of a request without an AWS signature. It fits an identity token and a session policy, both
+/// percent-encoded.
+const UNSIGNED_LIMIT_BYTES: usize = 112 << 10;
 
 pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
     context.log.update(|fields| fields.api = "aws");
@@ -105,8 +105,8 @@ async fn dispatch(
     if context.listener_kind == ListenerKind::Socket {
         return serve_socket(app, context, protocol, &head, body).await;
     }
-    if protocol == Protocol::Query && !head.headers.contains_key(header::AUTHORIZATION) {
-        return Box::pin(serve_unsigned(app, context, &head, body)).await;
+    if !head.headers.contains_key(header::AUTHORIZATION) && protocol.may_be_unsigned(app.operations, &head.headers) {
+        return Box::pin(serve_unsigned(app, context, protocol, &head, body)).await;
     }
     // Look up the key first, so that no body is buffered for a caller with an unknown key.
     let signer = match Signer::find(app, &head).await {
@@ -140,17 +140,16 @@ fn audit_wrong_key(app: &AppState, context: &RequestContext, head: &request::Par
     }
 }
 
-/// Serves a form request that has no AWS signature. Only `AssumeRoleWithWebIdentity` may be called this way, because
-/// its form contains a token that authenticates the caller.
+/// Serves a request that has no AWS signature. Only the operations that sign a caller in may be called this way.
 async fn serve_unsigned(
     app: &AppState,
     context: &RequestContext,
+    protocol: Protocol,
     head: &request::Parts,
     body: Incoming,
 ) -> Result<Reply, AwsError> {
     let body = collect(body, UNSIGNED_LIMIT_BYTES, &app.form_budget).await.map_err(|error| body_error(&error))?;
-    let read =
-        Protocol::Query.read(app.operations, head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
+    let read = protocol.read(app.operations, head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
     let Some((row, payload)) = read else {
         let missing = sigv4::SignatureError::Missing;
         return Err(AwsError::new(missing.code(), missing.to_string()));

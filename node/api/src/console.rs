@@ -1,8 +1,11 @@
 //! Serves the web console. The pages are in their own crate, to which this module lends the sessions and the operations
 //! of the AWS API.
 
+mod sign_on;
+
 use flotilla_aws::{ErrorCode, Service};
-use flotilla_console::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, ROOT, Scope};
+use flotilla_base::Timestamp;
+use flotilla_console::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, ROOT, Scope, SignOn, Turn};
 use flotilla_registry::access::{PrincipalArn, Resource};
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, ConsoleSignInError, ServiceError};
@@ -15,7 +18,7 @@ use crate::{
     http::{Body, ListenerKind, RequestContext, request_body::collect},
 };
 
-/// Maximum size of a form from a visitor who is not signed in. It fits an access key or a link's token.
+/// Maximum size of a form from a visitor who is not signed in. It fits an access key, a link or a role's ticket.
 const SIGN_IN_LIMIT_BYTES: usize = 8 << 10;
 /// Maximum size of other forms. It fits a template with both policies, percent-encoded.
 const FORM_LIMIT_BYTES: usize = 512 << 10;
@@ -127,11 +130,23 @@ impl Backend for Node<'_> {
         })
     }
 
+    fn sign_on(&self) -> &dyn SignOn {
+        self
+    }
+
     fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<bool, ApiError>> {
         let sessions = &self.app.services.console;
         Box::pin(
             async move { sessions.sign_out(&self.visitor, token).await.map_err(|error| self.service_error(&error)) },
         )
+    }
+
+    fn admit(&self, area: String, token: (u128, Timestamp)) -> BoxFuture<'_, Result<Option<Turn<'_>>, ApiError>> {
+        Box::pin(async move {
+            let user = self.user.as_ref().ok_or_else(|| ApiError::new(ErrorCode::ACCESS_DENIED, "Sign in first."))?;
+            let turn = self.app.services.console_forms.admit(user, &area, token).await;
+            Ok(turn.map_err(|error| self.service_error(&error))?.map(|turn| Box::new(turn) as Turn<'_>))
+        })
     }
 
     fn call<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Vec<u8>, ApiError>> {
@@ -148,6 +163,7 @@ impl Backend for Node<'_> {
         let resource = match scope {
             Scope::Cluster => Some(Resource::Cluster),
             Scope::Registry => Some(Resource::Registry),
+            Scope::Secret(name) => Some(Resource::Secret(name.to_owned())),
             Scope::Repository(name) => name.parse().ok().map(Resource::Repository),
         };
         let (Some(user), Some(action), Some(resource)) =

@@ -23,6 +23,7 @@ mod member;
 #[cfg(test)]
 mod model;
 mod operation;
+pub mod other_accounts;
 mod percent;
 pub mod query;
 pub mod secretsmanager;

@@ -8,7 +8,7 @@ use std::{
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use clap_complete::Shell;
-use flotilla_base::causes;
+use flotilla_base::{causes, terminal::escape};
 use flotilla_cli::{ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
 use flotilla_dev::{DevArguments, DevError};
 use flotilla_recovery::{
@@ -152,7 +152,16 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         return sandbox::main(&command_line[2..]);
     }
     let mut parser = program();
-    let matches = parser.try_get_matches_from_mut(command_line).unwrap_or_else(|error| error.exit());
+    let has_controls = command_line.iter().map(|word| word.to_string_lossy()).any(|word| escape(&word) != word);
+    let matches = match parser.try_get_matches_from_mut(command_line) {
+        Ok(matches) => matches,
+        // The parser's own message would repeat the argument as it is.
+        Err(error) if has_controls && error.use_stderr() => {
+            print_error(&NodeError::Usage(error.to_string().trim_start_matches("error: ").trim_end().to_owned()));
+            return ExitCode::from(EXIT_USAGE);
+        }
+        Err(error) => error.exit(),
+    };
     let Arguments { client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // Commands that read a node's configuration check its variables with it, and have their own exit code.
     let configures = matches!(command, Command::Dev(_) | Command::Serve(_) | Command::Cluster(_) | Command::Config(_));
@@ -219,7 +228,7 @@ fn node_exit(result: Result<(), NodeError>) -> ExitCode {
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_written(outcome: Result<(), String>) -> ExitCode {
     let Err(why) = outcome else { return ExitCode::SUCCESS };
-    eprintln!("flotilla: {why}");
+    eprintln!("flotilla: {}", escape(&why));
     // The client commands also exit with 2 if they cannot write a file.
     ExitCode::from(2)
 }
@@ -240,11 +249,11 @@ fn is_permanent(error: &NodeError) -> bool {
 fn report_peer_check(outcome: Result<Result<String, String>, NodeError>) -> ExitCode {
     match outcome {
         Ok(Ok(found)) => {
-            print!("{found}");
+            print!("{}", escape(&found));
             ExitCode::SUCCESS
         }
         Ok(Err(why)) => {
-            eprintln!("{why}");
+            eprintln!("{}", escape(&why));
             ExitCode::FAILURE
         }
         Err(error) => node_exit(Err(error)),
@@ -268,7 +277,7 @@ fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
     match Config::read(file) {
         Ok(config) if !report_problems(source, &config) => ExitCode::from(EXIT_CONFIG),
         Ok(_) => {
-            println!("{}: ok", source.display());
+            println!("{}: ok", escape(&source.to_string_lossy()));
             for key in LIVE_KEYS.iter().filter(|_| live) {
                 println!("live {key}");
             }
@@ -282,14 +291,14 @@ fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_problems(file: &Path, config: &Config) -> bool {
     for warning in config.warnings() {
-        eprintln!("warning: {warning}");
+        eprintln!("{}", escape(&format!("warning: {warning}")));
     }
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(config.problems()).into_iter().map(|problem| problem.text).collect(),
         Err(error) => vec![format!("cannot check the paths in it: {error}")],
     };
     for problem in &problems {
-        eprintln!("flotilla: {}: {problem}", file.display());
+        eprintln!("{}", escape(&format!("flotilla: {}: {problem}", file.display())));
     }
     problems.is_empty()
 }
@@ -297,7 +306,7 @@ fn report_problems(file: &Path, config: &Config) -> bool {
 /// Prints an error and its causes as one line on standard error.
 #[expect(clippy::print_stderr, reason = "the process is exiting, and logging may not be set up")]
 fn print_error(error: &dyn std::error::Error) {
-    eprintln!("flotilla: {}", causes(error));
+    eprintln!("flotilla: {}", escape(&causes(error)));
 }
 
 #[cfg(test)]

@@ -239,6 +239,8 @@ pub async fn assemble(
         rules: config.rules.clone(),
         audit: config.audit.clone(),
         audit_dir: Some(folder.join("audit")),
+        pull_log: config.pull_log.clone(),
+        pull_log_dir: Some(folder.join("pulls")),
     };
     let services = Services::new(&parts, services_config, &mut registry);
     let admin = Admin::new(&parts, &services.audit, &mut registry);

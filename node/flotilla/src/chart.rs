@@ -4,7 +4,7 @@
 use std::{fs, io, process::ExitCode};
 
 use clap::Subcommand;
-use flotilla_base::causes;
+use flotilla_base::{causes, terminal::escape};
 use flotilla_runtime::Host;
 
 use crate::{Config, config::variables::config_file, member};
@@ -24,9 +24,9 @@ pub(crate) fn run(command: ChartCommand) -> ExitCode {
             ChartCommand::Job(step) => return step.run().await.map_err(|error| error.chain()),
             ChartCommand::NeedsRestore => {}
         }
-        let objection = objection_to_restore(|reason| eprintln!("waiting to restore: {reason}")).await?;
+        let objection = objection_to_restore(|reason| eprintln!("waiting to restore: {}", escape(reason))).await?;
         if let Some(objection) = &objection {
-            eprintln!("nothing is restored, because {objection}");
+            eprintln!("nothing is restored, because {}", escape(objection));
         }
         println!("{}", if objection.is_some() { "no" } else { "yes" });
         Ok(())
@@ -35,7 +35,7 @@ pub(crate) fn run(command: ChartCommand) -> ExitCode {
     let Err(why) = runtime.map_err(|error| causes(&error)).and_then(|runtime| runtime.block_on(Box::pin(step))) else {
         return ExitCode::SUCCESS;
     };
-    eprintln!("flotilla: {why}");
+    eprintln!("flotilla: {}", escape(&why));
     ExitCode::FAILURE
 }
 

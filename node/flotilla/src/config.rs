@@ -18,7 +18,7 @@ use flotilla_peer::PeerConfig;
 use flotilla_recovery::BackupConfig;
 use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
-use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, RulesConfig};
+use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, RulesConfig};
 use flotilla_storage::Watermarks;
 use flotilla_upstream::{AwsConfig, BucketAccess, BucketUrl, HostConfig, UpstreamConfig};
 use serde::{Deserialize, Deserializer};
@@ -71,6 +71,8 @@ pub struct Config {
     pub access: AccessConfig,
     #[serde(default)]
     pub audit: AuditConfig,
+    #[serde(default)]
+    pub pull_log: PullLogConfig,
     #[serde(default)]
     pub events: EventsConfig,
     #[serde(default)]
@@ -329,6 +331,7 @@ impl Config {
             limits: LimitsConfig::default(),
             access: AccessConfig::default(),
             audit: AuditConfig::default(),
+            pull_log: PullLogConfig::default(),
             events: EventsConfig::default(),
             scanning: ScanningConfig::default(),
             kms: KmsConfig::default(),
@@ -481,6 +484,7 @@ mod tests {
             (&format!("{node}[storage]\nhigh_watermark = 70\n"), "storage.low_watermark"),
             (&format!("{node}[log]\nlevel = \"loud,,=\"\n"), "log.level"),
             (&format!("{node}[audit]\nmax_bytes = 1\n"), "audit.max_bytes"),
+            (&format!("{node}[pull_log]\nmax_bytes = 1\n"), "pull_log.max_bytes"),
             (&format!("{node}[events]\nall_files_bytes = 1\n"), "events.all_files_bytes"),
             (&format!("{node}[collection]\ngrace_seconds = 9\n"), "collection.grace_seconds"),
             (&format!("{node}[replication]\nbandwidth = 65535\n"), "replication.bandwidth"),
@@ -509,7 +513,7 @@ mod tests {
             (&format!("{node}[peer]\nmtu = 100\n"), "mtu"),
             (&format!("{node}[peer]\nloss_tolerance = 5\n"), "5 % is 0.05"),
             (&format!("{node}[peer]\nloss_tolerance = nan\n"), "loss_tolerance"),
-            (&format!("{node}[[access.oidc]]\nissuer = \"https://a.example\"\naudience = \"b\"\n"), "access.oidc"),
+            (&format!("{node}[[access.oidc]]\nissuer = \"https://a.example\"\n"), "access.oidc"),
             (&format!("{node}[http]\nadvertise = [\"n1:5000\"]\n"), "http.advertise"),
             (&format!("{node}[http]\ntls = \"external\"\n"), "expected \"internal\""),
             (&format!("{node}[http]\ntls = {{ cert_file = \"c\", key_file = \"k\", ca = \"a\" }}\n"), "`ca`"),

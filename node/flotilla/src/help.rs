@@ -13,15 +13,15 @@ use clap_mangen::Man;
 
 /// The sections of `flotilla --help`. A test checks that each visible command is in exactly one.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Get started", &["dev", "env", "console"]),
+    ("Get started", &["dev", "env", "login", "logout", "console"]),
     ("Run nodes", &["serve", "config", "cluster", "token", "node", "upgrade", "ca", "admin"]),
     (
         "Manage content",
         &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "replication", "apply"],
     ),
-    ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider"]),
-    ("Control access", &["user", "role", "key", "policy"]),
-    ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "events"]),
+    ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider", "in-use"]),
+    ("Control access", &["team", "user", "role", "key", "policy"]),
+    ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "pulls", "events"]),
     ("Recover", &["backup", "restore", "dr"]),
     ("Set up your shell", &["completions", "man-pages"]),
 ];

@@ -5,14 +5,18 @@ mod config;
 mod console;
 mod decision;
 mod engine;
+mod forms;
 mod import;
 mod metrics;
 mod policy_cache;
+mod push;
+mod reach;
 mod resource_tokens;
 mod scope;
 mod session;
 mod sign_in_cache;
 mod simulate;
+mod visibility;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -29,19 +33,23 @@ use subtle::ConstantTimeEq;
 
 pub(crate) use self::{
     authorizer::Authorizer,
+    console::{AttemptLimiter, CONSOLE_SIGN_IN},
     decision::CREATE,
     engine::PolicyEngine,
     import::{MissingPermission, PULL},
     policy_cache::V1_SCOPE_ACTIONS,
+    reach::{Reach, Within},
     resource_tokens::UploadClaims,
 };
 pub use self::{
     config::{AccessConfig, Anonymous},
     console::{ConsoleSessions, ConsoleSignInError},
+    forms::ConsoleForms,
     import::RequestedContent,
     scope::{Grant, RequiredScope, Scope, TooManyScopes},
     session::SessionKeys,
     simulate::{SimulatedDecision, Simulation},
+    visibility::Visibility,
 };
 use self::{decision::Cause, metrics::Metrics, sign_in_cache::SignInCache};
 use crate::{

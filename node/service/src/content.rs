@@ -1,6 +1,7 @@
 //! Services for the registry's content: repositories, images, layers, referrers, blocked images, lifecycle policies and
 //! replication.
 
+pub(crate) mod image_uses;
 pub(crate) mod images;
 pub(crate) mod inspect;
 pub(crate) mod layers;

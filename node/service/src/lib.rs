@@ -23,11 +23,13 @@ mod explain;
 mod gates;
 mod iam;
 mod limits;
+mod log_search;
 mod parts;
 mod prefetch;
 mod proposer;
 mod pull;
 mod pull_counts;
+mod pull_log;
 mod push;
 mod scans;
 mod servable;
@@ -39,9 +41,9 @@ mod traffic;
 mod warming;
 
 pub use access::{
-    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, ConsoleSessions, ConsoleSignInError, Credential, Grant,
-    IssuedToken, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn,
-    SimulatedDecision, Simulation, TooManyScopes,
+    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, ConsoleForms, ConsoleSessions, ConsoleSignInError, Credential,
+    Grant, IssuedToken, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn,
+    SimulatedDecision, Simulation, TooManyScopes, Visibility,
 };
 pub use agents::Agents;
 pub use audit::{
@@ -49,13 +51,17 @@ pub use audit::{
 };
 pub use caller::{Caller, OwnedPermit, Permit};
 pub use content::{
+    image_uses::{FoundUse, ImageUses, PodImage, PodImageName, Reported, UsePage},
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
     inspect::{InspectedChild, InspectedImage, Inspector},
     layers::StoredLayer,
     lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy},
     referrers::{Referrer, ReferrerFilter},
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
-    repositories::{Largest, NewRepository, Repositories},
+    repositories::{
+        Largest, ListPosition, ListedRepository, NewRepository, PrefixUsage, Repositories, RepositoryQuery,
+        RepositorySort,
+    },
 };
 pub use encryption::{DataKeys, EncryptionOverview, ExternalKeys, Keys, KmsConfig, new_local_key};
 pub use error::ServiceError;
@@ -67,9 +73,13 @@ pub use gates::{Decision, Gates, Objection, ObjectionKind};
 pub use iam::{
     policies::PolicyTexts,
     principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
-    sessions::{AssumeRoleOptions, AssumedRoleSession, OidcIssuer, Sessions, WebIdentity, WebIdentityError},
+    sessions::{
+        AssumeRoleOptions, AssumedRoleSession, OidcIssuer, RoleOffer, Sessions, SignOnAnswer, SignOnError, SignOnStart,
+        SignedOn, WebIdentity, WebIdentityError,
+    },
 };
 pub use limits::{CallerLimits, Limit, LimitsConfig, Rate};
+pub use log_search::LogPosition;
 pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
 pub use proposer::Proposer;
@@ -78,6 +88,7 @@ pub use pull::{
     ServedManifest, Source, Validation,
 };
 pub use pull_counts::PullCounter;
+pub use pull_log::{LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull};
 pub use push::{NewManifest, Push, PushError, Pushed};
 pub use scans::{
     NotStarted, SCANNER_WAIT, Scans,

@@ -4,11 +4,11 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleSessions, Events,
-    Explain, Gates, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch,
-    Principals, Pull, PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanBlobs,
-    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer,
-    servable::Servable,
+    Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
+    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts,
+    Prefetch, Principals, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Replications, Repositories,
+    Rules, RulesConfig, ScanBlobs, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits,
+    proposer::Proposer, servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -19,8 +19,10 @@ pub struct Services {
     pub key_uses: Arc<KeyUses>,
     pub sessions: Sessions,
     pub console: ConsoleSessions,
+    pub console_forms: ConsoleForms,
     pub pull: Arc<Pull>,
     pub pull_counts: Arc<PullCounter>,
+    pub pull_log: Arc<PullLog>,
     pub keys: Arc<Keys>,
     pub prefetch: Arc<Prefetch>,
     pub push: Push,
@@ -29,6 +31,7 @@ pub struct Services {
     pub templates: Templates,
     pub repositories: Repositories,
     pub images: Images,
+    pub image_uses: ImageUses,
     pub inspector: Inspector,
     pub lifecycle: Arc<Lifecycle>,
     pub configuration: Configuration,
@@ -55,6 +58,9 @@ pub struct ServicesConfig {
     pub audit: AuditConfig,
     /// The folder of the audit log. `None` disables auditing.
     pub audit_dir: Option<PathBuf>,
+    pub pull_log: PullLogConfig,
+    /// The folder of the pull log. `None` disables it.
+    pub pull_log_dir: Option<PathBuf>,
 }
 
 impl Services {
@@ -80,8 +86,9 @@ impl Services {
             gates,
             agents: Agents::new(parts, pull.clone(), servable.clone(), registry),
             principals: Principals::new(parts, proposer.clone()),
-            key_uses,
-            sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
+            key_uses: key_uses.clone(),
+            sessions: Sessions::new(parts, access.clone(), issuers, audit.clone(), key_uses, proposer.clone()),
+            console_forms: ConsoleForms::new(access.clone()),
             console: ConsoleSessions::new(parts, access.clone(), audit.clone()),
             scans: Scans::new(parts, access.policy_engine(), scan_blobs.clone(), proposer.clone()),
             scan_inputs: Arc::new(ScanInputs::new(parts, scan_blobs, pull.clone(), rules.clone(), proposer.clone())),
@@ -97,6 +104,8 @@ impl Services {
             keys,
             images: Images::new(parts, proposer.clone(), servable.clone(), pull.clone(), pull_counts.clone()),
             pull_counts,
+            pull_log: PullLog::start(parts, access.clone(), &config.pull_log, config.pull_log_dir, registry),
+            image_uses: ImageUses::new(parts, access.policy_engine(), pull.clone(), proposer.clone(), registry),
             inspector: Inspector::new(parts, servable),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,
@@ -112,6 +121,7 @@ impl Services {
 
     /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
+        let router = self.pull_log.mount(router);
         self.audit.mount(self.push.mount(self.pull.mount(self.agents.mount(router))))
     }
 }

@@ -40,7 +40,7 @@ pub use aws::{
 };
 pub use bucket::{BUCKET_KEY_VARIABLES, BucketAccess, BucketUrl, command_line_buckets};
 pub use config::{HostConfig, UpstreamConfig, UpstreamConfigError};
-pub use error::{AuthFailure, HttpError, UpstreamError};
+pub use error::{AuthFailure, CREDENTIAL_FAILURE_STATUS, HttpError, UpstreamError};
 pub use flotilla_aws::sigv4::Credentials as AwsKeys;
 pub use key_service::{KeyService, KeyServiceError};
 pub use limits::{

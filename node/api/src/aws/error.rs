@@ -167,6 +167,7 @@ impl AwsError {
             Resource::Key { reference, .. } => format!("arn:aws:kms:{region}:{account_id}:key/{reference}"),
             Resource::KeyAlias(name) => format!("arn:aws:kms:{region}:{account_id}:{name}"),
             Resource::Role(arn) => arn.clone(),
+            Resource::Prefix(prefix) => format!("arn:aws:ecr:{region}:{account_id}:repository/{}*", prefix.beginning()),
             Resource::Registry | Resource::Cluster => "*".to_owned(),
         };
         let text =
@@ -276,6 +277,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
             ),
         ),
         Refusal::Limit { what, limit } => (C::LIMIT_EXCEEDED, format!("at most {limit} {what} are allowed")),
+        Refusal::OverLimit(_) => (C::LIMIT_EXCEEDED, refusal.to_string()),
         Refusal::TooManyTags(_) => return TagsRefused::TooMany.into(),
         Refusal::BadSetting(name) => {
             let why = format!("'{name}' is not a known setting, or the value is not valid for it");
@@ -386,6 +388,7 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::CacheRulePrefetch
         | Family::Block
         | Family::Quotas
+        | Family::ByteLimit
         | Family::Stack
         | Family::SecretPolicy
         | Family::Warming

@@ -8,15 +8,21 @@ mod console;
 mod events;
 mod findings;
 mod gates;
+mod image_uses;
 pub(crate) mod images;
 mod keys;
+mod pulls;
 pub(super) mod quotas;
 mod replication;
 mod repositories;
+mod repository_scanning;
 pub(super) mod rule_options;
 mod scans;
+mod sign_in;
 mod stacks;
+mod teams;
 mod traffic;
+mod usage;
 
 use flotilla_aws::{
     flotilla::{

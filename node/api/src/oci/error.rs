@@ -6,6 +6,7 @@ use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, ErrorCode};
 use flotilla_registry::access::PrincipalArn;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use hyper::ext::ReasonPhrase;
 use serde_json::json;
 
 use crate::http::{Body, RequestContext};
@@ -21,6 +22,8 @@ struct ErrorDetails {
     code: ErrorCode,
     message: String,
     reason: &'static str,
+    /// The text of the status line in HTTP/1.1. containerd asks with HEAD, and shows nothing else.
+    status_phrase: Option<&'static str>,
     hint: Option<&'static str>,
     /// The permission that the caller lacks.
     action: Option<&'static str>,
@@ -41,6 +44,7 @@ impl OciError {
             code,
             message: message.into(),
             reason: "request",
+            status_phrase: None,
             hint: None,
             action: None,
             retry_after: None,
@@ -124,6 +128,9 @@ impl OciError {
         }
         let mut response = Response::new(Body::from(json!({ "errors": errors }).to_string()));
         *response.status_mut() = details.status;
+        if let Some(phrase) = details.status_phrase {
+            response.extensions_mut().insert(ReasonPhrase::from_static(phrase.as_bytes()));
+        }
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Some(after) = details.retry_after {

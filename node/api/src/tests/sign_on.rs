@@ -1,8 +1,10 @@
-//! Tests which roles and which name the token of a person leads to. The tests of the code flow need a real provider, and
-//! are in `cluster-tests`.
+//! Tests which roles and which name the token of a person leads to. The tests of the code flow need a real provider,
+//! and are in `cluster-tests`.
 
 use flotilla_aws::{
     Operation,
+    Service::Iam,
+    ecr::DescribeRepositories,
     flotilla::{DescribeSignIn, ListAssumableRoles, ListAuditRecords, ListAuditRecordsInput},
     iam,
     sts::{self, AssumeRole, AssumeRoleWithWebIdentity},
@@ -137,4 +139,26 @@ async fn nobody_can_choose_the_name_of_a_person() {
     outcomes.sort_unstable();
     assert_eq!(outcomes, ["DENIED", "DONE", "DONE"]);
     assert!(records.iter().all(|it| it.resource.as_deref() == Some("oidc-provider/kubernetes.example/cluster:1")));
+}
+
+#[tokio::test]
+async fn a_deny_locks_one_person_out_of_a_running_session() {
+    let setup = Setup::new().await;
+    let (world, team) = (&setup.world, setup.role("team", "ForAnyValue:StringEquals", &["a"]).await);
+    let put = async |name: &str, statement: Value| {
+        let policy = json!({"Version": "2012-10-17", "Statement": [statement]}).to_string();
+        world
+            .json(Iam, "PutRolePolicy", json!({"RoleName": "team", "PolicyName": name, "PolicyDocument": policy}))
+            .await
+    };
+    put("all", json!({"Effect": "Allow", "Action": "*", "Resource": "*"})).await;
+    let leaver = setup.assume(&team, "", json!({"sub": "1"})).await.unwrap();
+    let other = setup.assume(&team, "", json!({"sub": "2"})).await.unwrap();
+    let fingerprint = leaver.assumed_role_user.arn.rsplit('~').next().unwrap();
+    let condition = json!({"StringLike": {"aws:userid": format!("*~{fingerprint}")}});
+    put("leaver", json!({"Effect": "Deny", "Action": "*", "Resource": "*", "Condition": condition})).await;
+    for (session, is_allowed) in [(leaver, false), (other, true)] {
+        let listed = world.call_with::<DescribeRepositories>(&keys_of(&session.credentials), &Default::default()).await;
+        assert_eq!(listed.is_ok(), is_allowed);
+    }
 }

@@ -148,7 +148,8 @@ impl World {
             health: Publisher::new(Health::default()).1,
         };
         let audit_dir = Some(dir.path().join("audit"));
-        let config = ServicesConfig { access, audit_dir, ..ServicesConfig::default() };
+        let pull_log_dir = Some(dir.path().join("pulls"));
+        let config = ServicesConfig { access, audit_dir, pull_log_dir, ..ServicesConfig::default() };
         let services = Services::new(&parts, config, &mut registry);
         let admin = Admin::new(&parts, &services.audit, &mut registry);
         let http = HttpConfig {

@@ -18,6 +18,9 @@ const MAX_GRACE_SECONDS: u64 = 30 * 24 * 3600;
 /// Minimum value of `audit.max_bytes`. A smaller audit log would be useless.
 const MIN_AUDIT_BYTES: ByteLen = ByteLen::mib(1);
 
+/// The values of `pull_log.max_bytes` besides zero. A larger log would have more files than rotation keeps.
+const PULL_LOG_BYTES: std::ops::RangeInclusive<ByteLen> = ByteLen::mib(1)..=ByteLen::gib(16);
+
 /// Minimum value of `replication.bandwidth`. At a lower rate, a layer of a few hundred MiB would take hours.
 const MIN_BANDWIDTH: ByteLen = ByteLen::kib(64);
 
@@ -137,6 +140,9 @@ impl Config {
         }
         if self.audit.max_bytes < MIN_AUDIT_BYTES {
             return value("audit.max_bytes", "must be at least 1048576");
+        }
+        if self.pull_log.max_bytes.0 != 0 && !PULL_LOG_BYTES.contains(&self.pull_log.max_bytes) {
+            return value("pull_log.max_bytes", "must be from 1 MiB to 16 GiB, or 0 to keep no pull log");
         }
         if self.events.file_bytes.0 == 0 || self.events.all_files_bytes < self.events.file_bytes {
             return value("events.all_files_bytes", "must be at least events.file_bytes, and neither may be 0");

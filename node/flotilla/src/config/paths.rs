@@ -67,6 +67,8 @@ impl Config {
         ];
         let hosts = self.upstream.hosts.values().map(|host| ("upstream.hosts.*.ca_file", host.ca_file.as_ref()));
         let issuers = self.access.oidc.iter().map(|issuer| ("access.oidc.jwks_file", issuer.jwks_file.as_ref()));
+        let secrets = self.access.oidc.iter().map(|issuer| issuer.client_secret_file.as_ref());
+        let issuers = issuers.chain(secrets.map(|file| ("access.oidc.client_secret_file", file)));
         keys.into_iter().chain(hosts).chain(issuers).filter_map(|(key, path)| Some((key, path?))).collect()
     }
 
@@ -175,6 +177,7 @@ impl Config {
         }
         for issuer in self.access.oidc.iter().filter(|_| self.can_read_twice("access.oidc")) {
             note("access.oidc.jwks_file", issuer.check_keys_file(&host));
+            note("access.oidc.client_secret_file", issuer.check_secret_file(&host));
         }
         let event_file = self.events.file.as_ref().map(|file| data_dir.join(file));
         if let Some(file) = &event_file {
@@ -249,7 +252,7 @@ mod tests {
     use super::*;
 
     /// Each configuration key that takes a path, with the TOML that sets it to `PATH`.
-    const KEYS: [(&str, &str); 11] = [
+    const KEYS: [(&str, &str); 12] = [
         ("node.keyring_passphrase_file", "keyring_passphrase_file = 'PATH'"),
         ("node.keyring_passphrase_command", "keyring_passphrase_command = ['PATH']"),
         ("cluster.join_token_file", "[cluster]\njoin_token_file = 'PATH'"),
@@ -261,6 +264,10 @@ mod tests {
         ("kms.credentials_file", "[kms]\nendpoint = 'https://a.example'\nregion = 'r'\ncredentials_file = 'PATH'"),
         ("bucket", "[bucket]\nurl = 's3://images'\ncredentials_file = 'PATH'"),
         ("backup", "[bucket]\ncredentials_file = 'PATH'\n[backup]\nto = 's3://images'"),
+        (
+            "access.oidc.client_secret_file",
+            "[[access.oidc]]\nissuer = 'https://a.example'\nclient_id = 'b'\nclient_secret_file = 'PATH'",
+        ),
     ];
 
     async fn problems(data_dir: &Path, rest: &str, path: &Path) -> Vec<String> {

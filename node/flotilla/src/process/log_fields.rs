@@ -3,6 +3,7 @@
 
 use std::fmt::{self, Write as _};
 
+use flotilla_base::terminal::escape;
 use tracing::field::{Field, Visit};
 use tracing_subscriber::{
     field::{RecordFields, VisitOutput},
@@ -19,6 +20,17 @@ impl<'w> FormatFields<'w> for PlainFields {
         let mut line = Line(String::with_capacity(512));
         fields.record(&mut line);
         writer.write_str(&line.0)
+    }
+}
+
+/// Formats like [`PlainFields`], and escapes control characters, for a line that has colours of its own.
+pub(super) struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut line = Line(String::new());
+        fields.record(&mut line);
+        writer.write_str(&escape(&line.0))
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::io::{self, Write};
 
+use flotilla_base::terminal::escape;
 use parking_lot::Mutex;
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
@@ -17,11 +18,17 @@ static COLLECTED: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 pub(super) struct LogOutput {
     may_wait: bool,
+    /// Whether the lines have escape sequences of their own. Their formatter must then escape the fields.
+    is_coloured: bool,
 }
 
 impl LogOutput {
     pub(super) fn new() -> Self {
-        Self { may_wait: false }
+        Self { may_wait: false, is_coloured: false }
+    }
+
+    pub(super) fn coloured() -> Self {
+        Self { may_wait: false, is_coloured: true }
     }
 }
 
@@ -29,18 +36,22 @@ impl MakeWriter<'_> for LogOutput {
     type Writer = Self;
 
     fn make_writer(&self) -> Self {
-        Self::new()
+        Self { may_wait: false, ..*self }
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
-        Self { may_wait: event.target() == ACCESS_TARGET }
+        Self { may_wait: event.target() == ACCESS_TARGET, ..*self }
     }
 }
 
 impl Write for LogOutput {
     /// Takes one whole line.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        append(&mut COLLECTED.lock(), line, self.may_wait, &mut io::stderr()).map(|()| line.len())
+        // A log holds text from clients and upstreams, and is read in a terminal. The fold is vectorised.
+        let is_plain = line.iter().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~' | b'\n'));
+        let escaped = (!is_plain && !self.is_coloured).then(|| escape(&String::from_utf8_lossy(line)));
+        let text = escaped.as_ref().map_or(line, |escaped| escaped.as_bytes());
+        append(&mut COLLECTED.lock(), text, self.may_wait, &mut io::stderr()).map(|()| line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

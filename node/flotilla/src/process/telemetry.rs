@@ -4,7 +4,10 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
-use super::{log_fields::PlainFields, log_output::LogOutput};
+use super::{
+    log_fields::{EscapedFields, PlainFields},
+    log_output::LogOutput,
+};
 use crate::config::{ConfigError, LogConfig, LogFormat};
 
 /// Default filters for libraries that log their internals at `info`. openraft is switched off, because it logs several
@@ -62,9 +65,9 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);
     let registry = tracing_subscriber::registry().with(layer);
     let _already = match config.format {
-        LogFormat::Text if std::io::stderr().is_terminal() => {
-            registry.with(fmt::layer().with_ansi(true).with_writer(LogOutput::new())).try_init()
-        }
+        LogFormat::Text if std::io::stderr().is_terminal() => registry
+            .with(fmt::layer().with_ansi(true).fmt_fields(EscapedFields).with_writer(LogOutput::coloured()))
+            .try_init(),
         LogFormat::Text => registry
             .with(fmt::layer().with_ansi(false).fmt_fields(PlainFields).with_writer(LogOutput::new()))
             .try_init(),

@@ -17,7 +17,7 @@ use flotilla_registry::{
 
 use super::Anonymous;
 
-/// The read actions that robots (pull-only machine accounts) and anonymous callers may request.
+/// The read actions that robots and anonymous callers may request.
 const READS: [&str; 7] = [
     "ecr:BatchGetImage",
     "ecr:GetDownloadUrlForLayer",
@@ -28,8 +28,11 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// The permission to create a repository. A pull needs it too, if a cache rule has to create the repository for that
-/// pull. Robot accounts and anonymous callers can create repositories only in this way.
+/// The further actions that a robot may request on the repositories that it pushes to.
+const PUSHES: [&str; 4] = ["ecr:InitiateLayerUpload", "ecr:UploadLayerPart", "ecr:CompleteLayerUpload", "ecr:PutImage"];
+
+/// The permission to create a repository. A first pull through a cache rule needs it too, and so does a first push.
+/// Robots and anonymous callers can create repositories only in these ways.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
@@ -37,11 +40,11 @@ const IMPORTS: [&str; 2] = [IMPORT, CREATE];
 /// Actions that need no permission in AWS, and that no policy can deny.
 const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken"];
 
-/// The registry-wide actions that robots (pull-only machine accounts) may request. A robot's repository listing shows
-/// only the repositories that it may see.
+/// The registry-wide actions that robots may request. A robot's repository listing shows only the
+/// repositories that it may see.
 const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
-/// Whether an action is requested directly, or happens as part of a pull.
+/// Whether an action is requested directly, or happens as part of a pull or a push.
 ///
 /// Different permission rules apply to the two. For example, a pull may have to create a repository. That is judged by
 /// the rules for importing from an upstream, unlike a direct call of `CreateRepository`.
@@ -51,6 +54,8 @@ pub(super) enum Cause {
     Call,
     /// The action is part of a pull.
     Pull,
+    /// A push creates its repository from a template.
+    Push,
 }
 
 /// The principal making the request, with the facts about it that the decision needs.
@@ -61,6 +66,8 @@ pub(super) enum Requester<'a> {
     Iam,
     Robot {
         repositories: &'a [Glob],
+        /// The repositories that the robot may push to, and also pull from.
+        pushes: &'a [Glob],
         expired: bool,
     },
     Anonymous(AnonymousFacts<'a>),
@@ -107,6 +114,7 @@ pub(super) enum AllowReason<'a> {
     /// this to every reader of a repository that has a cache rule.
     Rule,
     Robot,
+    PushingRobot,
     OpenToAnonymous,
     AlwaysAllowed,
 }
@@ -131,6 +139,10 @@ pub(crate) enum Denial {
     Action,
     #[error("the principal may not pull from this repository")]
     Repository,
+    #[error("the robot may only pull and push")]
+    NotPullOrPush,
+    #[error("the robot may not push to this repository")]
+    PushRepository,
     #[error("anonymous access is not allowed from this address")]
     AnonymousDisabled,
     #[error("no rule in access.anonymous.rules covers the repository")]
@@ -157,8 +169,10 @@ impl Denial {
             Self::NoPolicyAllows => {
                 "attach a policy to the principal, or allow it in the repository policy or the registry policy"
             }
-            Self::Expired => "create another robot: `flotilla key create --pull-only --name NAME --expires WHEN`",
-            Self::Action => "robots can only pull; create a user and attach a policy",
+            Self::Expired => "renew the robot: `flotilla key rotate ID --expires WHEN`",
+            Self::Action => "create a robot that pushes with `flotilla key create --push`, or a user with a policy",
+            Self::NotPullOrPush => "robots cannot delete or change settings; create a user and attach a policy",
+            Self::PushRepository => "create a robot for this name: `flotilla key create --push --prefix PREFIX`",
             Self::Repository => "none of the robot's globs matches the name: `flotilla key create --repositories GLOB`",
             Self::AnonymousDisabled => {
                 "set access.anonymous.pull and list the address in access.anonymous.networks, or sign in"
@@ -200,9 +214,8 @@ pub(super) fn decide<'a>(
             _ => Err(Denial::NoPolicyAllows),
         },
         (Requester::Robot { expired: true, .. }, _) => Err(Denial::Expired),
-        (Requester::Robot { repositories, .. }, Resource::Repository(name)) => {
-            check_pull_action(request.action, is_import)?;
-            check_robot_repository(repositories, name).map(|()| AllowReason::Robot)
+        (Requester::Robot { repositories, pushes, .. }, Resource::Repository(name)) => {
+            decide_for_robot(repositories, pushes, name, request, is_import)
         }
         (Requester::Robot { .. }, Resource::Registry | Resource::Cluster)
             if ROBOT_REGISTRY_ACTIONS.contains(&request.action) =>
@@ -219,6 +232,7 @@ pub(super) fn decide<'a>(
         (Requester::Anonymous(_), Resource::Registry) if request.action == "ecr:DescribeRepositories" => {
             Ok(AllowReason::OpenToAnonymous)
         }
+        (Requester::Robot { pushes: [_, ..], .. }, _) => Err(Denial::NotPullOrPush),
         (Requester::Robot { .. } | Requester::Anonymous(_), _) => Err(Denial::Action),
     }
 }
@@ -226,9 +240,25 @@ pub(super) fn decide<'a>(
 fn check_pull_action(action: &str, is_import: bool) -> Result<(), Denial> {
     if READS.contains(&action) || is_import { Ok(()) } else { Err(Denial::Action) }
 }
-fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Denial> {
-    let is_listed = repositories.is_empty() || repositories.iter().any(|glob| glob.matches(name.as_str()));
-    if is_listed { Ok(()) } else { Err(Denial::Repository) }
+
+/// Decides a robot's request on the repository `name`. Empty `pulls` allow all repositories, and empty `pushes` none.
+fn decide_for_robot(
+    pulls: &[Glob],
+    pushes: &[Glob],
+    name: &Name,
+    request: &AccessRequest<'_>,
+    is_import: bool,
+) -> Result<AllowReason<'static>, Denial> {
+    let is_in = |globs: &[Glob]| globs.iter().any(|glob| glob.matches(name.as_str()));
+    let is_push = PUSHES.contains(&request.action) || (request.cause == Cause::Push && request.action == CREATE);
+    match check_pull_action(request.action, is_import) {
+        Ok(()) if pulls.is_empty() || is_in(pulls) || is_in(pushes) => Ok(AllowReason::Robot),
+        Ok(()) => Err(Denial::Repository),
+        Err(denial) if pushes.is_empty() => Err(denial),
+        Err(_) if !is_push => Err(Denial::NotPullOrPush),
+        Err(_) if is_in(pushes) => Ok(AllowReason::PushingRobot),
+        Err(_) => Err(Denial::PushRepository),
+    }
 }
 
 /// Checks that anonymous callers may use the repository.

@@ -4,7 +4,17 @@ use flotilla_oci::{Name, Tag};
 use flotilla_registry::access::Resource;
 use flotilla_state::Op;
 
-use super::logs::Log;
+use super::{AuditRecord, logs::Log};
+
+/// The kinds of resources that are named after a repository or one of its images.
+const OF_REPOSITORY: [&str; 4] = ["repository/", "block/", "scan-gate/", "lifecycle-policy-preview/"];
+
+impl AuditRecord {
+    /// Returns the repository or image that the record names, if any.
+    pub fn image(&self) -> Option<&str> {
+        OF_REPOSITORY.iter().find_map(|kind| self.resource.strip_prefix(kind))
+    }
+}
 
 /// Returns the name of the resource that `op` changes, such as `repository/team/app` or `cache-rule/hub`. Returns an
 /// empty string for cluster-wide changes.
@@ -47,13 +57,14 @@ pub fn of(op: &Op) -> String {
         Op::DeleteTemplate { prefix } | Op::PutTemplateScanOnPush { prefix, .. } => format!("template/{prefix}"),
         Op::PutSecret { secret, .. } => format!("secret/{}", secret.name),
         Op::DeleteSecret { name, .. } => format!("secret/{name}"),
-        Op::CreateRobot { robot, .. } => format!("robot/{}", robot.name),
-        Op::DeleteRobot { name } => format!("robot/{name}"),
+        Op::CreateRobot { robot, .. } | Op::CreatePushingRobot { robot, .. } => format!("robot/{}", robot.name),
+        Op::DeleteRobot { name } | Op::RenewRobot { name, .. } => format!("robot/{name}"),
         Op::PutAccessKey(key) => format!("access-key/{}", key.id),
         Op::DeleteAccessKey { id } => format!("access-key/{id}"),
         Op::PutAccountSetting { name, .. } => format!("setting/{name}"),
         Op::PutDocument { document, .. } => of_document(&document.id()),
         Op::DeleteDocument { id, .. } => of_document(id),
+        Op::ForgetReporter { cluster } => format!("image-reporter/{cluster}"),
         Op::StartBackfill { region } => format!("replication-backfill/{region}"),
         Op::PutJoinToken(token) => format!("join-token/{}", token.id),
         Op::RevokeJoinToken { id } => format!("join-token/{id}"),
@@ -88,6 +99,7 @@ pub(super) fn of_resource(resource: &Resource) -> String {
         Resource::Secret(name) => format!("secret/{name}"),
         Resource::Key { reference, .. } | Resource::KeyAlias(reference) => format!("KMS-key/{reference}"),
         Resource::Role(arn) => arn.clone(),
+        Resource::Prefix(prefix) => format!("repository/{}*", prefix.beginning()),
         _ => String::new(),
     }
 }

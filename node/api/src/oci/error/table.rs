@@ -142,6 +142,10 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
             let text = format!("at most {limit} {what} are allowed");
             OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text).reason("limit")
         }
+        // Clients print this error at once, whereas they retry most others.
+        Refusal::OverLimit(_) => {
+            OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, refusal.to_string()).reason("quota")
+        }
         Refusal::Unlinked { digests, .. } => {
             let code = ErrorCode::ManifestBlobUnknown;
             let mut error = OciError::new(StatusCode::NOT_FOUND, code, refusal.to_string()).reason("missing-content");
@@ -360,11 +364,11 @@ fn from_upstream(error: &UpstreamError) -> OciError {
 
 fn map_upstream_error(error: &UpstreamError) -> OciError {
     use UpstreamError as E;
+    if let Some(failure) = error.credential_failure() {
+        return credential_refused(failure);
+    }
     match error {
         E::NotFound { .. } => no_manifest(),
-        E::Unauthorized { reason: reason @ (AuthFailure::RoleDenied | AuthFailure::NoAwsIdentity), .. } => {
-            OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, reason.to_string()).reason("upstream-denied")
-        }
         E::Unauthorized { .. } | E::Denied { .. } => upstream_denied(),
         E::Throttled { retry_after, .. } => {
             let text = "the upstream registry limits our rate";
@@ -438,6 +442,17 @@ fn no_blob() -> OciError {
 fn upstream_denied() -> OciError {
     let text = "the upstream registry denies this: it does not exist there, or the cache rule needs a credential";
     OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text).reason("upstream-denied")
+}
+
+/// Returns the error for a cache rule whose credential or role does not work. Anonymous callers may read it, so it
+/// names no secret. The code is not `DENIED`, to which docker adds that the repository "does not exist".
+fn credential_refused(failure: AuthFailure) -> OciError {
+    let text = format!("the cache rule cannot sign in to the upstream registry: {failure}");
+    let mut error = OciError::new(StatusCode::FORBIDDEN, ErrorCode::Unauthorized, text)
+        .reason("upstream-credential")
+        .hint("an administrator must replace the rule's credential; signing in to this registry does not help");
+    error.0.status_phrase = Some("Forbidden (the upstream registry refuses the cache rule's credential)");
+    error
 }
 
 fn unavailable(reason: &'static str, after: Duration) -> OciError {
