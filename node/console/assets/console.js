@@ -3,6 +3,8 @@
 
 const UPDATE_INTERVAL_MS = 4000;
 const REQUEST_TIMEOUT_MS = 30000;
+/** The time after a form's submission in which another click counts as part of a double click. */
+const DOUBLE_CLICK_MS = 3000;
 /** The pause in typing after which a form's command is fetched again. */
 const TYPING_PAUSE_MS = 250;
 
@@ -96,6 +98,20 @@ function followInput(form) {
   details.addEventListener("toggle", update);
 }
 
+/**
+ * Drops the second submission of a double click. The node would refuse it, but its answer would replace the first one,
+ * which may hold a secret that is shown only once.
+ * @param {HTMLFormElement} form
+ * @returns {void}
+ */
+function submitOnce(form) {
+  let submittedAt = -Infinity;
+  form.addEventListener("submit", (event) => {
+    if (event.timeStamp - submittedAt < DOUBLE_CLICK_MS) event.preventDefault();
+    else submittedAt = event.timeStamp;
+  });
+}
+
 document.addEventListener("click", async ({ target }) => {
   const text = target instanceof HTMLElement && target.matches("[data-copy]") && target.previousElementSibling;
   if (!text) return;
@@ -117,6 +133,7 @@ document.querySelectorAll("[data-deferred]").forEach(async (placeholder) => {
 
 for (const form of document.forms) {
   if (form.matches("[data-submit]")) form.submit();
+  if (form.matches(".editor")) submitOnce(form);
   followInput(form);
 }
 

@@ -5,12 +5,20 @@ use flotilla_base::Timestamp;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 
+use crate::SignOn;
+
 /// The node's side of one request. Calls and permission checks apply to the signed-in user.
 pub trait Backend: Sync {
     fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<ConsoleSession, ApiError>>;
 
+    fn sign_on(&self) -> &dyn SignOn;
+
     /// Ends a session, and returns whether the cluster has recorded that.
     fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<bool, ApiError>>;
+
+    /// Waits for the earlier saves in an area of the console, and uses up a form's token, given as its id and expiry.
+    /// Returns `None` if the token was used before.
+    fn admit(&self, area: String, token: (u128, Timestamp)) -> BoxFuture<'_, Result<Option<Turn<'_>>, ApiError>>;
 
     /// Runs an operation, and returns its output as JSON.
     fn call<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Vec<u8>, ApiError>>;
@@ -19,6 +27,9 @@ pub trait Backend: Sync {
     /// is not audited.
     fn allows(&self, service: Service, operation: &str, scope: Scope<'_>) -> bool;
 }
+
+/// Holds up this node's other saves in the same area until it is dropped.
+pub type Turn<'a> = Box<dyn Send + 'a>;
 
 /// The facts about one request that need no permission.
 pub struct PageRequest {
@@ -67,6 +78,8 @@ pub enum Scope<'a> {
     Cluster,
     Registry,
     Repository(&'a str),
+    /// An upstream's credential, by its full name.
+    Secret(&'a str),
 }
 
 /// An error of the AWS API.

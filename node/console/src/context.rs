@@ -2,7 +2,7 @@
 
 use flotilla_aws::{ErrorCode, Operation, json};
 
-use crate::{ApiError, Backend, Call, PageRequest, Scope, url::Parameters};
+use crate::{ApiError, Backend, Call, PageRequest, Scope, form::Admission, url::Parameters};
 
 pub(crate) struct Context<'a> {
     pub(crate) backend: &'a dyn Backend,
@@ -12,6 +12,7 @@ pub(crate) struct Context<'a> {
     pub(crate) query: Parameters,
     /// The submitted form, once its origin and CSRF token have been checked.
     pub(crate) submission: Option<Parameters>,
+    pub(crate) admission: Admission,
     pub(crate) csrf_token: String,
     /// Whether another site sent the browser here.
     pub(crate) is_cross_origin: bool,

@@ -5,7 +5,7 @@
 use std::{fmt, ops::Add};
 
 use askama::Template;
-use flotilla_base::Timestamp;
+use flotilla_base::{Timestamp, terminal};
 
 use crate::{context::Context, format};
 
@@ -123,11 +123,11 @@ pub(crate) fn detail(text: impl AsRef<str>) -> Html {
 }
 
 pub(crate) fn code(text: impl AsRef<str>) -> Html {
-    Html::of(&Inline::Code(text.as_ref()))
+    Html::of(&Inline::Code(&terminal::escape(text.as_ref())))
 }
 
 pub(crate) fn prose(text: impl AsRef<str>) -> Html {
-    Html::of(&Inline::Prose(text.as_ref()))
+    Html::of(&Inline::Prose(&terminal::escape(text.as_ref())))
 }
 
 pub(crate) fn link(text: impl AsRef<str>, href: &str) -> Html {

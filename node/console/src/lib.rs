@@ -19,9 +19,11 @@ mod page;
 mod pages;
 mod routes;
 mod session;
+mod sign_on;
 mod url;
 mod widgets;
 
-pub use backend::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, Scope};
+pub use backend::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, Scope, Turn};
 pub use routes::{ROOT, serve};
 pub use session::session_token;
+pub use sign_on::{Callback, Departure, Offer, OfferedRole, SignOn};

@@ -2,7 +2,7 @@
 
 use askama::Template;
 use bytes::Bytes;
-use flotilla_aws::{ErrorCode, ecr, flotilla};
+use flotilla_aws::{ErrorCode, ecr, flotilla, secretsmanager::ListSecrets};
 use http::{Response, StatusCode, header};
 
 use crate::{
@@ -19,7 +19,7 @@ pub(crate) enum Outcome {
     Page(Box<Page>),
     Redirect {
         location: String,
-        cookie: Option<String>,
+        cookies: Vec<String>,
     },
     /// A file for the browser to save. The name must need no quoting.
     Download {
@@ -115,7 +115,7 @@ impl From<Page> for Outcome {
 
 impl Outcome {
     pub(crate) fn redirect(location: String) -> Self {
-        Self::Redirect { location, cookie: None }
+        Self::Redirect { location, cookies: Vec::new() }
     }
 
     pub(crate) fn into_response(self, cx: &Context<'_>) -> Response<Bytes> {
@@ -136,7 +136,7 @@ impl Outcome {
                 .status(page.status)
                 .header(header::CONTENT_TYPE, "text/html; charset=utf-8")
                 .body(Html::of(&Layout::new(cx, &page, nonce)).to_string().into()),
-            Self::Redirect { location, cookie } => cookie
+            Self::Redirect { location, cookies } => cookies
                 .into_iter()
                 .fold(response, |response, cookie| response.header(header::SET_COOKIE, cookie))
                 .status(StatusCode::SEE_OTHER)
@@ -164,6 +164,8 @@ struct Layout<'a> {
     version: &'a str,
     /// The signed-in user's name, or `None` for a page without navigation.
     user: Option<&'a str>,
+    /// The name and the role of a user who came through single sign-on.
+    person: Option<flotilla::PersonArn<'a>>,
     /// The groups of the navigation, each with its heading, and its links with their icons.
     menu: Vec<(&'static str, Vec<(&'static str, Link)>)>,
     confirmation: Option<Html>,
@@ -178,6 +180,7 @@ impl<'a> Layout<'a> {
             nonce,
             version: &assets::VERSION,
             user: principal.map(crate::format::principal_name),
+            person: principal.and_then(flotilla::PersonArn::parse),
             menu: if principal.is_some() { menu(cx) } else { Vec::new() },
             confirmation: confirmation(cx.query.get("done")).filter(|_| cx.submission.is_none()),
         }
@@ -220,15 +223,22 @@ fn menu(cx: &Context<'_>) -> Vec<(&'static str, Vec<(&'static str, Link)>)> {
         item("overview", "Overview", "", sees_status),
         item("box", "Repositories", "/repositories", true),
         item("shield", "Findings", "/findings", true),
+        item("download", "Pulls", "/pulls", cx.allows::<flotilla::ListPulls>(registry)),
     ];
     let sees_rules = cx.allows::<ecr::DescribePullThroughCacheRules>(registry);
     let sees_templates = cx.allows::<ecr::DescribeRepositoryCreationTemplates>(registry);
     let settings = vec![
         item("lock", "Permissions", "/registry/permissions", cx.allows::<ecr::GetRegistryPolicy>(registry)),
         item("download", "Pull through cache", "/registry/cache-rules", sees_rules),
+        item("secret", "Secrets", "/registry/secrets", cx.allows::<ListSecrets>(registry)),
         item("template", "Repository creation templates", "/registry/templates", sees_templates),
         item("copy", "Replication", "/registry/replication", cx.allows::<ecr::DescribeRegistry>(registry)),
         item("scan", "Scanning", "/registry/scanning", cx.allows::<ecr::GetRegistryScanningConfiguration>(registry)),
+        item("gate", "Gates", "/registry/gates", cx.allows::<flotilla::ListScanGates>(registry)),
+    ];
+    let access = vec![
+        item("team", "Teams", "/teams", cx.allows::<flotilla::ListTeams>(registry)),
+        item("key", "Identities", "/identities", !crate::pages::identities::tabs(cx).is_empty()),
     ];
     let operations = vec![
         item("nodes", "Cluster", "/cluster", sees_status),
@@ -236,7 +246,7 @@ fn menu(cx: &Context<'_>) -> Vec<(&'static str, Vec<(&'static str, Link)>)> {
         item("list", "Audit log", "/audit", cx.allows::<flotilla::ListAuditRecords>(cluster)),
         item("route", "Explain a pull", "/explain", cx.allows::<flotilla::ExplainImage>(cluster)),
     ];
-    let groups = [("", content), ("Private registry", settings), ("Operations", operations)];
+    let groups = [("", content), ("Access", access), ("Private registry", settings), ("Operations", operations)];
     let groups = groups.into_iter().map(|(heading, items)| (heading, items.into_iter().flatten().collect::<Vec<_>>()));
     groups.filter(|(_, items)| !items.is_empty()).collect()
 }

@@ -10,16 +10,28 @@ mod durability;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod findings;
+pub(crate) mod gates;
+pub(crate) mod identities;
 pub(crate) mod image;
+mod image_uses;
 pub(crate) mod images;
+pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod overview;
 pub(crate) mod permissions;
+pub(crate) mod pulls;
 pub(crate) mod replication;
 pub(crate) mod repositories;
 mod repository_fields;
+pub(crate) mod repository_list;
+pub(crate) mod repository_scanning;
+pub(crate) mod robots;
 pub(crate) mod scanning;
+pub(crate) mod secrets;
+pub(crate) mod team_form;
+pub(crate) mod teams;
 pub(crate) mod templates;
+pub(crate) mod usage;
 
 /// The names that nearly every page uses.
 mod prelude {

@@ -8,9 +8,10 @@ use http::{Method, Response, request};
 use crate::{
     ApiError, Backend, PageRequest, assets,
     context::Context,
+    form::{self, Admission},
     page::{Outcome, Page, Reply},
     pages::*,
-    session,
+    session, sign_on,
     url::{Parameters, url},
 };
 
@@ -38,22 +39,28 @@ pub fn serve<'a>(
             path,
             query,
             submission: None,
+            admission: Admission::Granted,
             csrf_token: token.map(session::csrf_token).unwrap_or_default(),
             is_cross_origin: session::is_cross_origin(&head.headers, request),
         };
-        let reply = answer(&mut cx, &head.method, token, body).await;
-        reply.unwrap_or_else(|error| Page::error(&error).into()).into_response(&cx)
+        let reply = answer(&mut cx, head, token, body).await;
+        reply.unwrap_or_else(|error| Page::error(&error).add(form::unsaved(&cx)).into()).into_response(&cx)
     })
 }
 
-async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body: Result<Bytes, ApiError>) -> Reply {
-    let is_sign_in = matches!(cx.path, "/sign-in" | "/link");
+async fn answer(
+    cx: &mut Context<'_>,
+    head: &request::Parts,
+    token: Option<&str>,
+    body: Result<Bytes, ApiError>,
+) -> Reply {
+    let is_sign_in = matches!(cx.path, "/sign-in" | "/link" | "/sso" | "/callback");
     if token.is_none() && !is_sign_in {
         let next = if matches!(cx.path, "" | "/sign-out") { String::new() } else { cx.url_with(&[]) };
         return Ok(Outcome::redirect(url("/sign-in", &[("next", &next)])));
     }
     let body = body?;
-    if method == Method::POST {
+    if head.method == Method::POST {
         let submission = Parameters::parse(&body);
         // A visitor who signs in has no session, and so no token. The check of the origin protects those forms.
         if cx.is_cross_origin || !(is_sign_in || session::is_same(submission.get("csrf"), &cx.csrf_token)) {
@@ -63,11 +70,15 @@ async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body
         }
         cx.submission = Some(submission);
     }
+    let _turn = if is_sign_in { None } else { form::admit(cx).await };
     match cx.path {
         "/sign-in" | "/link" => session::sign_in(cx).boxed(),
+        "/sso" | "/callback" => sign_on::serve(cx, &head.headers).boxed(),
         "/sign-out" => session::sign_out(cx, token.unwrap_or_default()).boxed(),
         "" => overview::show(cx).boxed(),
-        "/repositories" => repositories::list(cx).boxed(),
+        "/repositories" => repository_list::list(cx).boxed(),
+        "/repositories/usage" => usage::list(cx).boxed(),
+        "/repositories/usage/limit" => usage::set_limit(cx).boxed(),
         "/repositories/create" => repositories::create(cx).boxed(),
         "/repositories/blocks" => blocks::list(cx).boxed(),
         "/repositories/unblock" => blocks::unblock(cx).boxed(),
@@ -78,13 +89,20 @@ async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body
         "/repository/permissions/delete" => permissions::delete_repository(cx).boxed(),
         "/repository/lifecycle" => lifecycle::edit(cx).boxed(),
         "/repository/lifecycle/delete" => lifecycle::delete(cx).boxed(),
+        "/repository/lifecycle/rules" => lifecycle::rules::list(cx).boxed(),
+        "/repository/lifecycle/rules/create" | "/repository/lifecycle/rules/edit" => lifecycle::rules::edit(cx).boxed(),
+        "/repository/lifecycle/rules/delete" => lifecycle::rules::delete(cx).boxed(),
+        "/repository/scanning" => repository_scanning::show(cx).boxed(),
+        "/repository/pulls" => pulls::of_repository(cx).boxed(),
         "/image" => image::show(cx).boxed(),
         "/image/artifacts" => image::artifacts(cx).boxed(),
         "/image/delete" => images::delete(cx).boxed(),
         "/image/block" => blocks::block(cx).boxed(),
         "/image/findings" => findings::of_image(cx).boxed(),
+        "/image/pulls" => pulls::of_image(cx).boxed(),
         "/image/scan" => findings::start_scan(cx).boxed(),
         "/image/sbom" => findings::download_sbom(cx).boxed(),
+        "/pulls" => pulls::list(cx).boxed(),
         "/findings" => findings::search(cx).boxed(),
         "/registry/permissions" => permissions::edit_registry(cx).boxed(),
         "/registry/permissions/delete" => permissions::delete_registry(cx).boxed(),
@@ -92,6 +110,11 @@ async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body
         "/registry/cache-rules/create" => cache_rules::create(cx).boxed(),
         "/registry/cache-rules/edit" => cache_rules::edit(cx).boxed(),
         "/registry/cache-rules/delete" => cache_rules::delete(cx).boxed(),
+        "/registry/secrets" => secrets::list(cx).boxed(),
+        "/registry/secrets/create" => secrets::create(cx).boxed(),
+        "/registry/secrets/edit" => secrets::replace(cx).boxed(),
+        "/registry/secrets/delete" => secrets::delete(cx).boxed(),
+        "/registry/secrets/restore" => secrets::restore(cx).boxed(),
         "/registry/templates" => templates::list(cx).boxed(),
         "/registry/templates/create" => templates::create(cx).boxed(),
         "/registry/templates/edit" => templates::edit(cx).boxed(),
@@ -101,6 +124,29 @@ async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body
         "/registry/replication/delete" => replication::delete(cx).boxed(),
         "/registry/scanning" => scanning::edit(cx).boxed(),
         "/registry/scanning/delete" => scanning::delete(cx).boxed(),
+        "/registry/gates" => gates::list(cx).boxed(),
+        "/registry/gates/create" => gates::create(cx).boxed(),
+        "/registry/gates/edit" => gates::edit(cx).boxed(),
+        "/registry/gates/delete" => gates::delete(cx).boxed(),
+        "/registry/gates/accept" => gates::acceptances::accept(cx).boxed(),
+        "/registry/gates/revoke" => gates::acceptances::revoke(cx).boxed(),
+        "/teams" => teams::list(cx).boxed(),
+        "/teams/show" => teams::show(cx).boxed(),
+        "/teams/create" => team_form::create(cx).boxed(),
+        "/teams/edit" => team_form::edit(cx).boxed(),
+        "/teams/delete" => teams::delete(cx).boxed(),
+        "/identities" => identities::first_tab(cx).boxed(),
+        "/identities/users" => identities::users(cx).boxed(),
+        "/identities/users/show" => identities::show_user(cx).boxed(),
+        "/identities/roles" => identities::roles(cx).boxed(),
+        "/identities/roles/show" => identities::show_role(cx).boxed(),
+        "/identities/robots" => robots::list(cx).boxed(),
+        "/identities/robots/show" => robots::show(cx).boxed(),
+        "/identities/robots/create" => robots::create(cx).boxed(),
+        "/identities/robots/delete" => robots::delete(cx).boxed(),
+        "/identities/keys" => keys::list(cx).boxed(),
+        "/identities/keys/create" => keys::create(cx).boxed(),
+        "/identities/keys/enable" | "/identities/keys/disable" | "/identities/keys/delete" => keys::change(cx).boxed(),
         "/cluster" => cluster::show(cx).boxed(),
         "/cluster/recovery" => cluster::recovery(cx).boxed(),
         "/events" => events::list(cx).boxed(),

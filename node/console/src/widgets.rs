@@ -3,6 +3,7 @@
 #![allow(unused_qualifications, reason = "askama generates them for enums")]
 
 use askama::Template;
+use flotilla_base::terminal;
 
 use crate::{
     context::Context,
@@ -76,9 +77,9 @@ pub(crate) fn list(items: Vec<Html>) -> Html {
     Html::of(&Widget::List(items))
 }
 
-/// Shows a command with a button that copies it.
+/// Shows a command with a button that copies it. A terminal would act on a control character, so none is copied.
 pub(crate) fn command(command: &str) -> Html {
-    Html::of(&Widget::Command(command))
+    Html::of(&Widget::Command(&terminal::escape(command)))
 }
 
 /// Places cards side by side, as far as the window's width allows.
@@ -121,7 +122,7 @@ impl Table<'_> {
     fn class(column: &str) -> &'static str {
         match column {
             "Actions" => "actions",
-            "Size" | "Score" | "Pulls left" | "Waiting" => "number",
+            "Size" | "Pushed" | "Pulls in 30 days" | "Score" | "Pulls left" | "Waiting" => "number",
             _ => "",
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::{image, prelude::*};
+use super::{image, image_uses, prelude::*};
 
 /// The severities, most severe first. Enhanced scans say `UNTRIAGED` where basic ones say `UNDEFINED`.
 const SEVERITIES: [(&str, Tone); 7] = [
@@ -25,7 +25,7 @@ fn severity_name(severity: &str) -> String {
     if severity.starts_with("UN") { "Unrated".to_owned() } else { words(severity) }
 }
 
-fn severity_badge(severity: &str) -> Html {
+pub(super) fn severity_badge(severity: &str) -> Html {
     badge(
         SEVERITIES.iter().find(|(name, _)| *name == severity).map_or(Tone::Plain, |(_, tone)| *tone),
         severity_name(severity),
@@ -197,6 +197,7 @@ async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page,
             severity_badge(&image.severity),
             text(&package.name) + detail(&package.version) + package.file_path.as_ref().map(detail),
             fixed_version(package.fixed_in_version.as_deref()),
+            image_uses::cell(image.uses.as_deref()),
             image.last_recorded_pull_time.map_or_else(|| muted("Never"), |at| ago(cx, at)),
         ]
     });
@@ -204,7 +205,7 @@ async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page,
         Some(_) => "Nothing was found so far. The search continues on the next page.",
         None => "None of the searched images has this vulnerability.",
     };
-    let table = table(["Image", "Severity", "Package", "Fixed in", "Last pulled"], rows, nothing);
+    let table = table(["Image", "Severity", "Package", "Fixed in", "Where it runs", "Last pulled"], rows, nothing);
     let unknown = format!("The search had to skip {} without a usable scan.", count(found.unknown, "image"));
     Ok(page
         .add((found.unknown > 0).then(|| notice(Tone::Warning, unknown)))

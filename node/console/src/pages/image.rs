@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
-use super::{findings, prelude::*, replication, repositories};
+use super::{findings, image_uses, prelude::*, replication, repositories};
 
 /// The endings of the tags under which cosign stores what belongs to an image, if it does not use referrers.
 const COSIGN_TAGS: [(&str, &str); 3] = [("sig", "Signature"), ("att", "Attestation"), ("sbom", "SBOM")];
@@ -77,10 +77,13 @@ fn artifact_kind(media_type: &str) -> &'static str {
 pub(super) fn image_page(cx: &Context<'_>, image: &ImageDetail) -> Page {
     let (name, digest) = (&image.repository_name, &image.image_digest);
     let page = repositories::page_below(label(image), name, "").tab(cx, "Details", image_url("", name, digest));
-    match cx.allows::<DescribeImageScanFindings>(Scope::Repository(name)) {
-        true => page.tab(cx, "Findings", image_url("/findings", name, digest)),
-        false => page,
-    }
+    let scope = Scope::Repository(name);
+    let tabs = [
+        ("Findings", "/findings", cx.allows::<DescribeImageScanFindings>(scope)),
+        ("Pulls", "/pulls", cx.allows::<ListPulls>(scope)),
+    ];
+    let allowed = tabs.into_iter().filter(|(.., is_allowed)| *is_allowed);
+    allowed.fold(page, |page, (text, path, _)| page.tab(cx, text, image_url(path, name, digest)))
 }
 
 pub(super) fn page_below(title: &str, image: &ImageDetail) -> Page {
@@ -112,6 +115,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         .add(content.refusal.as_ref().map(|refusal| notice(Tone::Bad, sentence(refusal))))
         .add(content.gate_report.as_ref().map(|report| notice(Tone::Warning, sentence(report))))
         .add(card("", None, summary(cx, &image, &content).await? + command(&pull)))
+        .add(image_uses::of_image(cx, repository, digest).await?)
         .add(platforms(repository, &content.children))
         .add(layers(&content.blobs))
         .add(cx.allows::<BatchGetImage>(scope).then_some(artifacts))

@@ -1,6 +1,6 @@
 //! Lists and deletes the images of a repository.
 
-use super::{blocks, findings, image, prelude::*, replication, repositories};
+use super::{blocks, findings, image, image_uses, prelude::*, replication, repositories};
 
 /// The API lists images by digest. To show the newest first, this many are read and sorted at a time.
 const BATCH_SIZE: i64 = 1_000;
@@ -96,5 +96,6 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let id = ImageIdentifier { image_digest: Some(image.image_digest.clone()), image_tag: form.optional("imageTag") };
     let input = BatchDeleteImageInput { repository_name: name.clone(), registry_id: None, image_ids: vec![id] };
     let page = image::page_below("Delete image", &image);
+    let page = page.add(image_uses::deletion_warning(cx, name, Some(&image.image_digest)).await);
     form.finish(page, vec![Step::new::<BatchDeleteImage>(&input)], &repository_url("", name), "deleted").await
 }

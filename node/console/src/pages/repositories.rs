@@ -1,10 +1,12 @@
-//! Lists, creates, changes and deletes repositories.
+//! Creates, changes and deletes repositories.
 
-use super::{cache_rules, prelude::*, repository_fields as fields};
+use super::{prelude::*, repository_fields as fields};
 
-/// Returns the frame that the lists of repositories and of blocks share.
+/// Returns the frame that the lists of repositories, usage and blocks share.
 pub(super) fn list_page(cx: &Context<'_>) -> Page {
     let page = Page::new("Repositories").tab(cx, "All repositories", url("/repositories", &[]));
+    let sees_usage = cx.allows::<DescribeUsage>(Scope::Registry);
+    let page = if sees_usage { page.tab(cx, "Usage", url("/repositories/usage", &[])) } else { page };
     let sees_blocks = cx.allows::<ListBlockedImages>(Scope::Registry);
     let page = if sees_blocks { page.tab(cx, "Blocked images", url("/repositories/blocks", &[])) } else { page };
     // Whether the user may create a repository depends on its name, which is not known yet.
@@ -16,9 +18,11 @@ pub(super) fn repository_page(cx: &Context<'_>, name: &str) -> Page {
     let scope = Scope::Repository(name);
     let tabs = [
         ("Images", "", cx.allows::<DescribeImages>(scope)),
+        ("Pulls", "/pulls", cx.allows::<ListPulls>(scope)),
         ("Settings", "/settings", cx.allows::<DescribeRepositories>(scope)),
         ("Permissions", "/permissions", cx.allows::<GetRepositoryPolicy>(scope)),
-        ("Lifecycle policy", "/lifecycle", cx.allows::<GetLifecyclePolicy>(scope)),
+        ("Lifecycle policy", "/lifecycle/rules", cx.allows::<GetLifecyclePolicy>(scope)),
+        ("Scanning", "/scanning", cx.allows::<DescribeImageScanFindings>(scope)),
     ];
     let page = Page::new(name).below("Repositories", url("/repositories", &[]));
     let allowed = tabs.into_iter().filter(|(.., is_allowed)| *is_allowed);
@@ -28,36 +32,6 @@ pub(super) fn repository_page(cx: &Context<'_>, name: &str) -> Page {
 /// Returns a page below the tab at `path` of a repository.
 pub(super) fn page_below(title: &str, name: &str, path: &str) -> Page {
     Page::new(title).below("Repositories", url("/repositories", &[])).below(name, repository_url(path, name))
-}
-
-pub(crate) async fn list(cx: &Context<'_>) -> Reply {
-    let search = cx.query.get("q");
-    let input = SearchRepositoriesInput {
-        text: search.to_owned(),
-        next_token: cx.query.optional("after"),
-        max_results: Some(PAGE_SIZE),
-    };
-    let found = cx.call::<SearchRepositories>(&input).await?;
-    let rules = cache_rules::visible_rules(cx).await?;
-    let rows = found.repositories.iter().map(|repository| {
-        let name = &repository.repository_name;
-        let may_open = cx.allows::<DescribeImages>(Scope::Repository(name));
-        [
-            link(name, &repository_url(if may_open { "" } else { "/settings" }, name)),
-            cache_rules::upstream_of(&rules, name).map(|host| badge(Tone::Accent, host)).unwrap_or_default(),
-            fields::describe_mutability(&repository.image_tag_mutability),
-            fields::describe_encryption(&repository.encryption_configuration),
-            ago(cx, repository.created_at),
-        ]
-    });
-    let nothing = match (search, &found.next_token) {
-        (_, Some(_)) => "Nothing was found so far. Search for a longer part of a name, or go to the next page.",
-        ("", None) => "There are no repositories yet. A pull through a cache rule creates one, or you can.",
-        (_, None) => "No repository has this text in its name.",
-    };
-    let table = table(["Name", "Cached from", "Tag mutability", "Encryption", "Created"], rows, nothing);
-    let search = filter(cx, vec![Field::text("q", "Search repositories").placeholder("Part of a name")], "Search");
-    Ok(list_page(cx).live().add(search).add(card("", None, table)).add(pager(cx, found.next_token.as_deref())).into())
 }
 
 pub(crate) async fn create(cx: &Context<'_>) -> Reply {
@@ -160,5 +134,6 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let input =
         DeleteRepositoryInput { repository_name: name.to_owned(), registry_id: None, force: form.is_on("force") };
     let page = page_below("Delete repository", name, "/settings");
+    let page = page.add(super::image_uses::deletion_warning(cx, name, None).await);
     form.finish(page, vec![Step::new::<DeleteRepository>(&input)], &url("/repositories", &[]), "deleted").await
 }
