@@ -3,7 +3,7 @@ use clap::{Command, Subcommand};
 use crate::{
     access::{
         credential_provider::CredentialProviderOptions, env::EnvCommand, key::KeyCommand, policy::PolicyCommand,
-        role::RoleCommand, secret::SecretCommand, user::UserCommand,
+        role::RoleCommand, secret::SecretCommand, sign_on::LoginOptions, user::UserCommand,
     },
     admin::AdminOptions,
     apply::ApplyOptions,
@@ -12,7 +12,8 @@ use crate::{
         status::StatusOptions, token::TokenCommand, upgrade::UpgradeCommand,
     },
     dr::DrCommand,
-    image::ImageCommand,
+    image::{ImageCommand, PullsOptions},
+    in_use::InUseCommand,
     mirror::MirrorCommand,
     registry::{
         cache::CacheCommand, events::EventsCommand, explain::ExplainCommand, lifecycle::LifecycleCommand,
@@ -62,9 +63,13 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Cache(CacheCommand),
 
-    /// Lifecycle policies: preview them, or apply them now
+    /// Lifecycle policies: set, show, preview and apply them
     #[command(subcommand)]
     Lifecycle(LifecycleCommand),
+
+    /// Images that Kubernetes clusters run, which retention spares
+    #[command(subcommand)]
+    InUse(InUseCommand),
 
     /// Limits of the registry
     #[command(subcommand)]
@@ -73,6 +78,10 @@ pub enum ClientCommand {
     /// Replication to other regions: show pending images, or copy existing images after adding a rule
     #[command(subcommand)]
     Replication(ReplicationCommand),
+
+    /// Teams: give a prefix its readers, writers, creation template, quota and CI robot in one step
+    #[command(subcommand)]
+    Team(crate::access::team::TeamCommand),
 
     /// Users: people and machines with policies and keys
     #[command(subcommand)]
@@ -103,7 +112,7 @@ pub enum ClientCommand {
     )]
     Rewrite(RewriteOptions),
 
-    /// Access keys, and robots (identities that may only pull)
+    /// Access keys, and robots (identities that may only pull, or pull and push)
     #[command(subcommand)]
     Key(KeyCommand),
 
@@ -121,6 +130,12 @@ pub enum ClientCommand {
     /// Print a link that signs a browser in to the web console, once
     Console,
 
+    /// Sign in with single sign-on, for this program, aws and docker
+    Login(LoginOptions),
+
+    /// Delete the session that `flotilla login` stored
+    Logout,
+
     /// Print a password for `docker login`
     #[command(
         after_help = "Example:\n  flotilla login-password | docker login --username AWS --password-stdin 127.0.0.1:5000"
@@ -129,7 +144,8 @@ pub enum ClientCommand {
 
     /// Act as a credential helper that gives kubelet or docker a login on demand
     #[command(after_long_help = "kubelet: an entry of its CredentialProviderConfig with `name: flotilla`, \
-        `args: [credential-provider]` and apiVersion credentialprovider.kubelet.k8s.io/v1.\n\
+        `args: [credential-provider]` and apiVersion credentialprovider.kubelet.k8s.io/v1. With tokenAttributes there, \
+        each pod signs in with its service account, and the machine needs no keys.\n\
         docker: a link to this program named docker-credential-flotilla on the PATH, and in ~/.docker/config.json \
         {\"credHelpers\": {\"HOST:PORT\": \"flotilla\"}}.")]
     CredentialProvider(CredentialProviderOptions),
@@ -181,6 +197,9 @@ pub enum ClientCommand {
 
     /// Show the audit log of all nodes: changes and denied requests
     Audit(AuditOptions),
+
+    /// Show who pulled which image, from where and when
+    Pulls(PullsOptions),
 
     /// The certificate authorities for connections between nodes and from clients
     #[command(subcommand)]

@@ -11,9 +11,10 @@ mod export;
 mod import;
 mod layout;
 mod list;
-mod name;
+pub(crate) mod name;
 mod packages;
 mod pull;
+pub(crate) mod pulls;
 mod registry;
 #[cfg(test)]
 mod round_trip;
@@ -29,6 +30,7 @@ pub use self::{
     export::ExportOptions,
     import::ImportOptions,
     pull::Puller,
+    pulls::PullsOptions,
     scan::{ScanOptions, Severity},
 };
 use crate::{

@@ -7,7 +7,7 @@
 //! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`],
 //!   [`check_variables`], [`default_data_folder`] and [`ChartCommand::run`] read the process's own environment.
 //! - Standard output carries only results: tables, or the API's JSON with `--json`. Notes go to standard error.
-//! - Control characters in text from a server never reach the terminal.
+//! - Control characters in text from a server never reach the terminal (`output/terminal.rs`).
 //! - Every wait is bounded.
 
 mod access;
@@ -23,6 +23,7 @@ mod error;
 mod fake_node;
 mod files;
 mod image;
+mod in_use;
 mod mirror;
 mod options;
 mod output;
@@ -41,6 +42,7 @@ pub use access::{
     policy::PolicyCommand,
     role::RoleCommand,
     secret::{PutSecret, SecretCommand},
+    sign_on::LoginOptions,
     user::UserCommand,
 };
 pub use admin::{AdminOptions, default_data_folder};
@@ -67,7 +69,8 @@ pub use files::{
     output_file::is_special_file,
 };
 pub use flotilla_aws::sigv4::Credentials;
-pub use image::{CopyError, ExportOptions, ImageCommand, ImportOptions, Puller};
+pub use image::{CopyError, ExportOptions, ImageCommand, ImportOptions, Puller, PullsOptions};
+pub use in_use::InUseCommand;
 pub use mirror::{CheckOptions, MirrorCommand, MirrorOptions};
 pub use options::ClientOptions;
 pub use output::{

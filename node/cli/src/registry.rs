@@ -9,6 +9,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod quota;
 pub(crate) mod replication;
 pub(crate) mod repository;
+mod repository_list;
 pub(crate) mod rule;
 mod setting_options;
 pub(crate) mod template;

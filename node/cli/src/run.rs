@@ -7,16 +7,16 @@ use std::{
 };
 
 use crate::{
-    access::{console, credential_provider, env, key, login, policy, role, secret, user},
+    access::{console, credential_provider, env, key, login, policy, role, secret, sign_on, user},
     admin, apply,
     client::Client,
     cluster::{audit, authority, doctor, node, ready, scrub, status, status::StatusOptions, token, upgrade},
     command::ClientCommand,
     dr,
     error::CliError,
-    image, mirror,
+    image, in_use, mirror,
     options::ClientOptions,
-    output,
+    output::{self, terminal},
     registry::{
         cache, events, events::EventsCommand, explain, lifecycle, quota, replication, repository, rule, template,
     },
@@ -34,7 +34,7 @@ pub fn main(command: ClientCommand, options: &ClientOptions) -> ExitCode {
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     // If standard error cannot be written, the exit code still reports the failure.
-    let _ = writeln!(io::stderr(), "flotilla: {}", error.chain());
+    let _ = writeln!(terminal::stderr(), "flotilla: {}", error.chain());
     error.exit_code()
 }
 
@@ -53,21 +53,24 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
     };
     if let ClientCommand::Status(StatusOptions { watch: true, every }) = command {
         let mut session = Session::new(&options, &environment)?;
-        return status::watch(&mut session, every, io::stdout(), io::stderr(), status::is_terminal()).await;
+        // `watch` clears the screen, and escapes the rest itself.
+        let (is_terminal, out) = (terminal::stdout().is_terminal(), terminal::stdout().unescaped());
+        return status::watch(&mut session, every, out, terminal::stderr(), is_terminal).await;
     }
     if let ClientCommand::Events(EventsCommand::Tail(tail)) = &command
         && tail.follow
     {
         let session = Session::new(&options, &environment)?;
-        return events::follow(tail, &session, io::stdout(), io::stderr()).await;
+        return events::follow(tail, &session, terminal::stdout(), terminal::stderr()).await;
     }
+    let is_data = !options.json && matches!(&command, ClientCommand::Rewrite(rewrite) if rewrite.prints_data());
     let report = execute(command, &options, &environment).await?;
     for note in &report.notes {
         // A failure to write a note must not fail the command.
         let label = if note.starts_with(WARNING) { "" } else { "note: " };
-        let _ = writeln!(io::stderr(), "{label}{}", output::plain(note));
+        let _ = writeln!(terminal::stderr(), "{label}{}", output::plain(note));
     }
-    let mut stdout = io::stdout().lock();
+    let mut stdout: Box<dyn Write> = if is_data { terminal::data_output() } else { Box::new(terminal::stdout()) };
     match stdout.write_all(report.text.as_bytes()).and_then(|()| stdout.flush()) {
         // A closed pipe is not an error, as in `flotilla rule list | head -1`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
@@ -102,19 +105,23 @@ pub(crate) async fn execute(
         ClientCommand::Image(command) => Box::pin(image::run(command, &session()?, environment)).await,
         ClientCommand::Cache(command) => cache::run(command, &session()?).await,
         ClientCommand::Lifecycle(command) => lifecycle::run(command, &session()?, environment).await,
+        ClientCommand::InUse(command) => in_use::run(command, &session()?, environment).await,
         ClientCommand::Quota(command) => quota::run(command, &session()?).await,
         ClientCommand::Replication(command) => replication::run(command, &session()?).await,
         ClientCommand::Mirror(command) => mirror::run(&command, options, environment).await,
         ClientCommand::Explain(command) => explain::run(command, &session()?).await,
+        ClientCommand::Team(command) => crate::access::team::run(command, &session()?).await,
         ClientCommand::User(command) => user::run(command, &session()?).await,
         ClientCommand::Role(command) => role::run(command, &session()?).await,
-        ClientCommand::CredentialProvider(command) => credential_provider::run(&command, &session()?).await,
+        ClientCommand::CredentialProvider(command) => credential_provider::run(&command, options, environment).await,
         ClientCommand::Admin(_) => Err(CliError::Usage("`admin` cannot be nested".into())),
         ClientCommand::Apply(options) => Box::pin(apply::run(options, &session()?, environment)).await,
         ClientCommand::Rewrite(command) => rewrite::run(&command, options, environment).await,
         ClientCommand::Key(command) => key::run(command, &session()?).await,
         ClientCommand::Policy(command) => policy::run(command, &session()?).await,
         ClientCommand::Console => console::run(&session()?, environment).await,
+        ClientCommand::Login(command) => Box::pin(sign_on::login(&command, options, environment)).await,
+        ClientCommand::Logout => sign_on::logout(options, environment),
         ClientCommand::LoginPassword => login::run(&session()?).await,
         ClientCommand::Status(_) => status::run(&session()?).await,
         ClientCommand::Ready => ready::run(options, environment).await,
@@ -126,6 +133,7 @@ pub(crate) async fn execute(
         ClientCommand::Dr(command) => Box::pin(dr::run(command, options, environment)).await,
         ClientCommand::Events(command) => events::run(command, &session()?).await,
         ClientCommand::Audit(options) => audit::run(options, &session()?).await,
+        ClientCommand::Pulls(options) => image::pulls::run(options, &session()?).await,
         ClientCommand::Doctor(command) => doctor::run(&command, options, environment).await,
         // `env` needs no session, because its purpose is to give a shell the endpoint and keys.
         ClientCommand::Env(command) => env::run(&command, options, environment).await,
@@ -186,9 +194,9 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn listings_follow_pages_to_their_end() {
         let node = FakeNode::start(&[
-            (200, r#"{"repositorySettings": [{"repositoryName": "a"}], "nextToken": "1"}"#),
-            (200, r#"{"repositorySettings": [{"repositoryName": "b"}], "nextToken": "2"}"#),
-            (200, r#"{"repositorySettings": [{"repositoryName": "c"}]}"#),
+            (200, r#"{"repositories": [{"repositoryName": "a"}], "nextToken": "1"}"#),
+            (200, r#"{"repositories": [{"repositoryName": "b"}], "nextToken": "2"}"#),
+            (200, r#"{"repositories": [{"repositoryName": "c"}]}"#),
         ])
         .await;
         let report = execute_line(&node, &["repository", "list", "--json"]).await.unwrap();
@@ -200,12 +208,13 @@ pub(crate) mod tests {
             .collect();
         assert_eq!(names, ["a", "b", "c"]);
         let bodies: Vec<String> = calls(&node).into_iter().map(|(_, body)| body).collect();
-        assert_eq!(bodies, ["{}", r#"{"nextToken":"1"}"#, r#"{"nextToken":"2"}"#]);
+        let tokens = ["", r#""nextToken":"1","#, r#""nextToken":"2","#];
+        assert_eq!(bodies, tokens.map(|token| format!(r#"{{{token}"maxResults":1000}}"#)));
     }
 
     #[tokio::test]
     async fn a_page_that_repeats_ends_the_listing() {
-        let page = (200, r#"{"repositorySettings": [], "nextToken": "1"}"#);
+        let page = (200, r#"{"repositories": [], "nextToken": "1"}"#);
         let node = FakeNode::start(&[page, page, page]).await;
         assert!(matches!(execute_line(&node, &["repository", "list"]).await, Err(CliError::Pages)));
     }

@@ -1,14 +1,16 @@
 //! Types for all commands: a [`Session`] for calling a node, and a [`Report`] for returning their output.
 
+use std::{io::Write, path::PathBuf};
+
 use flotilla_aws::{ErrorCode, Operation};
 use flotilla_base::Timestamp;
 use serde::Serialize;
 
 use crate::{
-    client::{self, CallError, Client},
+    client::{self, CallError, Client, transport::Endpoint},
     error::CliError,
     options::ClientOptions,
-    settings::{self, CredentialsSource, Environment},
+    settings::{self, CredentialsSource, Environment, login::Login},
 };
 
 /// Maximum number of pages in one listing. With 100 entries per page this covers ten million repositories, a hundred
@@ -57,12 +59,43 @@ impl Session {
                 (Client::by_socket(socket, environment.region(None)), CredentialsSource::Socket(socket.clone()));
             return Ok(Self { client, keys, json: options.json, now: client::now() });
         }
-        let endpoint = settings::find_endpoint(endpoint, environment)?;
+        let (given, endpoint) = (endpoint, settings::find_endpoint(endpoint, environment)?);
+        if let Some(variable) = settings::variable_with_keys(environment) {
+            note_unused_login(variable, given, environment);
+        } else if let Some(login) = Login::of(&endpoint, environment)? {
+            return Self::of_login(&login, options, environment);
+        }
         let found = settings::find_credentials(environment)?;
         let ca_file = environment.ca_file(options.ca_file.as_deref());
         let region = environment.region(options.region.as_deref());
         let client = Client::new(endpoint, found.credentials, region, ca_file.as_ref())?;
         Ok(Self { client, keys: found.source, json: options.json, now: client::now() })
+    }
+
+    /// Opens a session with the node that issued `login`, unless the login has expired.
+    pub(crate) fn of_login(
+        login: &Login,
+        options: &ClientOptions,
+        environment: &Environment,
+    ) -> Result<Self, CliError> {
+        let now = client::now();
+        let credentials = settings::session_credentials(login.keys(now)?);
+        // The login's file comes before AWS_CA_BUNDLE, which may be meant for AWS itself.
+        let ca_file = environment.ca_file(options.ca_file.as_deref().or(login.ca_file.as_deref()));
+        let region = environment.region(options.region.as_deref());
+        let client = Client::new(login.endpoint.clone(), credentials, region, ca_file.as_ref())?;
+        Ok(Self { client, keys: CredentialsSource::Login { renewal: login.renewal() }, json: options.json, now })
+    }
+
+    /// Opens a session without keys, for the calls that exchange an identity token.
+    pub(crate) fn unsigned(
+        endpoint: Endpoint,
+        ca_file: Option<&PathBuf>,
+        options: &ClientOptions,
+        environment: &Environment,
+    ) -> Result<Self, CliError> {
+        let client = Client::unsigned(endpoint, environment.region(options.region.as_deref()), ca_file)?;
+        Ok(Self { client, keys: CredentialsSource::Token, json: options.json, now: client::now() })
     }
 
     /// Sends one API call. Input that violates the API's constraints is rejected before it is sent.
@@ -74,6 +107,11 @@ impl Session {
 
     /// Converts the error of a call. If the node rejected the access keys, adds where those keys came from.
     fn explain(&self, error: CallError) -> CliError {
+        if let CredentialsSource::Login { renewal } = &self.keys
+            && [ErrorCode::EXPIRED_TOKEN.0, ErrorCode::UNRECOGNIZED_CLIENT.0].map(Some).contains(&error.code())
+        {
+            return CliError::Outcome(format!("{error}\nthe node no longer accepts your login: run `{renewal}`"));
+        }
         match &error {
             CallError::Service { code, .. }
                 if [ErrorCode::UNRECOGNIZED_CLIENT.0, ErrorCode::INVALID_SIGNATURE.0].contains(&code.as_str()) =>
@@ -108,6 +146,16 @@ impl Session {
             report.notes.push(format!("using the keys in {}", path.display()));
         }
         report
+    }
+}
+
+/// Says that the keys of `variable` replace a login. A report would come too late, because those keys often fail.
+fn note_unused_login(variable: &str, endpoint: Option<&str>, environment: &Environment) {
+    if let Ok(endpoint) = settings::find_login_endpoint(endpoint, environment)
+        && matches!(Login::of(&endpoint, environment), Ok(Some(_)))
+    {
+        let mut notes = crate::output::terminal::stderr();
+        let _ = writeln!(notes, "note: {variable} is set, so your login to {endpoint} is not used");
     }
 }
 

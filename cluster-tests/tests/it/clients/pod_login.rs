@@ -50,11 +50,11 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
     let node = site.builder().arg("--init").start();
     create_rule(&Aws::root(&node), "docker-hub", DOCKER_HUB);
     create_role(&node, "web", ISSUER, ("sub", "system:serviceaccount:shop:web"));
-    let ask = |token: String| -> Result<Value, String> {
+    let ask_with = |token: String, annotations: Value| -> Result<Value, String> {
         let request = json!({
             "apiVersion": "credentialprovider.kubelet.k8s.io/v1", "kind": "CredentialProviderRequest",
             "image": format!("{}/{APP}", node.host()), "serviceAccountToken": token,
-            "serviceAccountAnnotations": {"flotilla/role-arn": "arn:aws:iam::000000000000:role/web"},
+            "serviceAccountAnnotations": annotations,
         });
         fs::write(&request_file, request.to_string()).unwrap();
         let mut provider = Command::new(crate::FLOTILLA);
@@ -62,6 +62,9 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
         let output = provider.stdin(fs::File::open(&request_file).unwrap()).output().unwrap();
         serde_json::from_slice(&output.stdout).map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
     };
+    let ask = |token: String| ask_with(token, json!({"flotilla/role-arn": "arn:aws:iam::000000000000:role/web"}));
+    let error = ask_with(token(&key, "web", "flotilla"), json!({})).unwrap_err();
+    assert!(error.contains("shop.web has no role"), "{error}");
 
     let answer = ask(token(&key, "web", "flotilla")).unwrap();
     assert_eq!(answer["cacheDuration"], "0s");

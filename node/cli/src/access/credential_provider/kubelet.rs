@@ -1,6 +1,6 @@
 //! Answers kubelet's request for a login (`credentialprovider.kubelet.k8s.io/v1`).
 //!
-//! Invariant: a request with a pod's token is answered only from that token, and kubelet may not cache the answer.
+//! Invariant: a pod with a token and a role gets only that role, and kubelet may not cache the answer.
 
 use std::collections::BTreeMap;
 
@@ -62,15 +62,18 @@ pub(super) async fn answer(request: &str, provider: &Provider<'_>) -> Result<Rep
     let mut auth = BTreeMap::new();
     let mut cache_seconds = 0;
     if provider.serves(&host) {
-        let password = match request.service_account_token.filter(|token| !token.0.is_empty()) {
+        let token = request.service_account_token.filter(|token| !token.0.is_empty());
+        let role = request.service_account_annotations.and_then(|mut all| all.remove(ROLE_ANNOTATION));
+        let password = match (token, role.or_else(|| provider.command.role_arn.clone())) {
             // With `cacheType: ServiceAccount`, kubelet would give a cached login to other pods. The request does not
             // show that setting, so nothing is cached.
-            Some(token) => {
-                let role = request.service_account_annotations.and_then(|mut all| all.remove(ROLE_ANNOTATION));
-                password(&pod_session(token, role, provider).await?).await?.text
-            }
-            None => {
-                let password = password(&provider.session()?).await?;
+            (Some(token), Some(role)) => password(&pod_session(token, role, provider).await?).await?.text,
+            (token, _) => {
+                let session = provider.session().map_err(|error| match token {
+                    Some(token) => without_role(&token, &error),
+                    None => error,
+                })?;
+                let password = password(&session).await?;
                 // Let kubelet cache the login for half its lifetime, so that kubelet renews it before it expires.
                 cache_seconds = password.seconds / 2;
                 password.text
@@ -87,21 +90,22 @@ pub(super) async fn answer(request: &str, provider: &Provider<'_>) -> Result<Rep
     })))
 }
 
+fn without_role(token: &Sensitive, cause: &CliError) -> CliError {
+    CliError::Usage(format!(
+        "{} has no role: annotate the service account with {ROLE_ANNOTATION} and list that key in kubelet's \
+         optionalServiceAccountAnnotationKeys, or give --role-arn. The machine has no login either: {cause}",
+        session_name(&token.0)
+    ))
+}
+
 /// Exchanges a pod's token for a session of its service account's role.
-async fn pod_session(token: Sensitive, role: Option<String>, provider: &Provider<'_>) -> Result<Session, CliError> {
-    let name = session_name(&token.0);
-    let role_arn = role.or_else(|| provider.command.role_arn.clone()).ok_or_else(|| {
-        CliError::Usage(format!(
-            "{name} has no role: annotate the service account with {ROLE_ANNOTATION} and list that key in kubelet's \
-             optionalServiceAccountAnnotationKeys, or give --role-arn"
-        ))
-    })?;
+async fn pod_session(token: Sensitive, role_arn: String, provider: &Provider<'_>) -> Result<Session, CliError> {
     let Provider { endpoint, options, environment, .. } = provider;
     let ca_file = environment.ca_file(options.ca_file.as_deref());
     let mut session = Session::unsigned(endpoint.clone(), ca_file.as_ref(), options, environment)?;
     let input = AssumeRoleWithWebIdentityInput {
         role_arn,
-        role_session_name: name,
+        role_session_name: session_name(&token.0),
         web_identity_token: token,
         ..AssumeRoleWithWebIdentityInput::default()
     };
@@ -184,10 +188,16 @@ mod tests {
             assert!(exchange.signed.is_err(), "the exchange must not be signed with the machine's keys");
         }
         let node = FakeNode::start(&[(400, r#"{"__type": "AccessDeniedException"}"#)]).await;
-        let error = ask(&node, None, pod(&image, &Value::Null)).await.unwrap_err().to_string();
-        assert!(error.starts_with("shop.web has no role"), "{error}");
         let error = ask(&node, Some(format!("{ROLE}pods")), pod(&image, &Value::Null)).await.unwrap_err().to_string();
         assert!(error.starts_with(&format!("shop.web cannot assume {ROLE}pods: AccessDenied")), "{error}");
         assert_eq!(node.calls().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_pod_without_a_role_gets_the_machines_login() {
+        let node = FakeNode::start(&[(200, PASSWORD)]).await;
+        let answer = ask(&node, None, pod(&format!("{HOST}/shop/web"), &Value::Null)).await.unwrap();
+        assert_eq!(answer["auth"][HOST]["password"], "pass");
+        assert!(node.calls()[0].signed.is_ok());
     }
 }
