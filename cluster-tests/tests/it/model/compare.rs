@@ -2,7 +2,7 @@
 //! and convert files a moment later.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     process::Command,
     time::{SystemTime, UNIX_EPOCH},
@@ -12,7 +12,7 @@ use cluster_tests::{Content, Image};
 use serde_json::json;
 
 use super::{
-    catalogue::{ItemId, REPOSITORIES, RepositoryId},
+    catalogue::{Item, ItemId, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, send},
     faults::blob_files,
     plan::FAR_NODE,
@@ -29,6 +29,7 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
         ensure(found == expected, || format!("{key} is {found:?}, not {expected:?}"))?;
     }
     (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
+    usage(node, model)?;
     [node, &site.through_agent(node)]
         .into_iter()
         .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))
@@ -67,7 +68,40 @@ fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt 
         }
     }
     let expected: BTreeSet<_> = contents.images.iter().map(|item| (*item, tags(model, repository, *item))).collect();
-    ensure(found == expected, || format!("{name} has the items {found:?}, not {expected:?}"))
+    ensure(found == expected, || format!("{name} has the items {found:?}, not {expected:?}"))?;
+    uses(node, model, repository)
+}
+
+fn uses(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
+    let name = REPOSITORIES[repository].name;
+    let listed = node.flotilla("ListImageUses", &json!({"repositoryName": name}))?;
+    let found: BTreeSet<_> =
+        listed["uses"].as_array().unwrap().iter().filter_map(|it| it["imageDigest"].as_str()).collect();
+    let marked = model.state.marked.iter().filter(|(of, item)| *of == repository && model.state.holds(*of, *item));
+    let expected: BTreeSet<_> = marked.map(|(_, item)| model.catalogue.items[*item].image.digest()).collect();
+    ensure(found == expected, || format!("in {name}, {found:?} are in use, not {expected:?}"))
+}
+
+/// Checks that the pushed bytes of each prefix equal a recount of the images that the node lists.
+fn usage(node: &Node, model: &Model<'_>) -> Attempt {
+    let mut blobs = BTreeMap::<String, BTreeMap<&str, u64>>::new();
+    for name in REPOSITORIES.iter().filter(|repository| !repository.is_private).map(|repository| repository.name) {
+        let described = node.ecr("DescribeImages", &json!({"repositoryName": name}))?;
+        let images = described["imageDetails"].as_array().unwrap();
+        let is_listed = |item: &&Item| images.iter().any(|details| details["imageDigest"] == item.image.digest());
+        let pushed = model.catalogue.items.iter().filter(|item| !item.is_upstream()).filter(is_listed);
+        for blob in pushed.flat_map(|item| &item.image.blobs) {
+            let prefix = format!("{}/", name.split('/').next().unwrap());
+            blobs.entry(prefix).or_default().insert(blob.digest(), blob.len());
+        }
+    }
+    let prefixes = node.flotilla("DescribeUsage", &json!({}))?["prefixes"].take();
+    ["plain/", "secret/", "docker-hub/", "private/"].into_iter().try_for_each(|prefix| {
+        let usage = prefixes.as_array().unwrap().iter().find(|usage| usage["prefix"] == prefix);
+        let found = usage.map_or(0, |usage| usage["pushedBytes"].as_u64().unwrap());
+        let expected: u64 = blobs.get(prefix).map_or(0, |blobs| blobs.values().sum());
+        ensure(found == expected, || format!("{prefix} has {found} pushed bytes, not {expected}"))
+    })
 }
 
 fn tags(model: &Model<'_>, repository: RepositoryId, item: ItemId) -> BTreeSet<String> {

@@ -131,6 +131,13 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             create_repository(site, node, repository)
         }
         O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
+        O::Use { repository, item } => {
+            let workloads = json!([{"namespace": "model", "kind": "Pod", "name": "app"}]);
+            let used = format!("localhost/{}@{}", name(repository), image(item).digest());
+            let input = json!({"clusterName": "model", "images": [{"image": used, "workloads": workloads}]});
+            let reported = node.flotilla("ReportImagesInUse", &input)?;
+            ensure(reported["marked"] == 1, || format!("{used} was not marked"))
+        }
         O::Collect => collect(site, node),
         O::Evict => evict(site, node, model),
         O::Gate { repository, is_on } => run(match (REPOSITORIES[repository].is_private, is_on) {
@@ -224,14 +231,19 @@ fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
     node.ecr("DeleteLifecyclePolicy", &json!({"repositoryName": repository})).map(drop)
 }
 
-/// Evicts all that can be evicted. With a bucket, that must include the pushed blobs of the home region.
+/// Evicts all that can be evicted. With a bucket, that must include the pushed blobs of the home region,
+/// except those that may be in use.
 fn evict(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     node.run("cache evict --to 0%")?;
     if !model.is_bucket_on || !model.can_move_blobs() {
         return Ok(());
     }
     let files = compare::Files::of(site);
-    compare::pushed_blobs(model).try_for_each(|blob| {
+    let items = &model.catalogue.items;
+    let in_use = (0..REPOSITORIES.len()).flat_map(|repository| model.in_use(repository, 0..items.len())).collect();
+    let in_use = model.catalogue.with_attached(in_use, |_| true);
+    let is_idle = |blob: &&Content| !in_use.iter().any(|item| items[*item].has_blob(blob.digest()));
+    compare::pushed_blobs(model).filter(is_idle).try_for_each(|blob| {
         let holders = files.holders(blob);
         ensure(holders.iter().all(|node| *node == FAR_NODE), || format!("{holders:?} keep {}", blob.digest()))
     })

@@ -79,6 +79,11 @@ pub enum Operation {
         repository: RepositoryId,
         keep: usize,
     },
+    /// Reports that a pod runs the image. No report ends that.
+    Use {
+        repository: RepositoryId,
+        item: ItemId,
+    },
     /// Waits until a collection has removed all that was unused before.
     Collect,
     /// Evicts all that can be evicted.
@@ -179,6 +184,14 @@ pub enum Outage {
 }
 
 impl Step {
+    /// Returns the use that follows every third push or import. It draws no random number and does not count towards a
+    /// plan's length, so that a seed keeps its faults.
+    fn use_after(&self) -> Option<Self> {
+        use Operation::{Import, Push, Use};
+        let Self::Do(Push { repository, item, .. } | Import { repository, item, .. }) = *self else { return None };
+        (repository + item).is_multiple_of(3).then_some(Self::Do(Use { repository, item }))
+    }
+
     /// Returns the name of the step's variant.
     pub fn kind(&self) -> String {
         let text = match self {
@@ -204,14 +217,17 @@ impl Plan {
         let catalogue = Catalogue::new(seed);
         let mut model = Model::new(&catalogue, layout, seed >= BUCKET_SEEDS);
         let mut chooser = Chooser::new(seed, layout);
-        let mut steps = Vec::new();
-        while steps.len() < length || model.fault.is_some() {
+        let (mut steps, mut uses) = (Vec::new(), 0);
+        while steps.len() - uses < length || model.fault.is_some() {
             for step in chooser.steps(&model) {
                 if !model.allows(&step) {
                     break;
                 }
                 model.apply(&step);
-                steps.push(step);
+                let used = step.use_after().filter(|used| model.allows(used));
+                used.iter().for_each(|used| model.apply(used));
+                uses += usize::from(used.is_some());
+                steps.extend([step].into_iter().chain(used));
             }
         }
         Self { seed, layout, steps }

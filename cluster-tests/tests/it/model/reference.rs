@@ -37,6 +37,8 @@ pub struct State {
     pub repositories: [Contents; REPOSITORIES.len()],
     pub keys: [KeyState; KEYS],
     pub blocked: BTreeSet<ItemId>,
+    /// The images that were reported as in use. A mark outlives its image and its repository.
+    pub marked: BTreeSet<(RepositoryId, ItemId)>,
     pub is_aes256_on: bool,
     has_replication_rule: bool,
 }
@@ -70,7 +72,7 @@ impl State {
         repositories.flat_map(|(id, contents)| contents.images.iter().map(move |item| (id, *item)))
     }
 
-    fn holds(&self, repository: RepositoryId, item: ItemId) -> bool {
+    pub fn holds(&self, repository: RepositoryId, item: ItemId) -> bool {
         self.repositories[repository].images.contains(&item)
     }
 
@@ -221,6 +223,7 @@ impl<'a> Model<'a> {
                 let is_whole = items[item].children().is_empty() || accepts_all(repository, item);
                 is_named_well && is_whole && !REPOSITORIES[repository].is_private
             }
+            O::Use { repository, item } => state.holds(repository, item) && items[item].subject().is_none(),
             O::Import { item, .. } => !state.blocked.contains(&item),
             O::Tag { repository, item, .. } => {
                 state.holds(repository, item) && is_taggable(item) && accepts_all(repository, item)
@@ -303,6 +306,7 @@ impl<'a> Model<'a> {
                 let all = old.images.into_iter().chain(old.leftovers).chain(old.uncollected).chain(old.restorable);
                 self.state.repositories[repository].uncollected = all.collect();
             }
+            O::Use { repository, item } => _ = self.state.marked.insert((repository, item)),
             O::Lifecycle { repository, keep } => self.keep_newest(repository, keep),
             O::Collect => self.state.repositories.iter_mut().for_each(|contents| contents.uncollected.clear()),
             O::Gate { repository, is_on } => self.state.repositories[repository].has_gate = is_on,
@@ -366,13 +370,23 @@ impl<'a> Model<'a> {
         if is_covered { &mut contents.restorable } else { &mut contents.uncollected }.insert(item);
     }
 
-    /// Keeps the newest images with their children and signatures, which are not counted.
+    /// Keeps the newest images with their children and signatures, which are not counted, and the images in use.
     fn keep_newest(&mut self, repository: RepositoryId, keep: usize) {
         let mut images = self.state.repositories[repository].images.clone();
         images.retain(|item| self.catalogue.items[*item].subject().is_none());
         let counted = images.iter().rev().filter(|item| !self.is_child(repository, **item));
-        let kept: Vec<_> = counted.take(keep).flat_map(|item| self.catalogue.with_children(*item)).collect();
+        let mut kept: Vec<_> = counted.take(keep).flat_map(|item| self.catalogue.with_children(*item)).collect();
+        kept.extend(self.in_use(repository, images.iter().copied()));
         images.into_iter().filter(|item| !kept.contains(item)).for_each(|item| self.delete(repository, item));
+    }
+
+    /// Returns those of `images` that are marked or that list a marked image, with their children.
+    pub fn in_use(&self, repository: RepositoryId, images: impl Iterator<Item = ItemId>) -> Vec<ItemId> {
+        let families = images.map(|item| self.catalogue.with_children(item));
+        families
+            .filter(|parts| parts.iter().any(|part| self.state.marked.contains(&(repository, *part))))
+            .flatten()
+            .collect()
     }
 
     fn is_child(&self, repository: RepositoryId, item: ItemId) -> bool {
