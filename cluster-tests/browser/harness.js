@@ -35,7 +35,7 @@ export async function eventually(check) {
 
 /**
  * Runs the steps in order in one browser tab, and exits. Any step also fails on a dialog, a script error, a violation
- * of the content security policy, or a request to anything but the nodes.
+ * of the content security policy, or a request to anything but the nodes and the identity provider.
  */
 export async function run(steps) {
   // An emulated GPU would only cost time. Chromium's own services must not reach the network.
@@ -85,7 +85,7 @@ async function watch(page) {
     if (message.type() === "error" && !isRefusal) note(`${message.text()} (${message.location().url})`);
   });
   page.on("request", (request) => {
-    if (!input.nodes.includes(new URL(request.url()).origin)) note(`request to ${request.url()}`);
+    if (![...input.nodes, input.issuer].includes(new URL(request.url()).origin)) note(`request to ${request.url()}`);
   });
   return incidents;
 }

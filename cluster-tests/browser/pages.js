@@ -142,6 +142,7 @@ await run({
     const routes = [...source.matchAll(/"(\/[a-z/-]+)"(?= =>| \|)/g)].map(([, path]) => `/console${path}`);
     assert(routes.length > 30, `${routes}`);
     const others = routes.filter((route) => !paths.has(route));
-    assert.deepEqual([...new Set(others)].sort(), ["/console/link", "/console/sign-in", "/console/sign-out"]);
+    const signIn = ["callback", "link", "sign-in", "sign-out", "sso"].map((path) => `/console/${path}`);
+    assert.deepEqual([...new Set(others)].sort(), signIn);
   },
 });

@@ -9,3 +9,4 @@ pub(crate) mod image_archives;
 pub(crate) mod named_files;
 pub(crate) mod parser_mutations;
 pub(crate) mod progress;
+mod terminal;

@@ -4,8 +4,17 @@
 mod browser;
 mod demo;
 mod fixture;
+mod forms;
+mod in_use;
+mod onboarding;
+mod opened;
+mod pulls;
 mod refusals;
 pub(crate) mod sessions;
+mod sign_on;
+mod stale;
+mod teams;
+mod usage;
 
 use std::{
     env, fs,

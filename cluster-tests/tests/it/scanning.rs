@@ -8,4 +8,5 @@ mod failures;
 mod findings;
 pub(crate) mod fixture;
 mod gates;
+mod in_use;
 mod parity;

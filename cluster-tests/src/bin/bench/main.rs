@@ -1,6 +1,7 @@
 //! The benchmark. Run it with `cargo run --release -p cluster-tests --bin bench -- GROUP`, where `GROUP` is one of:
 //! - `pull`: pull speed, relative to Debian's docker-registry and nginx on the same machine.
 //! - `access`: the overhead of authentication.
+//! - `pull-log`: the manifest rate with the pull log, relative to that without it.
 //! - `cluster`: the overhead of several nodes compared with one.
 //! - `growth`: the cost of a large state.
 //! - `control`: signed API calls, policies and templates.
@@ -11,6 +12,7 @@
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
 //! - `backup`: the backup of a large layer, relative to `dd` on the same disk.
 //! - `bucket`: pushes and reads with a bucket in MinIO, relative to docker-registry on the same MinIO.
+//! - `in-use`: an unchanged report of a large cluster's images, relative to its first one.
 //! - `console`: the web console's pages with many repositories and findings, relative to a nearly empty node.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
@@ -32,10 +34,12 @@ mod console;
 mod control;
 mod crowd;
 mod encryption;
+mod in_use;
 mod layers;
 mod load;
 mod machine;
 mod pull;
+mod pull_log;
 mod push;
 mod regions;
 mod scanning;
@@ -54,9 +58,10 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 13] = [
+const ALL: [(&str, &[(&str, Case)]); 15] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
+    ("pull-log", &[("manifests", pull_log::manifests)]),
     ("cluster", cluster::CASES),
     ("growth", &[("tags", cluster::growth::tags)]),
     ("control", control::CASES),
@@ -67,6 +72,7 @@ const ALL: [(&str, &[(&str, Case)]); 13] = [
     ("encryption", encryption::CASES),
     ("backup", backup::CASES),
     ("bucket", &[("blobs", bucket::blobs)]),
+    ("in-use", &[("reports", in_use::reports)]),
     ("console", &[("pages", console::pages)]),
 ];
 

@@ -128,6 +128,17 @@ fn fill_with_markup(cluster: &Cluster) -> (&'static str, String) {
     let all =
         json!({"scanFrequency": "SCAN_ON_PUSH", "repositoryFilters": [{"filter": "*", "filterType": "WILDCARD"}]});
     aws.ecr("PutRegistryScanningConfiguration", &json!({"scanType": "BASIC", "rules": [all]}));
+    let secret = json!({"Name": "ecr-pullthroughcache/hub", "Description": MARKUP});
+    aws.secrets("CreateSecret", &secret);
+    aws.secrets("CreateSecret", &json!({"Name": "ecr-pullthroughcache/old"}));
+    aws.secrets("DeleteSecret", &json!({"SecretId": "ecr-pullthroughcache/old"}));
+    cluster.node(0).run(&["team", "create", "shop", "--quota", "1GiB", "--robot"]);
+    let issuer = "https://issuer.example.com";
+    cluster.node(0).run(&["role", "create", "job", "--issuer", issuer, "--subject", "job", "--description", MARKUP]);
+    let disabled = user(cluster, "reader", &["ecr:DescribeImages"], "*").access_key_id;
+    cluster.node(0).run(&["key", "disable", &disabled]);
+    let accepted = json!([{"id": "CVE-2020-1", "reason": MARKUP}]);
+    aws.flotilla("PutScanGate", &json!({"repositoryName": "other/", "severity": "HIGH", "acceptances": accepted}));
     let everywhere = json!({"destinations": [{"region": "us-east-1", "registryId": "000000000000"}]});
     let elsewhere = Aws { region: "any-1".to_owned(), ..aws.clone() };
     elsewhere.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [everywhere]}}));

@@ -135,7 +135,9 @@ fn man_shows_a_page_for_each_command() {
         let mut command = Command::new(&man.0);
         let (code, shown, warnings) =
             outcome(command.args(["--warnings", page]).env("MANPATH", home.path()).env("LC_ALL", "C"));
-        assert!(code == 0 && shown.contains(text) && warnings.is_empty(), "{page}: {warnings}{shown}");
+        // `man` justifies its lines with extra spaces.
+        let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(code == 0 && words.contains(text) && warnings.is_empty(), "{page}: {warnings}{shown}");
     }
     let (code, _, error) = outcome(Command::new(crate::FLOTILLA).args(["man-pages", "/dev/null/man1"]));
     assert!(code == 2 && error.contains("/dev/null/man1: Not a directory"), "{error}");
