@@ -135,7 +135,8 @@ mod tests {
         r#"{"nextToken": "x", "gaps": [{"reason": "LATER", "nodeNames": ["n3"], "message": "n3 is out"}]}"#;
     const FOUND: &str = r#"{"pulls": [{"time": 1795373910.5, "principal": "arn:aws:iam::1:user/ci", "checks": 2,
         "sourceIp": "10.0.0.1", "repositoryName": "team/app", "imageTag": "1", "imageDigest": "sha256:0123456789abcdef",
-        "isIndex": true}], "nextToken": "y", "gaps": [{"reason": "NO_ANSWER", "nodeNames": ["n3"], "message": "again"}]}"#;
+        "isIndex": true}], "nextToken": "y",
+        "gaps": [{"reason": "NO_ANSWER", "nodeNames": ["n3"], "message": "again"}]}"#;
 
     #[tokio::test]
     async fn empty_pages_are_followed_and_everything_that_is_missing_is_noted() {
