@@ -1,4 +1,4 @@
-{{- /* This file depends on no other resource if reporter.endpoint is set, so that other clusters can apply it alone. */}}
+{{- /* With reporter.endpoint, this file needs no other resource, so other clusters can apply it alone. */}}
 {{- $reporter := .Values.reporter | default dict }}
 {{- if $reporter.enabled }}
 {{- $metadata := include "flotilla.metadata" (list . "reporter" "-images") | fromYaml }}
