@@ -1,8 +1,7 @@
 //! Holds the records that are not written yet, and folds the repeats of a pull into them.
 
 use std::{
-    collections::HashMap,
-    hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState},
+    hash::{Hash, Hasher},
     net::IpAddr,
 };
 
@@ -10,6 +9,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_runtime::Clock;
 use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHasher};
 use serde::{Deserialize, Serialize};
 
 use super::ServedPull;
@@ -82,8 +82,6 @@ pub(super) enum Added {
 
 pub(super) struct Buffer {
     clock: Clock,
-    /// Its key is secret, so nobody can make two pulls collide. A pull's hash therefore serves as its identity.
-    hasher: RandomState,
     waiting: Mutex<Waiting>,
 }
 
@@ -100,29 +98,15 @@ struct Waiting {
 #[derive(Default)]
 struct Records {
     records: Vec<Record>,
-    /// The index in `records` of each pull's hash.
-    by_hash: HashMap<u64, usize, BuildHasherDefault<AlreadyHashed>>,
-}
-
-/// Saves hashing a key that is itself a hash.
-#[derive(Default)]
-struct AlreadyHashed(u64);
-
-impl Hasher for AlreadyHashed {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.try_into().map_or(0, u64::from_ne_bytes);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
+    /// The index in `records` of each pull's hash. The hash is fast and can be forged, so a match must be compared.
+    by_hash: FxHashMap<u64, usize>,
 }
 
 impl Buffer {
     pub(super) fn new(clock: Clock) -> Self {
         let waiting =
             Waiting { clients: vec![0; CLIENT_COUNTERS], hour: clock.now().0 / HOUR_MS, ..Waiting::default() };
-        Self { clock, hasher: RandomState::new(), waiting: Mutex::new(waiting) }
+        Self { clock, waiting: Mutex::new(waiting) }
     }
 
     /// Counts the request in the record of its pull, which is created if necessary.
@@ -131,14 +115,18 @@ impl Buffer {
     /// began with the client's check of a tag for that digest.
     pub(super) fn add(&self, caller: &Caller, pull: ServedPull<'_>) -> Added {
         let address = caller.source_ip.map(|address| address.to_canonical());
-        let [client, untagged, exact] = self.hashes(&caller.principal.0, address, &pull);
+        let [client, untagged, exact] = hashes(&caller.principal.0, address, &pull);
         let client = client as usize % CLIENT_COUNTERS;
         let (downloads, checks) = (u64::from(pull.is_download), u64::from(!pull.is_download));
 
         let waiting = &mut *self.waiting.lock();
         let lane = if waiting.clients[client] < USUAL_RECORDS { Lane::Usual } else { Lane::Busy };
         let Records { records, by_hash } = &mut waiting.lanes[lane as usize];
-        if let Some(record) = by_hash.get(&exact).and_then(|at| records.get_mut(*at)) {
+        if let Some(record) = by_hash.get(&exact).and_then(|at| records.get_mut(*at))
+            && (&record.principal, record.address) == (&caller.principal.0, address)
+            && (&record.repository, &record.digest) == (pull.repository, pull.digest)
+            && (pull.tag.is_none() || record.tag.as_ref() == pull.tag)
+        {
             record.downloads += downloads;
             record.checks += checks;
             return Added::Kept;
@@ -170,21 +158,6 @@ impl Buffer {
         if records.len() == BATCH_RECORDS { Added::FilledBatch } else { Added::Kept }
     }
 
-    /// Returns the hashes of the client, of its pull without the tag, and of its pull. A client is a user or a role in
-    /// one network, because the name of a session and the end of an IPv6 address are free to choose.
-    fn hashes(&self, principal: &str, address: Option<IpAddr>, pull: &ServedPull<'_>) -> [u64; 3] {
-        let session = principal.strip_prefix("arn:aws:sts:").and_then(|rest| rest.rsplit_once('/'));
-        let (holder, session) = session.unwrap_or((principal, ""));
-        let mut hasher = self.hasher.build_hasher();
-        (holder, address.map(client_network)).hash(&mut hasher);
-        let client = hasher.finish();
-        (session, address, pull.repository, pull.digest).hash(&mut hasher);
-        let untagged = hasher.finish();
-        let Some(tag) = pull.tag else { return [client, untagged, untagged] };
-        tag.hash(&mut hasher);
-        [client, untagged, hasher.finish()]
-    }
-
     /// Removes and returns the lane's records if there are `at_least` that many.
     pub(super) fn take(&self, lane: Lane, at_least: usize) -> Vec<Record> {
         let hour = self.clock.now().0 / HOUR_MS;
@@ -206,4 +179,19 @@ impl Buffer {
     pub(super) fn take_drops(&self) -> Option<Drops> {
         self.waiting.lock().drops.take()
     }
+}
+
+/// Returns the hashes of the client, of its pull without the tag, and of its pull. A client is a user or a role in
+/// one network, because the name of a session and the end of an IPv6 address are free to choose.
+fn hashes(principal: &str, address: Option<IpAddr>, pull: &ServedPull<'_>) -> [u64; 3] {
+    let session = principal.strip_prefix("arn:aws:sts:").and_then(|rest| rest.rsplit_once('/'));
+    let (holder, session) = session.unwrap_or((principal, ""));
+    let mut hasher = FxHasher::default();
+    (holder, address.map(client_network)).hash(&mut hasher);
+    let client = hasher.finish();
+    (session, address, pull.repository, pull.digest).hash(&mut hasher);
+    let untagged = hasher.finish();
+    let Some(tag) = pull.tag else { return [client, untagged, untagged] };
+    tag.hash(&mut hasher);
+    [client, untagged, hasher.finish()]
 }

@@ -9,7 +9,7 @@ use flotilla_runtime::{Disk, RotatingLog, RotatingLogSnapshot, RotationLimits};
 
 use super::{
     buffer::{Drops, Lane, Record},
-    line::{self, Line},
+    line::{Encoder, Line},
     metrics::Metrics,
 };
 
@@ -83,8 +83,9 @@ impl Files {
             log.rotate()?;
         }
         let (mut text, mut count, mut time) = (Vec::with_capacity(2 * WRITE_BYTES), 0, Timestamp(0));
+        let mut encoder = Encoder::default();
         while let Some(record) = records.get(count).filter(|record| record.time >= time && text.len() < WRITE_BYTES) {
-            line::write(&mut text, record)?;
+            encoder.write(&mut text, record)?;
             (count, time) = (count + 1, record.time);
         }
         log.append(&text)?;

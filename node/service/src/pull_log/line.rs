@@ -54,31 +54,53 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Appends the record's line to `text`. The line is put together by hand, because it may be written for every request,
-/// and only the principal can need escaping.
-pub(super) fn write(text: &mut Vec<u8>, record: &Record) -> std::io::Result<()> {
-    text.extend_from_slice(br#"{"time":"#);
-    serde_json::to_writer(&mut *text, &record.time.0)?;
-    text.extend_from_slice(br#","number":"#);
-    serde_json::to_writer(&mut *text, &record.number)?;
-    text.extend_from_slice(br#","principal":"#);
-    serde_json::to_writer(&mut *text, &record.principal)?;
-    text.extend_from_slice(br#","address":"#);
-    serde_json::to_writer(&mut *text, &record.address)?;
-    text.extend_from_slice(br#","repository":""#);
-    text.extend_from_slice(record.repository.as_str().as_bytes());
-    if let Some(tag) = &record.tag {
-        text.extend_from_slice(br#"","tag":""#);
-        text.extend_from_slice(tag.as_str().as_bytes());
+/// Puts lines together by hand, because one may be written for every request. The machines of a rollout pull the same
+/// image as the same principal, so those parts are encoded only if they differ from the previous record's.
+#[derive(Default)]
+pub(super) struct Encoder<'a> {
+    previous: Option<&'a Record>,
+    /// The members from the principal up to the name of `downloads`.
+    shared: Vec<u8>,
+}
+
+impl<'a> Encoder<'a> {
+    /// Appends the record's line to `text`.
+    pub(super) fn write(&mut self, text: &mut Vec<u8>, record: &'a Record) -> std::io::Result<()> {
+        let shared = |it: &'a Record| (&it.principal, &it.repository, &it.tag, &it.digest, it.is_index);
+        if self.previous.replace(record).map(shared) != Some(shared(record)) {
+            self.encode_shared(record)?;
+        }
+        text.extend_from_slice(br#"{"time":"#);
+        serde_json::to_writer(&mut *text, &record.time.0)?;
+        text.extend_from_slice(br#","number":"#);
+        serde_json::to_writer(&mut *text, &record.number)?;
+        text.extend_from_slice(br#","address":"#);
+        serde_json::to_writer(&mut *text, &record.address)?;
+        text.extend_from_slice(&self.shared);
+        serde_json::to_writer(&mut *text, &record.downloads)?;
+        text.extend_from_slice(br#","checks":"#);
+        serde_json::to_writer(&mut *text, &record.checks)?;
+        text.extend_from_slice(b"}\n");
+        Ok(())
     }
-    write!(text, r#"","digest":"{}""#, record.digest)?;
-    if record.is_index {
-        text.extend_from_slice(br#","index":true"#);
+
+    /// Encodes the principal and the image. Only the principal can need escaping.
+    fn encode_shared(&mut self, record: &Record) -> std::io::Result<()> {
+        let text = &mut self.shared;
+        text.clear();
+        text.extend_from_slice(br#","principal":"#);
+        serde_json::to_writer(&mut *text, &record.principal)?;
+        text.extend_from_slice(br#","repository":""#);
+        text.extend_from_slice(record.repository.as_str().as_bytes());
+        if let Some(tag) = &record.tag {
+            text.extend_from_slice(br#"","tag":""#);
+            text.extend_from_slice(tag.as_str().as_bytes());
+        }
+        write!(text, r#"","digest":"{}""#, record.digest)?;
+        if record.is_index {
+            text.extend_from_slice(br#","index":true"#);
+        }
+        text.extend_from_slice(br#","downloads":"#);
+        Ok(())
     }
-    text.extend_from_slice(br#","downloads":"#);
-    serde_json::to_writer(&mut *text, &record.downloads)?;
-    text.extend_from_slice(br#","checks":"#);
-    serde_json::to_writer(&mut *text, &record.checks)?;
-    text.extend_from_slice(b"}\n");
-    Ok(())
 }
