@@ -1,0 +1,212 @@
+//! Sends one image to a remote: its blobs, its children, and then its manifest under its tags.
+
+use std::{io, sync::Arc, time::Duration};
+
+use flotilla_aws::ecr::{CreateRepository, CreateRepositoryInput};
+use flotilla_oci::{Digest, Name, Reference, Tag};
+use flotilla_registry::{ReplicationFailure, document::Remote};
+use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
+use flotilla_service::{OutboundBlob, OutboundImage};
+use flotilla_upstream::{BlobPut, EcrCallError, WriteRefusal, Writer};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
+use super::{Remotes, fault::Fault};
+
+/// Maximum number of blobs, or of children, of one manifest that are sent at once.
+const MAX_CONCURRENT_PARTS: usize = 4;
+/// Maximum depth of indexes within indexes.
+const MAX_DEPTH: usize = 4;
+/// Maximum number of entries in each memory of the remote's content.
+const CACHE_CAPACITY: usize = 4_096;
+/// For this long, content that the remote had is assumed to be still there.
+const PRESENCE_TTL: Duration = Duration::from_secs(60);
+/// An outdated source of a mount costs nothing, because the registry then asks for an upload.
+const MOUNT_SOURCE_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// A thing at the remote that only one task changes at a time. A task locks in the order of the variants, and an index
+/// before its children.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Item {
+    Manifest(Name, Digest),
+    Blob(Name, Digest),
+    /// The first copy of a blob in any repository. The other repositories mount it.
+    FirstCopy(Digest),
+    Tag(Name, Tag),
+}
+
+/// Writes to one remote, and remembers some of its content.
+pub(super) struct Sender {
+    pub(super) job: Arc<Remotes>,
+    pub(super) remote: Remote,
+    locks: SingleFlight<Item, ()>,
+    pub(super) present: TtlCache<Item, ()>,
+    mount_sources: TtlCache<Digest, Name>,
+}
+
+/// One attempt to change one repository of the remote.
+pub(super) struct Attempt<'a> {
+    pub(super) sender: &'a Sender,
+    pub(super) writer: Writer,
+    /// The repository's name in this cluster.
+    pub(super) here: &'a Name,
+    /// The repository's name at the remote.
+    pub(super) there: Name,
+    /// Whether the sender's memory of the remote's content is believed.
+    trusts_memory: bool,
+}
+
+impl Sender {
+    pub(super) fn new(job: Arc<Remotes>, remote: Remote) -> Self {
+        let (present, mount_sources) = (TtlCache::new(CACHE_CAPACITY), TtlCache::new(CACHE_CAPACITY));
+        Self { job, remote, locks: SingleFlight::default(), present, mount_sources }
+    }
+
+    /// Checks with one cheap request that the remote answers and accepts the credential.
+    pub(super) async fn probe(&self) -> Result<(), Fault> {
+        self.job.outbound.writer(&self.remote)?.probe().await?;
+        Ok(())
+    }
+
+    pub(super) async fn send(&self, repository: &Name, digest: &Digest) -> Result<(), Fault> {
+        self.job.confirm_leadership().await?;
+        let attempt = self.attempt(repository)?;
+        let Err(fault) = attempt.image(*digest, 0).await else { return Ok(()) };
+        match fault.refusal {
+            Some(WriteRefusal::NoRepository) if attempt.writer.has_ecr_api() => attempt.create_repository().await?,
+            // The remote may have collected content that it had a moment ago.
+            Some(WriteRefusal::MissingContent) => {}
+            _ => return Err(fault),
+        }
+        Attempt { trusts_memory: false, ..attempt }.image(*digest, 0).await
+    }
+
+    pub(super) fn attempt<'a>(&'a self, here: &'a Name) -> Result<Attempt<'a>, Fault> {
+        let there = match &self.remote.prefix {
+            Some(prefix) => format!("{prefix}/{here}").parse().map_err(|_| {
+                Fault::new(Some(ReplicationFailure::Rejected), "the name is too long with the remote's prefix")
+            })?,
+            None => here.clone(),
+        };
+        Ok(Attempt { sender: self, writer: self.job.outbound.writer(&self.remote)?, here, there, trusts_memory: true })
+    }
+
+    /// Waits until no other task has locked `item`. Dropping the result unlocks it.
+    pub(super) async fn lock(&self, item: &Item) -> Lead<Item, ()> {
+        loop {
+            match self.locks.claim(item.clone()) {
+                Flight::Lead(lead) => return lead,
+                // Nothing is published, so this ends when the channel closes.
+                Flight::Follow(mut holder) => drop(holder.changed().await),
+            }
+        }
+    }
+}
+
+impl Attempt<'_> {
+    /// Sends an image with all its parts. Only the image at `depth` 0 gets tags.
+    fn image(&self, digest: Digest, depth: usize) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            let Sender { job, remote, present, .. } = self.sender;
+            if depth > MAX_DEPTH {
+                let text = format!("indexes are nested more than {MAX_DEPTH} deep");
+                return Err(Fault::new(Some(ReplicationFailure::Rejected), text));
+            }
+            let item = Item::Manifest(self.there.clone(), digest);
+            let _lock = self.sender.lock(&item).await;
+            // Reading a deleted image of a cache rule would import it again.
+            if depth == 0 && job.view.load().tables().image(self.here, &digest)?.is_none() {
+                return Ok(());
+            }
+            let image = job.outbound.image(remote, self.here, &digest).await?;
+            if depth > 0 && self.remembers(&item) {
+                return Ok(());
+            }
+            each(image.blobs.clone(), |blob| Box::pin(self.blob(blob))).await?;
+            let children = image.manifest.children.iter().map(|child| child.digest).collect();
+            each(children, |child| self.image(child, depth + 1)).await?;
+            // A large upload takes long enough for a block, a deletion or a revoked permission to come in between.
+            if job.view.load().tables().image(self.here, &digest)?.is_none() {
+                return Err(Fault::new(None, "the image was deleted while it was sent"));
+            }
+            job.outbound.image(remote, self.here, &digest).await?;
+            self.manifest(&digest, &image, depth == 0).await?;
+            present.put(item, (), PRESENCE_TTL);
+            Ok(())
+        })
+    }
+
+    async fn manifest(&self, digest: &Digest, image: &OutboundImage, with_tags: bool) -> Result<(), Fault> {
+        let tagged = if with_tags { self.put_tags(digest, image).await? } else { None };
+        let stored = match tagged {
+            Some(stored) => stored,
+            None => {
+                self.sender.job.confirm_leadership().await?;
+                let (reference, media_type) = (Reference::Digest(*digest), &image.manifest.media_type);
+                self.writer.put_manifest(&self.there, &reference, media_type, image.bytes.clone()).await?
+            }
+        };
+        match &image.manifest.subject {
+            Some(subject) if !stored.knows_subject => self.list_referrer(&subject.digest, digest, image).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn blob(&self, blob: OutboundBlob) -> Result<(), Fault> {
+        let Sender { job, remote, present, mount_sources, .. } = self.sender;
+        let OutboundBlob { digest, len, is_linked } = blob;
+        let item = Item::Blob(self.there.clone(), digest);
+        let _lock = self.sender.lock(&item).await;
+        if self.remembers(&item) {
+            return Ok(());
+        }
+        let first_copy = self.sender.lock(&Item::FirstCopy(digest)).await;
+        let source = mount_sources.get(&digest);
+        let _first_copy = source.is_none().then_some(first_copy);
+        if !self.writer.has_blob(&self.there, &digest).await? {
+            // A manifest can name any digest. Without a link, a mount could expose another repository's blob.
+            let source = source.filter(|source| is_linked && *source != self.there);
+            let open = || async move {
+                let opened = job.outbound.blob(remote, self.here, &digest).await;
+                opened.map_err(|error| io::Error::other(Fault::from(error)))
+            };
+            let put = self.writer.put_blob(&self.there, &digest, len, source.as_ref(), open).await?;
+            if matches!(put, BlobPut::Uploaded) {
+                job.metrics.uploaded(&remote.name, len);
+            }
+        }
+        present.put(item, (), PRESENCE_TTL);
+        mount_sources.put(digest, self.there.clone(), MOUNT_SOURCE_TTL);
+        Ok(())
+    }
+
+    fn remembers(&self, item: &Item) -> bool {
+        self.trusts_memory && self.sender.present.get(item).is_some()
+    }
+
+    async fn create_repository(&self) -> Result<(), Fault> {
+        let input = CreateRepositoryInput { repository_name: self.there.to_string(), ..Default::default() };
+        match self.writer.ecr::<CreateRepository>(&input).await {
+            Ok(_) => Ok(()),
+            Err(EcrCallError::Refused { code, .. }) if code == "RepositoryAlreadyExistsException" => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Sends a few of `parts` at a time. After a failure it starts no more, but lets the running uploads finish, so that
+/// the next attempt need not repeat them.
+async fn each<'a, T>(parts: Vec<T>, send: impl Fn(T) -> BoxFuture<'a, Result<(), Fault>>) -> Result<(), Fault> {
+    let (mut parts, mut running, mut result) = (parts.into_iter(), FuturesUnordered::new(), Ok(()));
+    loop {
+        while result.is_ok()
+            && running.len() < MAX_CONCURRENT_PARTS
+            && let Some(part) = parts.next()
+        {
+            running.push(send(part));
+        }
+        match running.next().await {
+            Some(ended) => result = result.and(ended),
+            None => return result,
+        }
+    }
+}
