@@ -2,18 +2,20 @@
 //!
 //! The permission for such a report covers all repositories, except those that a policy explicitly denies the reader.
 
+use flotilla_base::RequestId;
 use flotilla_oci::Name;
 use flotilla_registry::{
-    access::{Action, Resource},
+    access::{Action, PrincipalArn, Resource},
     policy::NO_TAGS,
 };
+use ipnet::IpNet;
 
 use super::{
     Access, Authorizer, PolicyEngine,
     authorizer::DESCRIBE_REPOSITORIES,
     decision::{Cause, Denial},
 };
-use crate::{Permit, ServiceError};
+use crate::{Caller, Permit, ServiceError};
 
 /// The repositories that one report may name to its reader.
 pub struct Visibility<'a> {
@@ -31,6 +33,16 @@ impl Access {
     /// Fails if the state cannot be read.
     pub fn visibility<'a>(&'a self, permit: Permit<'a>) -> Result<Visibility<'a>, ServiceError> {
         Visibility::new(&self.policy_engine, permit)
+    }
+
+    /// Returns whether this node lets anonymous callers from one of its allowed networks pull from a repository.
+    pub(crate) fn is_open_to_anonymous(&self, repository: &Name) -> bool {
+        let (config, on) = (self.policy_engine.anonymous(), Resource::Repository(repository.clone()));
+        let is_open_to = |network: &IpNet| {
+            let caller = Caller::internal(PrincipalArn::anonymous(), RequestId(0));
+            self.would_allow(&Caller { source_ip: Some(network.addr()), ..caller }, Action("ecr:BatchGetImage"), &on)
+        };
+        config.pull && config.networks.iter().any(is_open_to)
     }
 }
 

@@ -1,0 +1,277 @@
+//! Walks one repository of the source: chooses its images, and follows each to its attachments.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use flotilla_oci::{Digest, Name, Reference, Tag};
+use flotilla_registry::{
+    access::{Action, Resource},
+    document::{RunCounts, RunMode, RunNoteKind},
+    image::named_by_tag,
+};
+use flotilla_state::{Arrival, Op, UsageReport};
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use super::{
+    listing::Listing,
+    run::{MAX_IMAGES, Run, Scope, Settings},
+    source::Content,
+    target::PUT_IMAGE,
+    trouble::Trouble,
+    window::{DigestLocks, DigestSet, Window},
+};
+
+/// Maximum number of attachments of one image, including those of its children and of its attachments.
+const MAX_ATTACHMENTS: usize = 10_000;
+/// Number of pull times in one change. So many fit into a log entry with the longest name.
+const PULL_TIMES_PER_CHANGE: usize = 128;
+
+/// The state of the walk through one repository.
+pub(super) struct Walk<'a> {
+    pub(super) run: &'a Run<'a>,
+    /// The repository's name at the source.
+    pub(super) name: &'a Name,
+    pub(super) here: &'a Name,
+    pub(super) listing: Listing,
+    /// The tags such as `sha256-<hex>.sig` that wait for the image that they name.
+    attached_tags: Mutex<BTreeMap<Digest, Vec<Tag>>>,
+    has_referrers_api: OnceCell<bool>,
+    /// The manifests that are counted, and whose attachments are followed.
+    pub(super) seen: DigestSet,
+    pub(super) copied: DigestSet,
+    pub(super) image_locks: DigestLocks,
+    /// Held while the repository here is created or closed.
+    pub(super) preparing: tokio::sync::Mutex<()>,
+}
+
+/// A place at which the walk starts.
+enum Root {
+    Image(Reference),
+    /// The tags that name this image, which the walk has not reached.
+    Orphans(Digest),
+}
+
+impl<'a> Walk<'a> {
+    /// Brings or compares a repository with its settings. An error concerns the whole repository, or the run.
+    pub(super) async fn all(
+        run: &'a Run<'a>,
+        name: &'a Name,
+        here: &'a Name,
+        settings: Option<&Settings<'_>>,
+    ) -> Result<(), Trouble> {
+        let scope = Scope { listed: Some(name.as_str()), here: Some(here) };
+        run.check_target(here, settings.is_none()).await?;
+        let listing = match Listing::read(&run.source, name).await {
+            // A catalogue also names the repositories into which only blobs were pushed.
+            Err(Trouble::Absent(_)) if run.settings.repositories.is_empty() => {
+                let reason = "the source lists the repository, but has no list of its tags".to_owned();
+                run.note(scope, RunNoteKind::NotBrought, name.to_string(), reason);
+                return Ok(());
+            }
+            listing => listing.map_err(|trouble| trouble.of_part("its tags cannot be listed"))?,
+        };
+        if let Some(Settings { bringer, job }) = settings
+            && run.bring_settings(scope, || bringer.before_images(job, name, here)).await?
+        {
+            return Ok(());
+        }
+        let walk = Self {
+            run,
+            name,
+            here,
+            listing,
+            attached_tags: Mutex::default(),
+            has_referrers_api: OnceCell::new(),
+            seen: DigestSet::default(),
+            copied: DigestSet::default(),
+            image_locks: DigestLocks::default(),
+            preparing: tokio::sync::Mutex::default(),
+        };
+        let failures_before = walk.count(|counts| counts.failures);
+        let walked = walk.images().await;
+        if let Some(Settings { bringer, job }) = settings
+            && !matches!(walked, Err(Trouble::Run(_)))
+        {
+            let all_arrived = walked.is_ok() && walk.count(|counts| counts.failures) == failures_before;
+            run.bring_settings(scope, || bringer.after_images(job, name, here, all_arrived)).await?;
+        }
+        walked
+    }
+
+    pub(super) fn count<T>(&self, change: impl FnOnce(&mut RunCounts) -> T) -> T {
+        change(self.run.journal.lock().counts(Some(self.name.as_str())))
+    }
+
+    pub(super) fn note(&self, kind: RunNoteKind, reference: &Reference, reason: String) {
+        self.run.note(self.scope(), kind, self.subject(reference), reason);
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope { listed: Some(self.name.as_str()), here: Some(self.here) }
+    }
+
+    fn subject(&self, reference: &Reference) -> String {
+        match reference {
+            Reference::Tag(tag) => format!("{}:{tag}", self.name),
+            Reference::Digest(digest) => format!("{}@{digest}", self.name),
+        }
+    }
+
+    /// Notes a trouble that concerns only `reference`, and returns any other.
+    fn contain(&self, reference: &Reference, trouble: Trouble) -> Result<(), Trouble> {
+        if matches!(trouble, Trouble::Repository(_) | Trouble::Run(_)) {
+            return Err(trouble);
+        }
+        self.run.note_trouble(self.scope(), self.subject(reference), trouble);
+        Ok(())
+    }
+
+    async fn images(&self) -> Result<(), Trouble> {
+        let filter = &self.run.settings.tags;
+        for tag in self.listing.invalid_tags.iter().filter(|tag| filter.selects(tag)) {
+            let invalid = Trouble::Unsupported("the tag is not a valid one here".to_owned());
+            self.run.note_trouble(self.scope(), format!("{}:{tag}", self.name), invalid);
+        }
+        let mut tagged = Vec::new();
+        for tag in self.listing.tags.keys() {
+            match named_by_tag(tag) {
+                Some(image) => self.attached_tags.lock().entry(image).or_default().push(tag.clone()),
+                None if filter.selects(tag.as_str()) => tagged.push(tag.clone()),
+                None => {}
+            }
+        }
+        let mut window = Window::new(MAX_IMAGES);
+        for tag in tagged {
+            window.add(self.follow(Root::Image(Reference::Tag(tag)))).await?;
+        }
+        window.finish().await?;
+        // Most images without a tag are children, which have come with their index by now.
+        let mut window = Window::new(MAX_IMAGES);
+        for root in self.unreached() {
+            window.add(self.follow(root)).await?;
+        }
+        window.finish().await?;
+        if self.run.settings.mode == RunMode::Copy { self.advance_pull_times().await } else { Ok(()) }
+    }
+
+    /// Returns whether the walk takes every manifest that the source has, so that it need not ask for referrers.
+    fn takes_all_images(&self) -> bool {
+        self.listing.images.is_some() && self.run.settings.tags.is_empty()
+    }
+
+    fn unreached(&self) -> Vec<Root> {
+        let listed = self.listing.images.iter().flatten().filter(|_| self.takes_all_images());
+        let untagged = listed.filter(|(digest, image)| !image.is_tagged && !self.seen.contains(digest));
+        let mut roots: Vec<_> = untagged.map(|(digest, _)| Root::Image(Reference::Digest(*digest))).collect();
+        roots.extend(self.attached_tags.lock().keys().copied().map(Root::Orphans));
+        roots
+    }
+
+    /// Brings an image, and then everything that is attached to it or to its parts.
+    async fn follow(&self, root: Root) -> Result<(), Trouble> {
+        let _slot = self.run.images.acquire().await;
+        // An image that is here already needs no I/O, and a long row of them must not hold up other tasks.
+        tokio::task::yield_now().await;
+        let mut queue: VecDeque<Reference> = match root {
+            Root::Image(reference) => [reference].into(),
+            Root::Orphans(image) => match Box::pin(self.orphans(image)).await {
+                Ok(tags) => tags.into_iter().map(Reference::Tag).collect(),
+                Err(trouble) => return self.contain(&Reference::Digest(image), trouble),
+            },
+        };
+        let mut attachments = 0;
+        while let Some(reference) = queue.pop_front() {
+            let reached = match Box::pin(self.bring(&reference)).await {
+                Ok(reached) => reached,
+                Err(trouble) => self.contain(&reference, trouble).map(|()| Vec::new())?,
+            };
+            for digest in reached {
+                let before = queue.len();
+                queue.extend(self.take_attached_tags(&digest).into_iter().map(Reference::Tag));
+                match Box::pin(self.referrers(&digest)).await {
+                    Ok(referrers) => queue.extend(referrers.into_iter().map(Reference::Digest)),
+                    Err(trouble) => {
+                        self.contain(&Reference::Digest(digest), trouble.of_part("its referrers cannot be listed"))?;
+                    }
+                }
+                attachments += queue.len() - before;
+                if attachments > MAX_ATTACHMENTS {
+                    let reason = format!("the image has more than {MAX_ATTACHMENTS} attachments");
+                    return self.contain(&reference, Trouble::Failure(reason));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn take_attached_tags(&self, image: &Digest) -> Vec<Tag> {
+        self.attached_tags.lock().remove(image).unwrap_or_default()
+    }
+
+    /// Returns the tags that name an image which the walk has not reached, unless a filter has left that image out.
+    async fn orphans(&self, image: Digest) -> Result<Vec<Tag>, Trouble> {
+        let (filter, source) = (&self.run.settings.tags, &self.run.source);
+        if filter.is_empty() {
+            return Ok(self.take_attached_tags(&image));
+        }
+        let mut tags = self.attached_tags.lock().get(&image).cloned().unwrap_or_default();
+        tags.retain(|tag| filter.selects(tag.as_str()));
+        // The signatures of images in other repositories are ordinary tags here.
+        if tags.is_empty() || !source.has(Content::Manifest, self.name, &image).await? {
+            return Ok(tags);
+        }
+        // Some tools tag an image with its own digest.
+        tags.retain(|tag| !tag.as_str().contains('.'));
+        match tags.pop() {
+            Some(tag) if source.resolve(self.name, &tag).await?.0 == image => Ok(vec![tag]),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Lists the referrers that the walk would not find otherwise. A source without the API has them under a tag.
+    async fn referrers(&self, subject: &Digest) -> Result<Vec<Digest>, Trouble> {
+        if self.takes_all_images() {
+            return Ok(Vec::new());
+        }
+        let (source, mut first) = (&self.run.source, None);
+        let ask_first = async {
+            first = source.referrers(self.name, subject).await?;
+            Ok::<_, Trouble>(first.is_some())
+        };
+        let has_api = *self.has_referrers_api.get_or_try_init(|| ask_first).await?;
+        if has_api && first.is_none() {
+            first = source.referrers(self.name, subject).await?;
+        }
+        Ok(first.unwrap_or_default())
+    }
+
+    /// Takes over the pulls that clients have made at the source since an image was brought. Otherwise a lifecycle
+    /// rule here would expire images that are still in use there.
+    async fn advance_pull_times(&self) -> Result<(), Trouble> {
+        let (run, migrations, mut pulled) = (self.run, self.run.migrations, Vec::new());
+        let is_from_source =
+            |arrival: Arrival| matches!(arrival, Arrival::Migrated { host, .. } if host == run.settings.host);
+        for (digest, listed) in self.listing.images.iter().flatten() {
+            let view = migrations.view.load();
+            if let Some(at) = listed.last_pulled_at
+                && view.tables().image(self.here, digest)?.is_some_and(|image| image.last_pulled_at < Some(at))
+                && view.tables().arrival(self.here, digest)?.is_some_and(is_from_source)
+            {
+                pulled.push((self.here.clone(), *digest, at));
+            }
+        }
+        for pulled in pulled.chunks(PULL_TIMES_PER_CHANGE) {
+            let record = || async move {
+                let on = Resource::Repository(self.here.clone());
+                // A pull would move the time too, and the policy from the source may deny pushes by now.
+                if !migrations.services.access.would_allow(&run.caller, Action("ecr:BatchGetImage"), &on) {
+                    migrations.services.access.allow(&run.caller, PUT_IMAGE, &on).await?;
+                }
+                let report = UsageReport { validated: Vec::new(), pulled: pulled.to_vec() };
+                migrations.proposer.propose_as_node(Op::RecordUse(report)).await.map_err(Trouble::from)
+            };
+            run.source.patiently(Content::Manifest, record).await?;
+        }
+        Ok(())
+    }
+}

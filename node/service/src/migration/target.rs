@@ -1,0 +1,94 @@
+//! Checks the requester's permissions on a repository here, and prepares that repository for writing.
+
+use std::collections::BTreeMap;
+
+use flotilla_oci::Name;
+use flotilla_registry::{
+    Refusal,
+    access::{Action, Resource},
+    document::{Login, RunMode},
+};
+use flotilla_state::Op;
+
+use super::{repository::Walk, run::Run, trouble::Trouble};
+use crate::{NewRepository, Permit, ServiceError};
+
+const UPLOADS: [Action; 3] =
+    [Action("ecr:InitiateLayerUpload"), Action("ecr:UploadLayerPart"), Action("ecr:CompleteLayerUpload")];
+pub(super) const PUT_IMAGE: Action = Action("ecr:PutImage");
+const DESCRIBE: Action = Action("ecr:DescribeImages");
+const CREATE: Action = Action("ecr:CreateRepository");
+
+const OPEN_TO_ANONYMOUS: &str = "anonymous callers may pull from this repository here, and would get content that was \
+     fetched with a credential; accept that with --anonymous, or choose another prefix";
+
+impl Run<'_> {
+    /// Checks that the run may look at a repository here. Its counts and notes tell what that repository has.
+    /// The source's settings check the cache rule themselves, because they know the source's own caches.
+    pub(super) async fn check_target(&self, name: &Name, checks_rule: bool) -> Result<(), Trouble> {
+        let (services, on) = (&self.migrations.services, Resource::Repository(name.clone()));
+        if !services.access.would_allow(&self.caller, DESCRIBE, &on) {
+            let action = if self.settings.mode == RunMode::Copy { PUT_IMAGE } else { DESCRIBE };
+            services.access.allow(&self.caller, action, &on).await?;
+        }
+        if checks_rule && !services.push.rule_allows(name) {
+            let reason = format!("'{name}' is below a cache rule that does not accept pushes; choose another prefix");
+            return Err(Trouble::Unsupported(reason));
+        }
+        Ok(())
+    }
+}
+
+impl Walk<'_> {
+    /// Returns the permit for one write, and the repository's incarnation. Creates the repository if necessary, and
+    /// closes it to anonymous callers if the content is fetched with a credential. A dry run makes only the checks.
+    pub(super) async fn open(&self) -> Result<(Permit<'_>, u64), Trouble> {
+        let (run, name, on) = (self.run, self.here, Resource::Repository(self.here.clone()));
+        let (migrations, services) = (run.migrations, &run.migrations.services);
+        for action in UPLOADS {
+            services.access.allow(&run.caller, action, &on).await?;
+        }
+        let permit = services.access.allow(&run.caller, PUT_IMAGE, &on).await?;
+        let writes = run.settings.mode == RunMode::Copy;
+        let preparing = self.preparing.lock().await;
+        let stored = migrations.view.load().tables().repository(name)?;
+        let incarnation = match stored {
+            Some(repository) => repository.incarnation,
+            None => {
+                let permit = services.access.allow(&run.caller, CREATE, &on).await?;
+                if writes { self.create(permit).await? } else { 0 }
+            }
+        };
+        if run.settings.login != Login::Anonymous && !run.settings.anonymous_allowed {
+            let is_private = migrations.view.load().tables().is_private(name)?;
+            // Closing a repository that anonymous callers already use would break their pulls. A cache rule can also
+            // keep a private one open.
+            if services.access.is_open_to_anonymous(name)
+                && (is_private || !migrations.view.load().tables().images(name, None, 1)?.is_empty())
+            {
+                return Err(Trouble::Repository(OPEN_TO_ANONYMOUS.to_owned()));
+            }
+            if writes && !is_private {
+                migrations.proposer.propose_without_key(permit, Op::MakePrivate { repository: name.clone() }).await?;
+            }
+        }
+        drop(preparing);
+        services.servable.check_key(name).await?;
+        Ok((permit, incarnation))
+    }
+
+    async fn create(&self, permit: Permit<'_>) -> Result<u64, Trouble> {
+        let (name, resource_tags) = (self.here.clone(), BTreeMap::new());
+        let new = NewRepository { name, mutability: None, scan_on_push: None, encryption: None, resource_tags };
+        match self.run.migrations.services.repositories.create(permit, new).await {
+            Ok(repository) => Ok(repository.incarnation),
+            Err(error @ ServiceError::Refused(Refusal::RepositoryExists(_))) => {
+                Err(Trouble::Conflict(error.to_string()))
+            }
+            Err(error) => Err(match Trouble::from(error) {
+                Trouble::Failure(reason) => Trouble::Repository(format!("the repository cannot be created: {reason}")),
+                other => other,
+            }),
+        }
+    }
+}
