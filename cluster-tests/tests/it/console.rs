@@ -10,6 +10,7 @@ mod onboarding;
 mod opened;
 mod pulls;
 mod refusals;
+mod remotes;
 pub(crate) mod sessions;
 mod sign_on;
 mod stale;

@@ -15,6 +15,7 @@ mod node;
 mod project;
 mod pull;
 mod regions;
+mod registries;
 mod scanning;
 mod support;
 mod upstream_faults;

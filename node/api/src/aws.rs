@@ -23,6 +23,7 @@ mod protocol;
 mod secrets;
 mod shapes;
 mod signer;
+mod source_settings;
 mod sts;
 mod table;
 
@@ -33,7 +34,7 @@ use flotilla_service::Caller;
 use http::{Request, Response, header, request};
 use hyper::body::Incoming;
 
-pub(crate) use self::{dispatch::Row, error::AwsError, table::TABLE};
+pub(crate) use self::{dispatch::Row, error::AwsError, source_settings::lend_to_migrations, table::TABLE};
 use self::{
     handle::{Call, Failure, Handle, OpenTo, Reply, calls, repository, repository_resource},
     payload::Payload,

@@ -20,7 +20,7 @@ impl InvalidParameter {
         Self { member: member.into(), why: why.into() }
     }
 
-    fn pattern(member: &str, pattern: &str) -> Self {
+    pub(crate) fn pattern(member: &str, pattern: &str) -> Self {
         Self::new(member, format!("must satisfy regular expression '{pattern}'"))
     }
 }

@@ -75,9 +75,20 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Quota(QuotaCommand),
 
-    /// Replication to other regions: show pending images, or copy existing images after adding a rule
+    /// Other registries to which replication rules send images
+    #[command(subcommand)]
+    Remote(crate::registry::remote::RemoteCommand),
+
+    /// Replication to regions and remotes: show pending images, or copy existing images after adding a rule
     #[command(subcommand)]
     Replication(ReplicationCommand),
+
+    /// Copy another registry into this one, once or at an interval
+    Migrate(crate::registry::migration::MigrateOptions),
+
+    /// Migrations that `flotilla migrate` has started: list, follow or stop them
+    #[command(subcommand)]
+    Migration(crate::registry::migration::MigrationCommand),
 
     /// Teams: give a prefix its readers, writers, creation template, quota and CI robot in one step
     #[command(subcommand)]

@@ -233,6 +233,7 @@ fn menu(cx: &Context<'_>) -> Vec<(&'static str, Vec<(&'static str, Link)>)> {
         item("secret", "Secrets", "/registry/secrets", cx.allows::<ListSecrets>(registry)),
         item("template", "Repository creation templates", "/registry/templates", sees_templates),
         item("copy", "Replication", "/registry/replication", cx.allows::<ecr::DescribeRegistry>(registry)),
+        item("download", "Migrations", "/registry/migrations", cx.allows::<flotilla::DescribeMigrations>(registry)),
         item("scan", "Scanning", "/registry/scanning", cx.allows::<ecr::GetRegistryScanningConfiguration>(registry)),
         item("gate", "Gates", "/registry/gates", cx.allows::<flotilla::ListScanGates>(registry)),
     ];

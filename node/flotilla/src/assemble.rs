@@ -14,8 +14,8 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
-    Events, EventsParts, Post, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction,
-    spawn_key_rotation, spawn_lifecycle_job, spawn_retention_job, spawn_scanning_jobs, spawn_warming_job,
+    Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction,
+    spawn_key_rotation, spawn_lifecycle_job, spawn_migration_job, spawn_retention_job, spawn_scanning_jobs, spawn_warming_job,
     spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
@@ -270,8 +270,11 @@ pub async fn assemble(
     });
     admin.reports.set_conversion_source(Arc::new(move || conversion.report()));
     admin.reports.set_backlog_source(replica_progress_source(host, &replicas));
-    // A drill's node must leave the bucket of the running cluster alone.
+    // A drill's node must leave the sources, the remotes and the bucket of the running cluster alone.
     if !config.upstream.is_drill {
+        spawn_migration_job(host, consensus.clone(), services.migrations.clone());
+        let (group, outbound) = (consensus.clone(), services.outbound.clone());
+        Remotes::start(RemotesParts { host: host.clone(), view: view.clone(), group, outbound }, &mut registry);
         let parts = BucketParts {
             replicas: replicas.clone(),
             group: consensus.clone(),

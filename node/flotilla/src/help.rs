@@ -12,13 +12,14 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 
 /// The sections of `flotilla --help`. A test checks that each visible command is in exactly one.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     ("Get started", &["dev", "env", "login", "logout", "console"]),
     ("Run nodes", &["serve", "config", "cluster", "token", "node", "upgrade", "ca", "admin"]),
     (
         "Manage content",
-        &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "replication", "apply"],
+        &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "apply"],
     ),
+    ("Copy images in and out", &["migrate", "migration", "replication", "remote"]),
     ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider", "in-use"]),
     ("Control access", &["team", "user", "role", "key", "policy"]),
     ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "pulls", "events"]),

@@ -10,7 +10,7 @@
 //! - Before a node leaves, the nodes that take over its blobs verify their copies (invariant 7).
 //! - A copy comes from a node that has the blob, and is verified like any other fill (invariant 2).
 //! - Nothing that is still referenced is deleted (invariant 8).
-//! - Only cache warming and scanning contact an upstream.
+//! - Only cache warming, scanning, migrations and replication to remotes contact an upstream.
 //! - Work is throttled so that pulls come first. A job keeps only one page of records in memory (invariant 12).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
@@ -25,7 +25,9 @@ mod eviction;
 mod leader_ticker;
 mod lifecycle;
 mod metrics;
+mod migration;
 mod proposer;
+mod remotes;
 mod repair;
 mod replication;
 mod retention;
@@ -43,7 +45,9 @@ pub use encryption::{Conversion, ConversionParts, spawn_key_rotation};
 pub use events::{Deliver, DeliveryError, Events, EventsParts, Post};
 pub use eviction::{spawn_budget_eviction, spawn_watermark_eviction};
 pub use lifecycle::spawn_lifecycle_job;
+pub use migration::spawn_migration_job;
 pub use proposer::{Propose, RaftGroup};
+pub use remotes::{Remotes, RemotesParts};
 pub use repair::{
     progress::{CopyCounts, RepairPhase, RepairProgress},
     replicas::{Replicas, ReplicasParts},

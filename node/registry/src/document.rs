@@ -11,9 +11,13 @@ mod http_authority;
 mod identity;
 mod lifecycle_preview;
 mod matching;
+mod migration;
 mod prefetch;
 mod recovery;
 mod registry_wide;
+mod remote;
+mod replication_filters;
+mod requester;
 mod secret_policy;
 mod stack;
 mod vex;
@@ -32,16 +36,20 @@ pub use self::{
     http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority, NextHttpAuthority},
     identity::{IdentityPolicies, ManagedPolicy, PolicyVersion, Role, User},
     lifecycle_preview::LifecyclePreview,
+    migration::{GlobFilter, Migration, MigrationRun, MigrationSettings, RunCounts, RunMode, RunNote, RunNoteKind},
     prefetch::{CacheRulePrefetch, PrefetchMode},
     recovery::Recovery,
     registry_wide::{
         Destination, PullTimeExclusion, RegistryPolicy, Replication, ReplicationRule, ScanFrequency, ScanRule,
         ScanType, Scanning, Signing, SigningRule,
     },
+    remote::{Login, Remote, ReplicationAuthor},
+    replication_filters::{ReplicationFilter, TagFilter},
+    requester::Requester,
     secret_policy::SecretPolicy,
     stack::{Stack, StackResource},
     vex::{Vex, VexImage, VexStatement},
-    warming::{FailedImage, Warming, WarmingEnd, WarmingImage, WarmingRequester},
+    warming::{FailedImage, Warming, WarmingEnd, WarmingImage},
 };
 use crate::{
     ByteLimit, Encrypted,
@@ -87,6 +95,9 @@ pub enum Document {
     BackupHistory(BackupHistory),
     NextHttpAuthority(NextHttpAuthority),
     ByteLimit(ByteLimit),
+    Remote(Remote),
+    ReplicationAuthor(ReplicationAuthor),
+    Migration(Migration),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -124,6 +135,9 @@ pub enum Family {
     BackupHistory,
     NextHttpAuthority,
     ByteLimit,
+    Remote,
+    ReplicationAuthor,
+    Migration,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -136,8 +150,8 @@ pub struct DocumentId {
 /// A stored document with its revision and timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentRecord {
-    /// Changes with every write. A value is never reused, so a deleted and recreated document cannot be mistaken for
-    /// its predecessor.
+    /// Changes with every write, except one of a migration's progress. A value is never reused, so a deleted and
+    /// recreated document cannot be mistaken for its predecessor.
     pub revision: u64,
     pub created_at: Timestamp,
     pub changed_at: Timestamp,
@@ -207,6 +221,9 @@ filed! {
     BackupHistory => |_| "",
     NextHttpAuthority => |_| "",
     ByteLimit => |limit| limit.prefix.as_str(),
+    Remote => |remote| &remote.name,
+    ReplicationAuthor => |_| "",
+    Migration => |migration| &migration.id,
 }
 
 impl Document {
@@ -246,6 +263,9 @@ impl Document {
             Self::BackupHistory(held) => id(held),
             Self::NextHttpAuthority(held) => id(held),
             Self::ByteLimit(held) => id(held),
+            Self::Remote(held) => id(held),
+            Self::ReplicationAuthor(held) => id(held),
+            Self::Migration(held) => id(held),
         }
     }
 
@@ -277,7 +297,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 34] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -309,6 +329,9 @@ impl Family {
         Self::BackupHistory,
         Self::NextHttpAuthority,
         Self::ByteLimit,
+        Self::Remote,
+        Self::ReplicationAuthor,
+        Self::Migration,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -344,6 +367,9 @@ impl Family {
             Self::BackupHistory => "backup history",
             Self::NextHttpAuthority => "next authority for clients",
             Self::ByteLimit => "quota",
+            Self::Remote => "remote",
+            Self::ReplicationAuthor => "author of the replication configuration",
+            Self::Migration => "migration",
         }
     }
 
@@ -361,10 +387,14 @@ impl Family {
             | Self::BucketUse
             | Self::BackupHistory
             | Self::NextHttpAuthority
+            | Self::ReplicationAuthor
             | Self::HttpAuthority => 1,
+            // Replication rules can name no more destinations.
+            Self::Remote => 25,
             Self::PullTimeExclusion
             | Self::EventRule
             | Self::Warming
+            | Self::Migration
             | Self::BusRule
             | Self::ApiDestination
             | Self::Vex
@@ -389,7 +419,7 @@ impl Family {
     /// Returns whether every node keeps all documents of this kind in memory. It does so for the kinds that it needs to
     /// handle requests.
     pub fn is_watched(self) -> bool {
-        !matches!(self, Self::Stack | Self::LifecyclePreview | Self::SecretPolicy | Self::Warming)
+        !matches!(self, Self::Stack | Self::LifecyclePreview | Self::SecretPolicy | Self::Warming | Self::Migration)
     }
 }
 

@@ -92,6 +92,15 @@ pub enum EventKind {
     Finding(Box<FindingEvent>),
     /// A finding, and the packages of the findings that are grouped with it. Recorded from level 12 on.
     FindingGroup(Box<FindingEvent>, Vec<crate::scan::Package>),
+    /// `ECR Replication Action`: another account replicated an image here. Recorded from level 15 on.
+    Received {
+        repository: Name,
+        digest: Digest,
+        tag: Option<Tag>,
+        account_id: String,
+        /// The sender's region, or empty if it named none.
+        region: String,
+    },
 }
 
 /// The fate of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
@@ -153,6 +162,7 @@ impl EventKind {
             Self::Image { repository, .. }
             | Self::PullThrough { repository, .. }
             | Self::StorageClass { repository, .. }
+            | Self::Received { repository, .. }
             | Self::Replication { repository, .. } => Some(repository),
             Self::BlobIntegrity { repository, .. } => repository.as_ref(),
             Self::Scan(scan) => Some(&scan.repository),
@@ -167,7 +177,7 @@ impl EventKind {
             Self::Image { .. } | Self::StorageClass { .. } => "ECR Image Action",
             Self::PullThrough { .. } => "ECR Pull Through Cache Action",
             Self::Block { .. } => "Flotilla Image Block",
-            Self::Replication { .. } => "ECR Replication Action",
+            Self::Replication { .. } | Self::Received { .. } => "ECR Replication Action",
             Self::BlobIntegrity { .. } => "Flotilla Blob Integrity",
             Self::Scan(scan) if scan.scan_type == ScanType::Basic => "ECR Image Scan",
             Self::Scan(_) => "Inspector2 Scan",

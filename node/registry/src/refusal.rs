@@ -62,7 +62,7 @@ pub enum Refusal {
     #[error("secret '{0}' is scheduled for deletion")]
     SecretDeleted(String),
     /// The secret is already used for another upstream. Its value is only ever sent to that one.
-    #[error("secret '{secret}' belongs to upstream '{host}'")]
+    #[error("secret '{secret}' belongs to {}", crate::secret::describe_pin(host))]
     SecretPinned { secret: String, host: String },
     #[error("robot '{0}' does not exist")]
     NoRobot(String),

@@ -1,7 +1,10 @@
 use std::{net::IpAddr, sync::Arc};
 
 use flotilla_base::RequestId;
-use flotilla_registry::access::{Action, PrincipalArn};
+use flotilla_registry::{
+    access::{Action, PrincipalArn},
+    document::Requester,
+};
 use flotilla_state::IdempotencyKey;
 use flotilla_upstream::Priority;
 
@@ -42,6 +45,28 @@ impl Caller {
             region: None,
             idempotency: None,
             session: None,
+        }
+    }
+
+    /// Creates the caller for a background job that `by` has set up.
+    pub fn on_behalf_of(by: &Requester, request: RequestId) -> Self {
+        Self {
+            session_policy: by.session_policy.as_deref().map(Arc::from),
+            source_ip: by.source_ip,
+            private: by.private,
+            region: by.region.clone(),
+            ..Self::internal(by.principal.clone(), request)
+        }
+    }
+
+    /// Returns the details of this caller that a background job keeps.
+    pub fn requester(&self) -> Requester {
+        Requester {
+            principal: self.principal.clone(),
+            session_policy: self.session_policy.as_deref().map(str::to_owned),
+            source_ip: self.source_ip,
+            private: self.private,
+            region: self.region.clone(),
         }
     }
 

@@ -24,6 +24,8 @@ mod gates;
 mod iam;
 mod limits;
 mod log_search;
+mod migration;
+mod outbound;
 mod parts;
 mod prefetch;
 mod proposer;
@@ -80,6 +82,11 @@ pub use iam::{
 };
 pub use limits::{CallerLimits, Limit, LimitsConfig, Rate};
 pub use log_search::LogPosition;
+pub use migration::{
+    Migrations,
+    ecr::{Brought, NameFilter, SettingsJob, SourceSettings},
+};
+pub use outbound::{Outbound, OutboundBlob, OutboundImage};
 pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
 pub use proposer::Proposer;
@@ -103,6 +110,7 @@ pub use scans::{
 pub use services::{Services, ServicesConfig};
 pub use settings::{
     configuration::Configuration,
+    remotes::{NewRemote, RemoteView, Remotes, unserved_destinations},
     rules::{
         CacheRuleContentUpdate, CacheRuleOptionsUpdate, NameResolution, NewCacheRule, Rules, RulesConfig,
         budget::{blobs_of, budget_of},

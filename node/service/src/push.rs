@@ -5,7 +5,7 @@
 //!
 //! A push can create a link in three ways:
 //! - It uploads the blob.
-//! - It mounts the blob from a repository that the caller may read, and that is not private.
+//! - It mounts the blob from a repository that the caller may read. If that one is private, this one must be too.
 //! - It reuses a blob that the cluster already stores (`adopt`). For this, the caller must be allowed to read
 //!   everything.
 //!
@@ -197,17 +197,33 @@ impl Push {
         }
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");
-        let Some(size) = self.servable.link(from, digest)?.filter(|_| is_on) else { return Ok(false) };
+        drop(view);
+        Ok(is_on && self.mount_from(permit, repository, incarnation, digest, from).await?)
+    }
+
+    /// Like [`Push::mount_blob`], for an existing repository and whatever the account setting for clients says.
+    pub(crate) async fn mount_from(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        incarnation: u64,
+        digest: &Digest,
+        from: &Name,
+    ) -> Result<bool, ServiceError> {
+        let view = self.view.load();
+        let Some(size) = self.servable.link(from, digest)? else { return Ok(false) };
         // A mount from a private repository would make this one private too, and so close all its images to anonymous
         // callers for good. An upload does not.
-        if view.tables().is_private(from)? {
+        if view.tables().is_private(from)? && !view.tables().is_private(repository)? {
             return Ok(false);
         }
         if self.servable.blocks.check_blob(from, digest).is_err() || self.servable.check_key(from).await.is_err() {
             return Ok(false);
         }
         drop(view);
-        for action in ["ecr:BatchCheckLayerAvailability", "ecr:GetDownloadUrlForLayer"] {
+        // Another account can download no layer, so it may mount from every repository that it replicates to.
+        let download = self.access.other_account(permit.caller()).is_none().then_some("ecr:GetDownloadUrlForLayer");
+        for action in ["ecr:BatchCheckLayerAvailability"].into_iter().chain(download) {
             let source = Resource::Repository(from.clone());
             match self.access.allow(permit.caller(), Action(action), &source).await {
                 Ok(_) => {}

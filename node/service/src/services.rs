@@ -5,10 +5,10 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
-    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts,
-    Prefetch, Principals, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Replications, Repositories,
+    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Migrations, Outbound, Parts, PolicyTexts,
+    Prefetch, Principals, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Remotes, Replications, Repositories,
     Rules, RulesConfig, ScanBlobs, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits,
-    proposer::Proposer, servable::Servable,
+    migration::MigrationServices, proposer::Proposer, servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -25,7 +25,8 @@ pub struct Services {
     pub pull_log: Arc<PullLog>,
     pub keys: Arc<Keys>,
     pub prefetch: Arc<Prefetch>,
-    pub push: Push,
+    pub push: Arc<Push>,
+    pub migrations: Arc<Migrations>,
     pub rules: Arc<Rules>,
     pub secrets: Secrets,
     pub templates: Templates,
@@ -33,9 +34,11 @@ pub struct Services {
     pub images: Images,
     pub image_uses: ImageUses,
     pub inspector: Inspector,
+    pub outbound: Arc<Outbound>,
     pub lifecycle: Arc<Lifecycle>,
     pub configuration: Configuration,
     pub replications: Replications,
+    pub remotes: Remotes,
     pub stacks: Stacks,
     pub policies: PolicyTexts,
     pub explain: Explain,
@@ -82,8 +85,17 @@ impl Services {
         let warm = Arc::new(Warmer::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
+        let push = Arc::new(Push::new(parts, access.clone(), servable.clone(), pull.clone(), proposer.clone()));
+        let migrating = MigrationServices {
+            access: access.clone(),
+            rules: rules.clone(),
+            repositories: Repositories::new(parts, access.policy_engine(), keys.clone(), proposer.clone()),
+            push: push.clone(),
+            servable: servable.clone(),
+        };
         Arc::new(Self {
             gates,
+            remotes: Remotes::new(parts, rules.clone(), configuration.clone()),
             agents: Agents::new(parts, pull.clone(), servable.clone(), registry),
             principals: Principals::new(parts, proposer.clone()),
             key_uses: key_uses.clone(),
@@ -97,7 +109,8 @@ impl Services {
             prefetch,
             warm: warm.clone(),
             warmings: Arc::new(BackgroundWarmer::new(parts, access.clone(), warm, proposer.clone())),
-            push: Push::new(parts, access.clone(), servable.clone(), pull.clone(), proposer.clone()),
+            push,
+            migrations: Arc::new(Migrations::new(parts, migrating, proposer.clone(), registry)),
             secrets: Secrets::new(parts, proposer.clone()),
             templates: Templates::new(parts, proposer.clone()),
             repositories: Repositories::new(parts, access.policy_engine(), keys.clone(), proposer.clone()),
@@ -106,6 +119,7 @@ impl Services {
             pull_counts,
             pull_log: PullLog::start(parts, access.clone(), &config.pull_log, config.pull_log_dir, registry),
             image_uses: ImageUses::new(parts, access.policy_engine(), pull.clone(), proposer.clone(), registry),
+            outbound: Arc::new(Outbound::new(parts, access.clone(), servable.clone(), pull.clone())),
             inspector: Inspector::new(parts, servable),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,

@@ -2,6 +2,7 @@
 //! configuration, and the resource lists (stacks) of `flotilla apply`.
 
 pub(crate) mod configuration;
+pub(crate) mod remotes;
 pub(crate) mod rules;
 pub(crate) mod secrets;
 pub(crate) mod stacks;

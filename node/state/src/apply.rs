@@ -4,6 +4,7 @@
 //! Invariant: an operation makes all its checks before it writes anything, so that a refused operation leaves nothing
 //! behind but its stored reply.
 
+mod arrivals;
 mod blobs;
 mod collection;
 mod config;
@@ -21,6 +22,7 @@ mod level_11;
 mod level_14;
 mod lifecycle;
 mod membership;
+mod migrations;
 mod objects;
 mod push;
 mod referrers;
@@ -38,7 +40,7 @@ use flotilla_base::{
     codec::CodecError,
     store::{StoreError, Table},
 };
-use flotilla_registry::Refusal;
+use flotilla_registry::{Refusal, access::PrincipalArn};
 pub use membership::ring::MAX_UNSETTLED_EPOCHS;
 use serde::Serialize;
 
@@ -86,7 +88,7 @@ pub fn apply_at_level(overlay: &mut Overlay<'_>, entry: &[u8], supported_level: 
     }
     let (meta, counters) = (overlay.tables().meta()?, overlay.tables().counters()?);
     check_min_level(&meta, &batch)?;
-    let mut applier = Applier { overlay, meta, counters, supported_level };
+    let mut applier = Applier { overlay, meta, counters, supported_level, by: PrincipalArn::system() };
     let replies = if applier.advance_time(&batch)? {
         let single = batch.commands.len() == 1;
         batch.commands.into_iter().map(|command| applier.command(command, single)).collect::<Result<_, _>>()?
@@ -129,6 +131,8 @@ struct Applier<'o, 'b> {
     counters: Counters,
     /// The highest level that this program supports.
     supported_level: u16,
+    /// The principal that requested the current operation.
+    by: PrincipalArn,
 }
 
 /// The reason why an operation ends early.
@@ -163,6 +167,7 @@ impl Applier<'_, '_> {
             return Ok(reply);
         }
         let key_hash = idempotency.map(|key| deduplication::key_hash(&by, &key));
+        self.by = by;
         let reply = match self.previous_outcome(key_hash.as_ref())? {
             Some(outcome) => Ok(outcome),
             None => match self.op(op, single) {
@@ -254,7 +259,8 @@ impl Applier<'_, '_> {
             Op::ArchiveImage { repository, digest, archived } => self.archive_image(&repository, &digest, archived),
             Op::CreateRepositoryOnPush { name } => self.create_on_push(name),
             Op::PushBlob(push) => self.push_blob(*push),
-            Op::PushImage(push) => self.push_image(*push),
+            Op::PushImage(push) => self.push_image(*push, None),
+            Op::ReceiveImage { push, arrival } => self.receive_image(*push, &arrival),
             Op::RecordEvents(events) => self.record_events(events),
             Op::DeliverEvents { rule, below } => self.deliver_events(rule, below),
             Op::RecordKeyUses(uses) => self.record_key_uses(uses),
@@ -283,7 +289,18 @@ impl Applier<'_, '_> {
             Op::ChangeMarks(changes) => self.change_marks(*changes),
             Op::ForgetReporter { cluster } => self.forget_reporter(&cluster),
             Op::ExpireImages { repository, images } => self.expire_images(&repository, &images),
+            Op::FinishRemoteDeletions { destination, done, given_up } => {
+                self.finish_remote_deletions(&destination, &done, &given_up)
+            }
+            Op::SaveMigration(save) => self.save_migration(*save),
+            Op::MakePrivate { repository } => self.make_private(repository),
         }
+    }
+
+    /// Returns whether another account's replication requested the current operation. Its pushes and deletions must not
+    /// travel on to remotes, or two clusters could send them back and forth for ever.
+    fn is_by_other_account(&self) -> Result<bool, StoreError> {
+        Ok(self.meta.knows_remotes() && self.by.other_account(&self.tables().settings()?.account_id).is_some())
     }
 
     fn tables(&self) -> Tables<'_> {

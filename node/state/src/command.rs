@@ -457,6 +457,25 @@ pub enum Op {
         repository: Name,
         images: Vec<Digest>,
     },
+
+    // The following operations need level 15.
+    /// Stores an image that another account's replication sent, or that a migration fetched.
+    ReceiveImage {
+        push: Box<PushImage>,
+        arrival: Box<crate::Arrival>,
+    },
+    SaveMigration(Box<crate::SaveMigration>),
+    /// Closes a repository to anonymous callers, because it is about to get content that was fetched with a credential.
+    MakePrivate {
+        repository: Name,
+    },
+    /// Removes up to [`crate::MAX_REPLICATIONS`] deletions from a remote's queue, by their numbers.
+    FinishRemoteDeletions {
+        destination: flotilla_registry::document::Destination,
+        done: Vec<u64>,
+        /// The deletions that the remote cannot or will not make. They count as dropped.
+        given_up: Vec<u64>,
+    },
 }
 
 /// The initial values of a new cluster.
@@ -527,7 +546,7 @@ pub enum Outcome {
     Blobs(Vec<Digest>),
     Document(Box<DocumentRecord>),
     Pushed {
-        /// Version of the tag after the push; 0 without a tag.
+        /// Version of the tag after the push; 0 without a tag, or if a received image arrived without it.
         tag_version: u64,
         /// Whether the push added nothing new. That means that the repository already had the image, and the image
         /// already had the pushed tag, if any.

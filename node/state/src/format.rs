@@ -176,9 +176,22 @@ pub(crate) const REPOSITORY_USAGE: Table = Table(69);
 pub(crate) const PREFIX_USAGE: Table = Table(70);
 /// name, digest → `Grades`, as the repository's usage counts them
 pub(crate) const IMAGE_GRADES: Table = Table(71);
+/// name, digest → `Arrival`
+pub(crate) const ARRIVALS: Table = Table(72);
+/// name, digest or `:` and tag → the digest that a migration brought. The name alone → the number of the repository's
+/// other rows, and the key at which pruning continues.
+pub(crate) const MIGRATED: Table = Table(73);
+/// migration's id, position → `RunNote`
+pub(crate) const MIGRATION_NOTES: Table = Table(74);
+/// queue's name, number → `RemoteDeletion`
+pub(crate) const REMOTE_DELETIONS: Table = Table(75);
+/// queue's name, name, digest, tag or nothing → number of the row in [`REMOTE_DELETIONS`]
+pub(crate) const REMOTE_DELETION_NUMBERS: Table = Table(76);
+/// queue's name → `DeletionCounts`. The row is absent if both are 0.
+pub(crate) const REMOTE_DELETION_COUNTS: Table = Table(77);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 72] = [
+pub const TABLES: [Table; 78] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -251,6 +264,12 @@ pub const TABLES: [Table; 72] = [
     REPOSITORY_USAGE,
     PREFIX_USAGE,
     IMAGE_GRADES,
+    ARRIVALS,
+    MIGRATED,
+    MIGRATION_NOTES,
+    REMOTE_DELETIONS,
+    REMOTE_DELETION_NUMBERS,
+    REMOTE_DELETION_COUNTS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

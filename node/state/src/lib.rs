@@ -14,6 +14,7 @@
 //! - State time, the leader's clock as recorded in the log, never goes backwards (invariant 19).
 
 mod apply;
+mod arrivals;
 mod cluster;
 mod command;
 mod deleted;
@@ -22,6 +23,7 @@ mod hash;
 mod image_uses;
 mod known_row;
 mod meta;
+mod migrations;
 mod objects;
 mod op;
 mod overlay;
@@ -40,6 +42,7 @@ mod usage;
 mod view;
 
 pub use apply::{ApplyError, MAX_UNSETTLED_EPOCHS, apply, apply_at_level};
+pub use arrivals::Arrival;
 pub use cluster::{Cluster, ClusterNode, DesiredVoters};
 pub use command::{
     COMMAND_LIMIT, CacheRuleUpdate, Command, CommandBatch, Founding, IdempotencyKey, MAX_BLOBS, MAX_EVENTS,
@@ -53,6 +56,7 @@ pub use image_uses::{
 };
 pub use known_row::BackupRow;
 pub use meta::{MAX_LEVEL, Meta};
+pub use migrations::{MAX_RUN_NOTES, SaveMigration};
 pub use objects::{BucketObject, OBJECT_FOLDER, ObjectChange, ObjectId};
 pub use op::{OpProperties, Survives, WaitsFor};
 pub use overlay::{Changes, Overlay};
@@ -63,8 +67,8 @@ pub use payloads::{
     promotion::Promotion,
     referrers::{RecordReferrers, ReferrerList},
     replication::{
-        Backfill, BackfillPage, BackfillStatus, ListedImages, MAX_REPLICATIONS, ReplicationOutcome, ReplicationRecord,
-        ReplicationReport, ReplicationState, WaitingImage,
+        Backfill, BackfillPage, BackfillStatus, DeletionCounts, ListedImages, MAX_REMOTE_DELETIONS, MAX_REPLICATIONS,
+        RemoteDeletion, ReplicationOutcome, ReplicationRecord, ReplicationReport, ReplicationState, WaitingImage,
     },
     scans::{
         FinishScan, ImageScan, MAX_SCANNED_IMAGES, PendingScan, ScanBlob, ScanDetails, ScanFailure, ScanFiles,

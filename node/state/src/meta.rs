@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 14;
+pub const MAX_LEVEL: u16 = 15;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -117,6 +117,11 @@ impl Meta {
     /// Whether the state keeps usage and its limits, robots that push, and the images that are in use.
     pub fn knows_teams(&self) -> bool {
         self.level >= 14
+    }
+
+    /// Whether the state keeps migrations, remotes with their queues, and the origin of received images.
+    pub fn knows_remotes(&self) -> bool {
+        self.level >= 15
     }
 }
 

@@ -55,6 +55,7 @@ impl Op {
                 Family::Gate | Family::Vex => 12,
                 Family::BucketUse | Family::BackupHistory | Family::NextHttpAuthority => 13,
                 Family::ByteLimit => 14,
+                Family::Remote | Family::ReplicationAuthor | Family::Migration => 15,
                 _ => 5,
             };
             let is_user_data = !matches!(
@@ -68,6 +69,7 @@ impl Op {
             (level, all_nodes_if(family.is_watched()), if is_user_data { Disaster } else { Crash })
         };
         let of_event = |event: &EventKind| match event {
+            EventKind::Received { .. } => 15,
             EventKind::FindingGroup(..) => 12,
             EventKind::Scan(_) | EventKind::Finding(_) => 8,
             EventKind::BlobIntegrity { .. } => 7,
@@ -180,6 +182,10 @@ impl Op {
             Self::ChangeMarks(_) => (14, OwnNode, Crash),
             Self::ForgetReporter { .. } => (14, OwnNode, Crash),
             Self::ExpireImages { .. } => (14, AllNodes, Crash),
+            Self::ReceiveImage { push, .. } => (15, all_nodes_if(push.tag.is_some()), Disaster),
+            Self::SaveMigration(_) => (15, OwnNode, Crash),
+            Self::MakePrivate { .. } => (15, AllNodes, Disaster),
+            Self::FinishRemoteDeletions { .. } => (15, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

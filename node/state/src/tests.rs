@@ -1,6 +1,7 @@
 //! Tests of the replicated state, mostly by applying commands and querying the resulting tables.
 
 mod actions;
+mod arrivals;
 mod attachments;
 mod collection;
 mod console;
@@ -13,6 +14,7 @@ mod image_uses;
 mod images;
 mod joining;
 mod keys;
+mod migrations;
 mod nodes;
 mod objects;
 mod overlay;
@@ -23,6 +25,9 @@ mod recount;
 mod referrers;
 mod refounding;
 mod refusals;
+mod remote_deletions;
+mod remotes;
+mod remotes_random;
 mod replication;
 mod retagging;
 mod rings;

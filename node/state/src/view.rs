@@ -8,7 +8,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Prefix, Settings,
     cache_rule::CacheRules,
-    document::{CacheRuleContent, Documents, Recovery, Replication},
+    document::{CacheRuleContent, Documents, Recovery, Remote, Replication},
     event::RegistryIdentity,
     template::Templates,
 };
@@ -155,6 +155,16 @@ impl View {
     pub fn wanted_regions(&self, repository: Option<&Name>) -> BTreeSet<String> {
         let replication = self.documents.only::<Replication>();
         wanted_regions(repository, &self.settings.account_id, replication, self.cluster.present())
+    }
+
+    /// Returns the remotes to which a rule sends `repository`. For `None`, returns the remotes that any rule names.
+    pub fn wanted_remotes(&self, repository: Option<&Name>) -> Vec<&Remote> {
+        let Some(replication) = self.documents.only::<Replication>() else { return Vec::new() };
+        let named = match repository {
+            Some(repository) => replication.destinations_of(repository),
+            None => replication.rules.iter().flat_map(|rule| &rule.destinations).collect(),
+        };
+        named.into_iter().filter_map(|destination| self.documents.remote_for(destination)).collect()
     }
 
     /// Returns the disaster recovery settings.

@@ -7,6 +7,8 @@
 //! - `control`: signed API calls, policies and templates.
 //! - `push`: pushes, long listings, and startup with many blobs.
 //! - `regions`: the use of a slow link between two regions, and the loss of a region.
+//! - `remotes`: replication to another registry over a slow link, relative to `skopeo sync` and to the link.
+//! - `migration`: the same for a migration from another registry.
 //! - `crowd`: many nodes or agents that pull at once, each behind its own slow link, and their cost when idle.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
@@ -38,10 +40,12 @@ mod in_use;
 mod layers;
 mod load;
 mod machine;
+mod migration;
 mod pull;
 mod pull_log;
 mod push;
 mod regions;
+mod remotes;
 mod scanning;
 mod servers;
 mod table;
@@ -58,7 +62,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 15] = [
+const ALL: [(&str, &[(&str, Case)]); 17] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("pull-log", &[("manifests", pull_log::manifests)]),
@@ -67,6 +71,8 @@ const ALL: [(&str, &[(&str, Case)]); 15] = [
     ("control", control::CASES),
     ("push", push::CASES),
     ("regions", regions::CASES),
+    ("remotes", remotes::CASES),
+    ("migration", migration::CASES),
     ("crowd", crowd::CASES),
     ("scanning", scanning::CASES),
     ("encryption", encryption::CASES),

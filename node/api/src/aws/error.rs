@@ -389,9 +389,12 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::Block
         | Family::Quotas
         | Family::ByteLimit
+        | Family::Remote
+        | Family::ReplicationAuthor
         | Family::Stack
         | Family::SecretPolicy
         | Family::Warming
+        | Family::Migration
         | Family::Recovery
         | Family::ScanGate
         | Family::Gate

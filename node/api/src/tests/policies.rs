@@ -283,7 +283,7 @@ fn universal_input() -> Value {
     });
     let of_flotilla = json!({
         "image": "own/app:v1", "images": ["own/app:v1"], "warmingId": "1f", "robotName": "robot", "enabled": false,
-        "accessKeyId": "AKIA0000000000000000", "backupId": "0", "node": "n1", "weight": 1,
+        "accessKeyId": "AKIA0000000000000000", "backupId": "0", "node": "n1", "weight": 1, "migrationId": "1f",
     });
     let mut all = json!({
         "repositoryName": "own/app", "resourceArn": format!("arn:aws:ecr:us-east-1:{ACCOUNT}:repository/own/app"),

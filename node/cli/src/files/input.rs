@@ -22,6 +22,12 @@ pub(crate) fn read(path: &Path, limit: ByteLen) -> Result<String, CliError> {
     text::decode(&bytes(path, limit)?).map_err(|source| failed(path, source))
 }
 
+/// Returns the entries of a list that has one per line, and in which `#` starts a comment.
+pub(crate) fn lines(text: &str) -> impl Iterator<Item = String> {
+    let entries = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
+    entries.filter(|entry| !entry.is_empty()).map(str::to_owned)
+}
+
 /// Reads a password or token from a file, or from standard input if `path` is `-`.
 pub(crate) fn secret(path: &Path, limit: ByteLen) -> Result<String, CliError> {
     text::decode_secret(&bytes(path, limit)?).map_err(|source| failed(path, source))

@@ -86,6 +86,10 @@ pub(super) fn of(call: &Call) -> Vec<Subject> {
             let entry = Some(("robotName", text("robotName")));
             Some(Subject { entry, ..registry.has::<ListRobots>(&json!({"maxResults": 1000}), "/robots") })
         }
+        DeleteRemote::NAME => {
+            let entry = Some(("name", text("name")));
+            Some(Subject { entry, ..registry.has::<DescribeRemotes>(&nothing, "/remotes") })
+        }
         DeleteTeam::NAME => Some(registry.has::<ListTeams>(&json!({"prefix": input["prefix"]}), "/teams/0/writers")),
         BlockImage::NAME | UnblockImage::NAME => {
             let reference = [("@", text("imageDigest")), (":", text("imageTag"))];

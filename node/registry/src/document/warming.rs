@@ -1,18 +1,16 @@
 //! Warming jobs: images that the cluster fetches in the background on a caller's behalf.
 
-use std::net::IpAddr;
-
 use flotilla_base::Timestamp;
 use flotilla_oci::{Name, Reference};
 use serde::{Deserialize, Serialize};
 
-use crate::access::PrincipalArn;
+use super::Requester;
 
 /// A job that fetches a list of images into the cache in advance, with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warming {
     pub id: String,
-    pub by: WarmingRequester,
+    pub by: Requester,
     /// The platforms to fetch, as `os/architecture[/variant]`; empty means all platforms of an index.
     pub platforms: Vec<String>,
     /// Whether the images are fetched onto every node.
@@ -25,17 +23,6 @@ pub struct Warming {
     pub failed: Vec<FailedImage>,
     /// How the job ended; `None` while it is running.
     pub end: Option<WarmingEnd>,
-}
-
-/// The caller who started the job, with the details that policy conditions can test. Each image is fetched with this
-/// caller's permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WarmingRequester {
-    pub principal: PrincipalArn,
-    pub session_policy: Option<String>,
-    pub source_ip: Option<IpAddr>,
-    pub private: bool,
-    pub region: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

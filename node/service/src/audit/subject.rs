@@ -31,6 +31,7 @@ pub fn of(op: &Op) -> String {
         | Op::TagRepository { name, .. }
         | Op::PutRepositoryPolicy { name, .. }
         | Op::PutLifecyclePolicy { name, .. }
+        | Op::MakePrivate { repository: name }
         | Op::CreateRepositoryOnPush { name } => tagged(name, None),
         Op::DeleteImages { repository, images } => match images.as_slice() {
             [image] => tagged(repository, image.tag.as_ref()),
@@ -43,7 +44,7 @@ pub fn of(op: &Op) -> String {
             format!("repository/{repository}@{digest}")
         }
         Op::PushBlob(push) => tagged(&push.repository, None),
-        Op::PushImage(push) => tagged(&push.repository, push.tag.as_ref()),
+        Op::PushImage(push) | Op::ReceiveImage { push, .. } => tagged(&push.repository, push.tag.as_ref()),
         Op::ImportImage(import) | Op::ImportNewTag { import, .. } => {
             tagged(&import.repository, import.tag.as_ref().map(|update| &update.tag))
         }

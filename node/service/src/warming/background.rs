@@ -16,10 +16,7 @@ use flotilla_oci::{Name, Platform, Reference};
 use flotilla_registry::{
     Refusal,
     access::{Action, Resource},
-    document::{
-        DocumentId, DocumentRecord, DocumentType, Family, MAX_BYTES, Warming, WarmingEnd, WarmingImage,
-        WarmingRequester,
-    },
+    document::{DocumentId, DocumentRecord, DocumentType, Family, MAX_BYTES, Warming, WarmingEnd, WarmingImage},
 };
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, Outcome, View};
@@ -108,7 +105,7 @@ impl BackgroundWarmer {
         }
         let warming = Warming {
             id: hex::encode(self.host.entropy.bytes::<4>()),
-            by: requester_of(caller),
+            by: caller.requester(),
             platforms: platforms.iter().map(Platform::to_string).collect(),
             everywhere,
             waiting,
@@ -207,7 +204,7 @@ impl BackgroundWarmer {
     ) -> Result<BTreeMap<usize, Result<WarmProgress, ServiceError>>, ServiceError> {
         let platforms = warming.platforms.iter().map(|text| text.parse::<Platform>()).collect::<Result<Vec<_>, _>>();
         let platforms = platforms.map_err(|_| ServiceError::Unexpected("parsing a platform of a warming job"))?;
-        let caller = Arc::new(self.caller(&warming.by));
+        let caller = Arc::new(Caller::on_behalf_of(&warming.by, RequestId(self.host.entropy.u128())));
         let due = warming.waiting.iter().enumerate().filter(|(_, image)| image.not_before <= now);
         let due = due.map(|(at, image)| {
             let (repository, reference) = (image.repository.clone(), image.reference.clone());
@@ -242,16 +239,6 @@ impl BackgroundWarmer {
         }
     }
 
-    fn caller(&self, by: &WarmingRequester) -> Caller {
-        Caller {
-            session_policy: by.session_policy.as_deref().map(Arc::from),
-            source_ip: by.source_ip,
-            private: by.private,
-            region: by.region.clone(),
-            ..Caller::internal(by.principal.clone(), RequestId(self.host.entropy.u128()))
-        }
-    }
-
     fn all(&self) -> Result<Vec<StoredWarming>, ServiceError> {
         let records = self.view.load().tables().documents(Family::Warming, None, Family::Warming.limit())?;
         Ok(records.iter().filter_map(StoredWarming::of).collect())
@@ -274,16 +261,6 @@ impl BackgroundWarmer {
         let id = DocumentId::of::<Warming>(job.warming.id.as_str());
         let op = Op::DeleteDocument { id, expect_revision: job.revision };
         ignore_conflict(self.proposer.propose_as_node(op).await)
-    }
-}
-
-fn requester_of(caller: &Caller) -> WarmingRequester {
-    WarmingRequester {
-        principal: caller.principal.clone(),
-        session_policy: caller.session_policy.as_deref().map(str::to_owned),
-        source_ip: caller.source_ip,
-        private: caller.private,
-        region: caller.region.clone(),
     }
 }
 

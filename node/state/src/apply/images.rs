@@ -125,6 +125,7 @@ impl Applier<'_, '_> {
         if image.provenance == Provenance::Pushed {
             self.count_pushed(name, |pushed| pushed.saturating_sub(1))?;
         }
+        self.forget_arrival(name, digest)?;
         self.remove(ARCHIVED_IMAGES, digest_key(name, digest))?;
         self.remove(REFERRER_LISTS, digest_key(name, digest))?;
         self.release_manifest(digest)

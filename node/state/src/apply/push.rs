@@ -4,14 +4,14 @@
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
-    Quota, Refusal,
+    Quota, Refusal, RepositoryCreation,
     event::{EventKind, ImageAction},
     image::Provenance,
     template::Scenario,
 };
 
 use super::{Applier, OpError, blobs::add_copies, images::distinct};
-use crate::{ArchiveRecord, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagUpdate, format::*};
+use crate::{ArchiveRecord, Arrival, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagUpdate, format::*};
 
 /// Maximum number of missing blobs and images listed in a refusal.
 pub(super) const MAX_LISTED_MISSING: usize = 100;
@@ -21,8 +21,11 @@ impl Applier<'_, '_> {
         if let Some(repository) = self.tables().repository(&name)? {
             return Ok(Outcome::Repository(Box::new(repository)));
         }
-        let creation = self.tables().settings()?.repository_creation;
-        let settings = self.tables().templates()?.settings_for(&name, Scenario::CreateOnPush, creation)?;
+        let (scenario, creation) = match self.is_by_other_account()? {
+            true => (Scenario::Replication, RepositoryCreation::Defaults),
+            false => (Scenario::CreateOnPush, RepositoryCreation::TemplateRequired),
+        };
+        let settings = self.tables().templates()?.settings_for(&name, scenario, creation)?;
         self.check_quota(Quota::Repositories, self.counters.repositories)?;
         let repository = self.put_new_repository(name, None, settings)?;
         Ok(Outcome::Repository(Box::new(repository)))
@@ -74,7 +77,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Linked { incarnation })
     }
 
-    pub(super) fn push_image(&mut self, push: PushImage) -> Result<Outcome, OpError> {
+    pub(super) fn push_image(&mut self, push: PushImage, arrival: Option<&Arrival>) -> Result<Outcome, OpError> {
         let PushImage { repository: name, incarnation, tag, digest, media_type, len, bytes } = push;
         let repository = self.check_incarnation(&name, incarnation)?;
         let stored = match &tag {
@@ -105,10 +108,12 @@ impl Applier<'_, '_> {
         let known = image.is_some() && !is_new_tag && !restores;
         self.record_image(&name, digest, &manifest, &bytes, Provenance::Pushed)?;
         self.drop_parts(&digest)?;
+        let is_new = image.is_none_or(|image| image.provenance == Provenance::Cached);
+        let became_own = self.record_arrival(&name, &digest, arrival, is_new)?;
         self.unarchive(&name, &digest)?;
-        if image.is_none_or(|image| image.provenance == Provenance::Cached) {
+        if is_new {
             self.replicate(&name, &digest, &manifest)?;
-        } else if is_new_tag {
+        } else if is_new_tag || became_own {
             self.replicate_tagged(&name, &digest, &manifest)?;
         }
         let tag_version = match (&tag, stored) {
@@ -119,6 +124,7 @@ impl Applier<'_, '_> {
                 self.move_tag(&name, &TagUpdate { tag: tag.clone(), expect_version }, digest)?
             }
         };
+        self.send_to_remotes(&name, &digest, tag.as_ref().filter(|_| is_new_tag), arrival)?;
         if !known {
             self.emit(EventKind::Image {
                 action: ImageAction::Push,
@@ -152,6 +158,7 @@ impl Applier<'_, '_> {
             if !archived {
                 let manifest = self.stored_manifest(&image)?;
                 self.replicate(name, digest, &manifest)?;
+                self.send_restored(name, digest)?;
             }
             self.emit(EventKind::StorageClass {
                 repository: name.clone(),

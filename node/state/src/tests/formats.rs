@@ -3,10 +3,14 @@
 //!
 //! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
+mod arrivals;
 mod buckets;
 mod gates;
 mod image_uses;
 mod keys;
+mod migrations;
+mod remote_deletions;
+mod remotes;
 mod samples;
 mod scans;
 mod usage;
@@ -27,10 +31,14 @@ use flotilla_registry::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
+    arrivals::{arrival_records, receive_image},
     buckets::{bucket_records, change_object},
     gates::{gate_ops, gate_records},
     image_uses::{mark_ops, mark_records},
     keys::{count_pulls, key_records},
+    migrations::{migration_ops, migration_records},
+    remote_deletions::{finish_remote_deletions, remote_deletion_records},
+    remotes::remote_documents,
     samples::*,
     scans::{scan_ops, scan_records},
     usage::usage_records,
@@ -280,6 +288,10 @@ fn record_encodings_match_the_stored_fixtures() {
     robot_ops().iter().for_each(|op| fixtures.operation(op));
     mark_records(&mut fixtures);
     usage_records(&mut fixtures);
+    remote_documents(&mut fixtures);
+    arrival_records(&mut fixtures);
+    migration_records(&mut fixtures);
+    remote_deletion_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -331,6 +343,9 @@ fn operations_keep_their_numbers() {
     let newest = [scan_ops(), vec![count_pulls()], console_ops(), gate_ops(), vec![change_object()]].concat();
     let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest, robot_ops()].concat();
     let ops = [ops, mark_ops()].concat();
+    let ops = [ops, vec![receive_image()]].concat();
+    let ops = [ops, migration_ops()].concat();
+    let ops = [ops, vec![finish_remote_deletions()]].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -341,7 +356,8 @@ fn operations_keep_their_numbers() {
             79..81 => 10,
             81..84 => 12,
             84 => 13,
-            _ => 14,
+            85..90 => 14,
+            _ => 15,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -386,7 +402,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..72).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..78).collect::<Vec<u8>>());
 }
 
 #[test]

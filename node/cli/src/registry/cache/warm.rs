@@ -154,7 +154,7 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
     let timeout = Duration::from_secs(time_arg::span(&options.patience)?);
     let mut images = options.images.clone();
     if let Some(file) = &options.file {
-        images.extend(listed(&input::read(file, LIST_LIMIT)?));
+        images.extend(input::lines(&input::read(file, LIST_LIMIT)?));
     }
     if images.is_empty() {
         return Err(CliError::Usage("the list contains no images".into()));
@@ -237,11 +237,6 @@ fn why_not_done(output: &WarmImageOutput) -> String {
         [] => "no more data arrived".to_owned(),
         failures => failures.join("; "),
     }
-}
-
-fn listed(text: &str) -> impl Iterator<Item = String> {
-    let images = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
-    images.filter(|image| !image.is_empty()).map(str::to_owned)
 }
 
 fn text(images: &[WarmResult]) -> String {

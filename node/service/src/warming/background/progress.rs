@@ -120,7 +120,7 @@ fn reason_bytes(warming: &Warming) -> usize {
 #[cfg(test)]
 mod tests {
     use flotilla_oci::{Name, Reference};
-    use flotilla_registry::{access::PrincipalArn, document::WarmingRequester};
+    use flotilla_registry::{access::PrincipalArn, document::Requester};
 
     use super::*;
     use crate::NodeWarmProgress;
@@ -137,7 +137,7 @@ mod tests {
         });
         Warming {
             id: "00000000".into(),
-            by: WarmingRequester {
+            by: Requester {
                 principal: PrincipalArn::root("000000000000"),
                 session_policy: None,
                 source_ip: None,

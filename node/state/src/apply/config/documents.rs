@@ -41,6 +41,12 @@ impl Applier<'_, '_> {
             _ => {}
         }
         self.check_document(&document)?;
+        if let Document::Remote(remote) = &document {
+            self.admit_remote(remote)?;
+        }
+        if let Document::Migration(migration) = &document {
+            self.admit_migration(migration)?;
+        }
         if let (None, Document::EventRule(rule)) = (&stored, &document) {
             self.init_event_position(&rule.name)?;
         }
@@ -57,6 +63,7 @@ impl Applier<'_, '_> {
         let created_at = stored.map_or(now, |stored| stored.created_at);
         let record = DocumentRecord { revision, created_at, changed_at: now, document };
         self.put(DOCUMENTS, document_key(&id), &record)?;
+        self.prune_remote_deletions(id.family)?;
         Ok(Outcome::Document(Box::new(record)))
     }
 
@@ -73,10 +80,14 @@ impl Applier<'_, '_> {
         if id.family == Family::EventRule {
             self.remove(EVENT_POSITIONS, id.name.clone().into_bytes())?;
         }
+        if id.family == Family::Migration {
+            self.forget_notes(&id.name)?;
+        }
         if id.family == Family::Role && self.meta.knows_teams() {
             self.remove(KEY_USES, KeyUse::id_of_role(&id.name).into_bytes())?;
         }
         self.remove(DOCUMENTS, document_key(&id))?;
+        self.prune_remote_deletions(id.family)?;
         self.emit_block_event(&stored.document, true)?;
         Ok(Outcome::Document(Box::new(stored)))
     }

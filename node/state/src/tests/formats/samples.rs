@@ -227,7 +227,7 @@ pub(crate) fn document_ops() -> Vec<Op> {
 pub(crate) fn warming() -> Warming {
     Warming {
         id: "1f".into(),
-        by: WarmingRequester {
+        by: Requester {
             principal: PrincipalArn::user("000000000000", "ci"),
             session_policy: Some("{}".into()),
             source_ip: Some(Ipv4Addr::LOCALHOST.into()),

@@ -1,0 +1,6 @@
+//! Migration from other registries, and replication to them.
+
+mod migration_engine;
+mod moving_in;
+mod remotes;
+mod sending;
