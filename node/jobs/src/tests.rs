@@ -8,6 +8,7 @@ mod eviction;
 mod fleet;
 mod integrity;
 mod regions;
+mod remote_queues;
 mod replication;
 mod retention;
 pub(crate) mod world;

@@ -13,8 +13,8 @@ use crate::{
     StateHash, Tables,
     format::{
         self, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, KEY_APPLIED, KEY_CONSENSUS,
-        KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REPLICATION_QUEUE, REPOSITORIES, REPOSITORY_USAGE, RINGS, RULE_OPTIONS,
-        SCAN_QUEUE, SCANNERS, SETTINGS, TEMPLATES, VOTERS,
+        KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REMOTE_DELETIONS, REPLICATION_QUEUE, REPOSITORIES, REPOSITORY_USAGE,
+        RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS, TEMPLATES, VOTERS,
     },
 };
 
@@ -43,7 +43,7 @@ pub struct Changes {
     /// The changed rows from which the summaries of repositories are made. Repository records sort first.
     pub summaries: BTreeSet<(Table, Vec<u8>)>,
     pub events: bool,
-    /// Whether a replication queue, a backfill or the replication rules changed.
+    /// Whether a replication queue, a backfill, a remote, its deletions or the replication rules changed.
     pub replication: bool,
     /// Whether the queue of scans or the state of a scanner changed.
     pub scans: bool,
@@ -109,9 +109,10 @@ impl<'a> Overlay<'a> {
             SETTINGS => self.changes.settings = true,
             DOCUMENTS => {
                 self.changes.documents |= is_watched(&key);
-                self.changes.replication |= key.first() == Some(&(Family::Replication as u8));
+                let families = [Family::Replication, Family::Remote, Family::ReplicationAuthor];
+                self.changes.replication |= families.iter().any(|family| key.first() == Some(&(*family as u8)));
             }
-            REPLICATION_QUEUE | BACKFILLS => self.changes.replication = true,
+            REPLICATION_QUEUE | BACKFILLS | REMOTE_DELETIONS => self.changes.replication = true,
             SCAN_QUEUE | SCANNERS => self.changes.scans = true,
             REPOSITORIES | REPOSITORY_USAGE | PULL_COUNTS => {
                 self.changes.repositories |= table == REPOSITORIES;

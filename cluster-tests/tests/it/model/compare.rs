@@ -17,7 +17,7 @@ use super::{
     faults::blob_files,
     plan::FAR_NODE,
     reference::{KeyState, Model, Verdict},
-    site::Site,
+    site::{REMOTE_ACCOUNT, Site},
 };
 use crate::support::common::{blob_path, manifest_path};
 
@@ -30,9 +30,25 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     }
     (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
     usage(node, model)?;
+    remote_queue(node, model)?;
     [node, &site.through_agent(node)]
         .into_iter()
         .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))
+}
+
+/// Checks that every replicated image still waits for the remote, which is down.
+fn remote_queue(node: &Node, model: &Model<'_>) -> Attempt {
+    for (repository, contents) in REPOSITORIES.iter().zip(&model.state.repositories) {
+        for item in &contents.replicated {
+            let id = json!({"imageDigest": model.catalogue.items[*item].image.digest()});
+            let input = json!({"repositoryName": repository.name, "imageId": id});
+            let found = node.ecr("DescribeImageReplicationStatus", &input)?;
+            let waits = |one: &serde_json::Value| one["registryId"] == REMOTE_ACCOUNT && one["status"] != "COMPLETE";
+            let is_queued = found["replicationStatuses"].as_array().unwrap().iter().any(waits);
+            ensure(is_queued, || format!("item {item} does not wait for the remote: {found}"))?;
+        }
+    }
+    Ok(())
 }
 
 pub fn key_state(node: &Node, key: &str) -> Attempt<KeyState> {

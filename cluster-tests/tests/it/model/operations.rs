@@ -15,7 +15,7 @@ use super::{
     compare,
     plan::{FAR_NODE, Hiccup, Operation},
     reference::{KeyState, Model, Verdict},
-    site::{FAR_REGION, LOGIN, PRIVATE_HOST, Site, eventually},
+    site::{FAR_REGION, LOGIN, PRIVATE_HOST, REMOTE_ACCOUNT, REMOTE_HOST, Site, eventually},
 };
 use crate::support::{
     common::{DOCKER_HUB, manifest_path},
@@ -40,6 +40,9 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
         node.aws.ecr("CreatePullThroughCacheRule", &rule);
     }
     eventually(|| node.run("rule set docker-hub --allow-push"));
+    site.remote.fault(On::any(), Times::Always, Fault::status(503));
+    let remote = json!({"name": "down", "host": REMOTE_HOST, "registryId": REMOTE_ACCOUNT, "region": FAR_REGION});
+    eventually(|| node.flotilla("PutRemote", &remote));
     for (id, repository) in REPOSITORIES.iter().enumerate() {
         if !repository.is_private {
             eventually(|| create_repository(site, &node, id));
@@ -162,7 +165,11 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             let covered = REPOSITORIES.iter().filter(|repository| repository.is_replicated);
             let filters: Vec<_> = covered.map(|it| json!({"filter": it.name, "filterType": "PREFIX_MATCH"})).collect();
             let destinations = json!([{"region": FAR_REGION, "registryId": "000000000000"}]);
-            let rules = json!([{"destinations": destinations, "repositoryFilters": filters}]);
+            let remote = json!([{"region": FAR_REGION, "registryId": REMOTE_ACCOUNT}]);
+            let rules = json!([
+                {"destinations": destinations, "repositoryFilters": filters},
+                {"destinations": remote, "repositoryFilters": filters, "deleteReplication": {"enabled": true}},
+            ]);
             node.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}})).map(drop)
         }
         O::Export { repository, item, to, ref tag } => {

@@ -24,7 +24,7 @@ pub struct Contents {
     pub leftovers: BTreeSet<ItemId>,
     pub has_gate: bool,
     /// The images that the replication rule has covered.
-    replicated: BTreeSet<ItemId>,
+    pub replicated: BTreeSet<ItemId>,
     /// Deleted or refused images whose blobs the repository may keep until the next collection.
     uncollected: BTreeSet<ItemId>,
     /// Deleted images that can be restored for days, and so keep their blobs.

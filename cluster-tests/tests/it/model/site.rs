@@ -30,6 +30,9 @@ use crate::{
 
 pub const FAR_REGION: &str = "eu-west-1";
 pub const PRIVATE_HOST: &str = "ghcr.io";
+/// The host of a remote that is always down, and the account for which it stands.
+pub const REMOTE_HOST: &str = "remote.example.test";
+pub const REMOTE_ACCOUNT: &str = "222222222222";
 /// The user and password of the private upstream.
 pub const LOGIN: [&str; 2] = ["robot", "a-password-of-the-upstream"];
 pub const DISK_SIZE: &str = "12g";
@@ -85,6 +88,7 @@ pub struct Site<'a> {
     agents: Vec<Agent>,
     /// The public upstream and the private one.
     pub upstreams: [Upstream; 2],
+    pub remote: Upstream,
     pub bucket: Option<Bucket>,
     /// The ARNs of the KMS keys.
     pub keys: Vec<String>,
@@ -110,7 +114,7 @@ pub fn eventually<T>(mut attempt: impl FnMut() -> Attempt<T>) -> T {
             Ok(value) => return value,
             Err(error) => assert!(begun.elapsed() < WAIT_TIMEOUT, "still after {WAIT_TIMEOUT:?}: {error}"),
         }
-        std::thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(20), Duration::from_secs(1)));
+        std::thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(20), Duration::from_millis(400)));
     }
 }
 
@@ -132,6 +136,7 @@ impl<'a> Site<'a> {
             agents: machines.iter().map(agent).collect(),
             machines,
             upstreams: [Upstream::start(), Upstream::with_auth(Auth::Basic { user, password })],
+            remote: Upstream::start(),
             bucket: plan.has_bucket().then(|| Bucket::start(plan.seed)),
             keys: Vec::new(),
             restores: 0,
@@ -193,13 +198,15 @@ impl<'a> Site<'a> {
         let ([public, private], scans, trivy) =
             (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
+        let remote = self.remote.url();
         let text = format!(
             "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
-             [collection]\ngrace_seconds = 10\nevery_seconds = 2\n[repair]\nevery_seconds = 5\n\
+             [collection]\ngrace_seconds = 10\nevery_seconds = 1\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
              [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
+             [rules]\nallowed_upstreams = [{REMOTE_HOST:?}]\n[upstream.hosts.{REMOTE_HOST:?}]\nbase_url = {remote:?}\n\
              [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n{bucket}"
         );
         self.write_private(&format!("{}.toml", http.port()), &text)

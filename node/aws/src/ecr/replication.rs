@@ -52,7 +52,7 @@ shapes! {
 
     RepositoryFilter {
         filter: String,
-        /// Always `PREFIX_MATCH`.
+        /// `PREFIX_MATCH` or [`TAG_MATCH`].
         filter_type: String,
     }
 
@@ -171,6 +171,9 @@ shapes! {
     }
 }
 
+/// The type of a filter that is a pattern for tags. It is Flotilla's extension.
+pub const TAG_MATCH: &str = "TAG_MATCH";
+
 /// Maximum number of distinct destinations across all rules.
 const DESTINATIONS_MAX: usize = 25;
 
@@ -190,8 +193,9 @@ fn check_put(input: &PutReplicationConfigurationInput) -> Checked {
         validate::count(&format!("{member}.repositoryFilters"), filters, 1, 100)?;
         for (at, filter) in filters.iter().enumerate() {
             let member = format!("{member}.repositoryFilters.{}.member", at + 1);
-            validate::one_of(&format!("{member}.filterType"), &filter.filter_type, &["PREFIX_MATCH"])?;
-            validate::replication_filter(&format!("{member}.filter"), &filter.filter)?;
+            validate::one_of(&format!("{member}.filterType"), &filter.filter_type, &["PREFIX_MATCH", TAG_MATCH])?;
+            let check = if filter.filter_type == TAG_MATCH { check_tag_pattern } else { validate::replication_filter };
+            check(&format!("{member}.filter"), &filter.filter)?;
         }
     }
     if destinations.len() > DESTINATIONS_MAX {
@@ -199,6 +203,13 @@ fn check_put(input: &PutReplicationConfigurationInput) -> Checked {
         return Err(InvalidParameter::new(MEMBER, why));
     }
     Ok(())
+}
+
+fn check_tag_pattern(member: &str, pattern: &str) -> Checked {
+    validate::length(member, pattern, 1, 128)?;
+    let matches = pattern.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte));
+    let why = "must satisfy regular expression '[a-zA-Z0-9._*-]+'";
+    if matches { Ok(()) } else { Err(InvalidParameter::new(member, why)) }
 }
 
 fn check_destination(member: &str, destination: Option<&ReplicationDestination>) -> Checked {

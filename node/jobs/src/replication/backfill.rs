@@ -1,8 +1,8 @@
 //! The replication work that only the leader does:
 //! - It queues the images for *backfills*. A backfill replicates the images that existed before a replication rule was
 //!   created.
-//! - It cleans up the queue of a region that has no nodes, by removing images that the region no longer needs. A region
-//!   with nodes cleans up its own queue.
+//! - It cleans up the queue of a remote, or of a region that has no nodes, by removing images that are no longer needed
+//!   there. A region with nodes cleans up its own queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,14 +10,14 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Repository,
-    document::{DocumentId, Replication as Rules},
+    document::{Destination, DocumentId, Remote, Replication as Rules},
 };
 use flotilla_state::{
     Backfill, BackfillPage, BackfillStatus, MAX_REPLICATIONS, Op, ReplicationOutcome, ReplicationReport, View,
     WaitingImage,
 };
 
-use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, Replication, is_wanted};
+use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, Replication, is_wanted, status_of_backfill};
 use crate::run_error::RunError;
 
 /// Number of repositories examined at a time.
@@ -62,11 +62,11 @@ impl Replication {
 
     /// Does one round of the leader's replication work:
     /// 1. It queues more images for each unfinished backfill. A backfill is a job that replicates existing images.
-    /// 2. It removes images that are no longer wanted from the queues of regions without nodes. This is needed only if
-    ///    a backfill is stopping, or the replication rules have changed.
+    /// 2. It removes images that are no longer wanted from the queues of remotes and of regions without nodes. This is
+    ///    needed only if a backfill is stopping, or the replication rules or the remotes have changed.
     ///
-    /// `swept` holds the revision that the rules had when step 2 last ran.
-    async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
+    /// `swept` holds the revisions that the rules and the remotes had when step 2 last ran.
+    async fn leader_step(&self, view: &View, swept: &mut Option<Vec<u64>>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
             match backfill.status {
@@ -76,9 +76,11 @@ impl Replication {
             }
         }
         let rules = view.documents.record(&DocumentId::of::<Rules>("")).map_or(0, |record| record.revision);
-        if is_stopping || *swept != Some(rules) {
+        let revisions =
+            Some(view.documents.all::<Remote>().map(|(record, _)| record.revision).chain([rules]).collect());
+        if is_stopping || *swept != revisions {
             self.sweep(view).await?;
-            *swept = Some(rules);
+            *swept = revisions;
         }
         Ok(())
     }
@@ -111,7 +113,7 @@ impl Replication {
 
     async fn sweep(&self, view: &View) -> Result<(), RunError> {
         let has_nodes = |region: &String| view.cluster.map.regions().any(|known| known == region);
-        for region in view.tables().waiting_regions()?.into_iter().filter(|region| !has_nodes(region)) {
+        for region in view.tables().waiting_queues()?.into_iter().filter(|region| !has_nodes(region)) {
             let mut after: Option<WaitingImage> = None;
             loop {
                 let (reports, last) = unwanted(&self.view.load(), &region, after.as_ref())?;
@@ -141,7 +143,7 @@ fn images_after(
         Some((name, Some(after))) => (name.clone(), Some(*after)),
         behind => {
             let page = tables.repositories(behind.map(|(name, _)| name), PAGE_SIZE)?;
-            let is_wanted = |repository: &&Repository| view.wanted_regions(Some(&repository.name)).contains(region);
+            let is_wanted = |repository: &&Repository| is_destination(view, region, &repository.name);
             match (page.iter().find(is_wanted), page.last()) {
                 (Some(repository), _) => (repository.name.clone(), None),
                 (None, last) => return Ok((Vec::new(), last.map(|last| (last.name.clone(), None)))),
@@ -159,7 +161,15 @@ fn images_after(
     Ok((images, Some((name, last))))
 }
 
-/// Reads one page of a region's replication queue, and finds the images that no longer have to be replicated.
+/// Returns whether the repository is replicated to the region or remote that has this queue.
+fn is_destination(view: &View, queue: &str, repository: &Name) -> bool {
+    match Destination::from_queue_name(queue) {
+        Some(to) => view.wanted_remotes(Some(repository)).iter().any(|remote| remote.destination == to),
+        None => view.wanted_regions(Some(repository)).contains(queue),
+    }
+}
+
+/// Reads one page of a replication queue, and finds the images that no longer have to be replicated.
 ///
 /// Returns an `Unwanted` report for each of them. Also returns the last image on the page, which is the `after` for the
 /// next page.
@@ -171,12 +181,18 @@ fn unwanted(
     let tables = view.tables();
     let page = tables.waiting_page(region, after, MAX_REPLICATIONS)?;
     let last = page.last().map(|(image, _)| image.clone());
-    let mut reports = Vec::new();
+    let (remote, mut reports) = (Destination::from_queue_name(region), Vec::new());
     for (image, _) in page {
         let record = tables.replication(&image.repository, &image.digest, region)?;
-        if let (Some(record), Some(repository)) = (record, tables.repository(&image.repository)?)
-            && !is_wanted(view, region, &image, &record)?
-        {
+        let (Some(record), Some(repository)) = (record, tables.repository(&image.repository)?) else { continue };
+        let stays = match &remote {
+            Some(to) => {
+                status_of_backfill(view, &record)? != Some(BackfillStatus::Stopping)
+                    && tables.is_wanted_by(to, &image.repository, &image.digest)?
+            }
+            None => is_wanted(view, region, &image, &record)?,
+        };
+        if !stays {
             let (region, incarnation) = (region.to_owned(), repository.incarnation);
             reports.push(ReplicationReport { region, image, incarnation, outcome: ReplicationOutcome::Unwanted });
         }

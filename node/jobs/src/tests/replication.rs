@@ -21,7 +21,7 @@ const N12: NodeId = NodeId(12);
 const LARGE: usize = 3_200_000;
 const MIDDLE: usize = 2_500_000;
 
-fn name() -> Name {
+pub(super) fn name() -> Name {
     "own/app".parse().unwrap()
 }
 
@@ -56,7 +56,7 @@ impl Fleet {
     }
 
     /// Pushes an image with two blobs, stored on the first node.
-    async fn push(&mut self) -> (Digest, Vec<Digest>) {
+    pub(super) async fn push(&mut self) -> (Digest, Vec<Digest>) {
         let blobs = self.add_cached_blobs(N1, 2).await;
         (self.push_image_of(&blobs, LEN), blobs)
     }
@@ -155,7 +155,7 @@ impl Fleet {
         self.until(tried).await;
     }
 
-    async fn until(&self, is: impl FnMut(&View) -> bool) {
+    pub(super) async fn until(&self, is: impl FnMut(&View) -> bool) {
         let mut views = self.world().views.clone();
         tokio::time::timeout(TEST_TIMEOUT, views.wait_until(is))
             .await

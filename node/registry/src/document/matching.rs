@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_oci::Name;
 
-use super::{
-    Destination, Documents, PullTimeExclusion, Replication, ReplicationRule, ScanFrequency, ScanType, Scanning, Signing,
-};
+use super::{Destination, Documents, PullTimeExclusion, Replication, ScanFrequency, ScanType, Scanning, Signing};
 use crate::{Glob, access::PrincipalArn};
 
 impl Replication {
@@ -19,16 +17,11 @@ impl Replication {
     /// Returns whether an image can be restored for a while after it is deleted from the repository.
     ///
     /// That is true for replicated repositories, unless one of their replication rules is set to replicate deletions.
-    pub fn keeps_deleted(&self, repository: &Name) -> bool {
+    /// A rule that names only `remotes` asks for deletions there, so it does not make them final here.
+    pub fn keeps_deleted(&self, repository: &Name, remotes: &[Destination]) -> bool {
+        let are_remotes = |named: &[Destination]| !named.is_empty() && named.iter().all(|to| remotes.contains(to));
         let mut rules = self.rules.iter().filter(|rule| rule.covers(repository)).peekable();
-        rules.peek().is_some() && rules.all(|rule| rule.delete_replication != Some(true))
-    }
-}
-
-impl ReplicationRule {
-    fn covers(&self, repository: &Name) -> bool {
-        let begins = |prefix: &String| repository.as_str().starts_with(prefix.as_str());
-        self.prefixes.is_empty() || self.prefixes.iter().any(begins)
+        rules.peek().is_some() && rules.all(|rule| !rule.replicates_deletions() || are_remotes(&rule.destinations))
     }
 }
 
@@ -90,7 +83,7 @@ impl Documents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{ScanRule, SigningRule};
+    use crate::document::{ReplicationRule, ScanRule, SigningRule};
 
     fn name(text: &str) -> Name {
         text.parse().unwrap()
@@ -125,7 +118,7 @@ mod tests {
         let rules = vec![rule("a/", None), rule("a/b", Some(false)), rule("a/b/c", Some(true))];
         let replication = Replication { rules };
         for (text, keeps) in [("a/x", true), ("a/b", true), ("a/b/c", false), ("b/a", false)] {
-            assert_eq!(replication.keeps_deleted(&name(text)), keeps, "{text}");
+            assert_eq!(replication.keeps_deleted(&name(text), &[]), keeps, "{text}");
         }
     }
 

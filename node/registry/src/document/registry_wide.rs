@@ -18,12 +18,12 @@ pub struct Replication {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
-    /// Plain string prefixes of the repository names to replicate; empty means all repositories.
+    /// The rule's filters as they are stored. Use [`ReplicationRule::filters`] to read them.
     pub prefixes: Vec<String>,
-    /// Whether deleting an image is final. Unless this is `true`, a deleted image can be restored for a while.
+    /// Whether deletions follow to the rule's remotes.
     ///
-    /// The field is named after an ECR setting that copies deletions to other regions. That meaning does not apply
-    /// here: all regions share their repositories, so a deletion always affects them all.
+    /// All regions share their repositories, so a deletion always affects them all. For them, `true` makes a deletion
+    /// final. Otherwise a deleted image can be restored for a while.
     pub delete_replication: Option<bool>,
 }
 
@@ -31,6 +31,20 @@ pub struct ReplicationRule {
 pub struct Destination {
     pub region: String,
     pub account_id: String,
+}
+
+impl Destination {
+    /// Returns the name under which the state queues images for this destination's remote. No region's name has a
+    /// slash.
+    pub fn queue_name(&self) -> String {
+        format!("{}/{}", self.account_id, self.region)
+    }
+
+    /// Returns the destination of a remote's queue, or `None` for the name of a region.
+    pub fn from_queue_name(name: &str) -> Option<Self> {
+        let (account_id, region) = name.split_once('/')?;
+        Some(Self { region: region.to_owned(), account_id: account_id.to_owned() })
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
-//! Reports the progress of replicating images to other regions, and manages backfills. A backfill replicates the images
-//! that already existed when a replication rule was created.
+//! Stores the replication rules, reports the progress of replicating images to other regions and to remotes, and
+//! manages backfills. A backfill replicates the images that already existed when a replication rule was created.
 //!
-//! This module copies nothing. A job on the nodes of each destination region does that.
+//! This module copies nothing. Background jobs do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,12 @@ use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Refusal, ReplicationFailure,
-    document::{Destination, Replication},
+    document::{Destination, Replication, ReplicationAuthor, ReplicationRule},
 };
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage};
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer};
 
 /// Number of rows read at a time when counting the images that wait to be replicated to a region. Counting stops after
 /// `MAX_PAGES` pages, so that it takes at most about a second.
@@ -25,6 +25,7 @@ pub struct Replications {
     host: Host,
     view: Published<View>,
     proposer: Proposer,
+    configuration: Configuration,
 }
 
 /// The replication state of an image for one destination.
@@ -34,18 +35,23 @@ pub struct ImageReplication {
     pub state: ReplicationState,
 }
 
-/// The images that are waiting to be replicated to a region.
+/// The images that are waiting to be replicated to a region or a remote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionBacklog {
+    /// The region, or the remote's [queue name](Destination::queue_name).
     pub region: String,
     /// Number of waiting images, including failed ones that will be retried.
     pub images: u64,
     pub bytes: u64,
-    /// When the oldest waiting image was queued.
+    /// When the oldest waiting image or deletion was queued.
     pub oldest: Option<Timestamp>,
     pub failures: BTreeMap<ReplicationFailure, u64>,
     /// Whether more images are waiting than were counted.
     pub has_more: bool,
+    /// Number of deletions of images and tags that wait for a remote.
+    pub waiting_deletions: u64,
+    /// Number of deletions that will never be made at a remote.
+    pub dropped_deletions: u64,
 }
 
 /// The outcome for one image of a backfill, which replicates images that already exist to a region.
@@ -58,14 +64,46 @@ pub struct BackfillResult {
 
 impl Replications {
     pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
-        Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
+        let configuration = Configuration::new(parts, proposer.clone());
+        Self { host: parts.host.clone(), view: parts.view.clone(), proposer, configuration }
+    }
+
+    /// Replaces the replication rules. Images are sent to remotes with the permissions of this caller.
+    ///
+    /// # Errors
+    /// `Invalid` if a rule for a region of this registry has a tag filter, or if any rule has one below level 15.
+    pub async fn put_rules(&self, permit: Permit<'_>, replication: Replication) -> Result<(), ServiceError> {
+        let view = self.view.load();
+        let is_own = |to: &Destination| to.account_id == view.settings.account_id;
+        let invalid = |why: &str| ServiceError::Invalid { member: "repositoryFilters", why: why.to_owned() };
+        let filters_tags = |rule: &&ReplicationRule| rule.tag_patterns().next().is_some();
+        for rule in replication.rules.iter().filter(filters_tags) {
+            if !view.meta.knows_remotes() {
+                return Err(invalid("cannot filter by tag before all nodes of the cluster are upgraded"));
+            }
+            if rule.destinations.iter().any(is_own) {
+                return Err(invalid(
+                    "cannot filter by tag in a rule for a region of this registry, which has every tag",
+                ));
+            }
+        }
+        let names_remote = !replication.rules.iter().flat_map(|rule| &rule.destinations).all(is_own);
+        let has_author = names_remote && view.meta.knows_remotes();
+        drop(view);
+        if has_author {
+            // The author comes first, so that the new rules never run with the permissions of an earlier one. `update`
+            // leaves the caller's idempotency key to the rules.
+            let author = ReplicationAuthor { by: permit.caller().requester() };
+            self.configuration.update(permit, "", &|_| Ok::<_, ServiceError>(author.clone())).await?;
+        }
+        self.configuration.put(permit, replication).await
     }
 
     /// Returns the image's replication state for each destination of the current rules. It is complete only if the
     /// image's attachments, such as signatures, are complete too.
     ///
-    /// A region is left out if the image was never queued for it. That happens when the image was pushed before the
-    /// region's rule was created.
+    /// A destination is left out if the image was never queued for it, because it predates the rule or the remote. A
+    /// remote is also left out if its rules no longer select the image.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -81,8 +119,12 @@ impl Replications {
         let destinations = rules.map(|rules| rules.destinations_of(repository)).unwrap_or_default();
         let foreign = destinations.into_iter().filter(|destination| destination.account_id != *account_id);
         let failed = ReplicationState::Failed;
-        let mut found: BTreeMap<Destination, ReplicationState> =
-            foreign.map(|destination| (destination.clone(), failed(ReplicationFailure::OtherRegistry))).collect();
+        let mut found: BTreeMap<Destination, ReplicationState> = BTreeMap::new();
+        for destination in foreign {
+            let (of, name, digest, to) = (view.clone(), repository.clone(), *digest, destination.clone());
+            let state = self.host.blocking.run(move || state_at_remote(&of, &to, &name, &digest)).await?;
+            found.extend(state.map(|state| (destination.clone(), state)));
+        }
         for region in view.wanted_regions(Some(repository)) {
             // An image may have thousands of attachments.
             let (of, name, digest, to) = (view.clone(), repository.clone(), *digest, region.clone());
@@ -95,7 +137,8 @@ impl Replications {
         Ok(found.into_iter().map(|(destination, state)| ImageReplication { destination, state }).collect())
     }
 
-    /// Returns the backlog of every region that is a replication destination or has waiting images.
+    /// Returns the backlog of every region that is a replication destination or has waiting images, and then of every
+    /// remote that a rule names.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -104,28 +147,42 @@ impl Replications {
         let count = move || {
             let mut regions: BTreeSet<String> = view.load().wanted_regions(None);
             regions.extend(view.load().tables().waiting_regions()?);
-            regions.into_iter().map(|region| backlog(&view, region)).collect::<Result<Vec<_>, StoreError>>()
+            let remotes: BTreeSet<Destination> =
+                view.load().wanted_remotes(None).into_iter().map(|remote| remote.destination.clone()).collect();
+            let regions = regions.into_iter().map(|region| backlog(&view, region));
+            regions.chain(remotes.iter().map(|to| remote_backlog(&view, to))).collect::<Result<Vec<_>, StoreError>>()
         };
         Ok(self.host.blocking.run(count).await?)
     }
 
-    /// Starts a backfill: a job that replicates to `region` the images that were pushed before their replication rule
-    /// was created.
+    /// Starts a backfill: a job that replicates the images that were pushed before their replication rule was created.
+    /// For a remote it also checks the images that were sent before.
     ///
     /// # Errors
-    /// - `Invalid` if no rule replicates to the region, or if it has no nodes.
+    /// - `Invalid` if no rule names the destination, or if it is a region without nodes or an account without a remote.
     /// - `Refused(BackfillRuns)` if a backfill to the region is already running.
     /// - `Refused(Limit)` if too many backfills are running, or were started in the last 90 days.
-    pub async fn start_backfill(&self, permit: Permit<'_>, region: String) -> Result<Backfill, ServiceError> {
+    pub async fn start_backfill(&self, permit: Permit<'_>, to: Destination) -> Result<Backfill, ServiceError> {
         let invalid = |why: &str| ServiceError::Invalid { member: "destination", why: why.to_owned() };
         let view = self.view.load();
-        if !view.wanted_regions(None).contains(&region) {
+        let is_own = to.account_id == view.settings.account_id;
+        if !is_own && view.documents.remote_for(&to).is_none() {
+            return Err(invalid(
+                "must be a region of this registry, or have a remote: add one with `flotilla remote add`",
+            ));
+        }
+        let is_named = match is_own {
+            true => view.wanted_regions(None).contains(&to.region),
+            false => view.wanted_remotes(None).iter().any(|remote| remote.destination == to),
+        };
+        if !is_named {
             return Err(invalid("must be a destination of a replication rule"));
         }
-        if !has_nodes(&view, &region) {
+        if is_own && !has_nodes(&view, &to.region) {
             return Err(invalid("must be a region with nodes"));
         }
         drop(view);
+        let region = if is_own { to.region } else { to.queue_name() };
         backfill(self.proposer.propose(permit, Op::StartBackfill { region }).await?)
     }
 
@@ -208,6 +265,29 @@ fn backfill(outcome: Outcome) -> Result<Backfill, ServiceError> {
 
 fn has_nodes(view: &View, region: &str) -> bool {
     view.cluster.map.regions().any(|known| known == region)
+}
+
+fn state_at_remote(
+    view: &View,
+    to: &Destination,
+    repository: &Name,
+    digest: &Digest,
+) -> Result<Option<ReplicationState>, StoreError> {
+    if view.documents.remote_for(to).is_none() {
+        return Ok(Some(ReplicationState::Failed(ReplicationFailure::OtherRegistry)));
+    }
+    if !view.tables().is_wanted_by(to, repository, digest)? {
+        return Ok(None);
+    }
+    view.tables().replication_state(repository, digest, &to.queue_name())
+}
+
+fn remote_backlog(view: &Published<View>, to: &Destination) -> Result<RegionBacklog, StoreError> {
+    let (images, view) = (backlog(view, to.queue_name())?, view.load());
+    let counts = view.tables().remote_deletion_counts(to)?;
+    let deleted_at = view.tables().remote_deletions(to, None, 1)?.pop().map(|deletion| deletion.deleted_at);
+    let oldest = images.oldest.into_iter().chain(deleted_at).min();
+    Ok(RegionBacklog { oldest, waiting_deletions: counts.waiting, dropped_deletions: counts.dropped, ..images })
 }
 
 fn backlog(view: &Published<View>, region: String) -> Result<RegionBacklog, StoreError> {

@@ -4,6 +4,7 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Refusal,
+    access::PrincipalArn,
     event::{EventKind, ImageAction},
     image::ImageId,
 };
@@ -14,15 +15,24 @@ use crate::{
     format::{DELETIONS, TAGS, TAGS_BY_DIGEST, deletions_key, digest_tag_key, tag_key},
 };
 
+/// The registries that a deletion affects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    Here,
+    /// The deletion also follows to the remotes whose rules ask for it.
+    Remotes,
+}
+
 impl Applier<'_, '_> {
     pub(super) fn delete_images(&mut self, repository: Name, images: Vec<ImageId>) -> Result<Outcome, OpError> {
         if self.tables().repository(&repository)?.is_none() {
             return Err(Refusal::NoRepository(repository).into());
         }
+        let reach = self.reach()?;
         let results = images.iter().map(|image| match (&image.digest, &image.tag) {
             (None, None) => Ok(ImageDeletion::MissingDigestAndTag),
-            (digest, Some(tag)) => self.delete_by_tag(&repository, digest.as_ref(), tag),
-            (Some(digest), None) => self.delete_by_digest(&repository, digest),
+            (digest, Some(tag)) => self.delete_by_tag(&repository, digest.as_ref(), tag, reach),
+            (Some(digest), None) => self.delete_by_digest(&repository, digest, reach),
         });
         let results = results.collect::<Result<_, OpError>>()?;
         Ok(Outcome::ImagesDeleted(results))
@@ -31,15 +41,28 @@ impl Applier<'_, '_> {
     pub(super) fn delete_tag(&mut self, repository: Name, tag: Tag) -> Result<Outcome, OpError> {
         match self.tables().tag(&repository, &tag)? {
             Some(stored) if self.tables().is_child(&repository, &stored.digest)? => {
-                Ok(Outcome::ImagesDeleted(vec![self.untag(&repository, stored.digest, &tag)?]))
+                Ok(Outcome::ImagesDeleted(vec![self.untag(&repository, stored.digest, &tag, self.reach()?)?]))
             }
             _ => self.delete_images(repository, vec![ImageId { digest: None, tag: Some(tag) }]),
         }
     }
 
+    /// Returns the reach of a requested deletion. A node deletes only to clear its cache, or to empty a repository that
+    /// is being deleted. Neither follows to remotes, and nor does a deletion that came from one.
+    fn reach(&self) -> Result<Reach, StoreError> {
+        let stays_here = self.by == PrincipalArn::system() || self.is_by_other_account()?;
+        Ok(if stays_here { Reach::Here } else { Reach::Remotes })
+    }
+
     /// Deletes a tag. Deleting an image's last tag deletes the image too. If a manifest list refers to that image,
     /// nothing is deleted, not even the tag.
-    fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, OpError> {
+    fn delete_by_tag(
+        &mut self,
+        name: &Name,
+        expected: Option<&Digest>,
+        tag: &Tag,
+        reach: Reach,
+    ) -> Result<ImageDeletion, OpError> {
         let Some(stored) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
         let digest = stored.digest;
         if expected.is_some_and(|expected| *expected != digest) {
@@ -47,18 +70,26 @@ impl Applier<'_, '_> {
         }
         let is_last = self.tables().tags_of(name, &digest)?.len() <= 1;
         if is_last {
-            return self.delete_by_digest(name, &digest);
+            return self.delete_by_digest(name, &digest, reach);
         }
-        self.untag(name, digest, tag)
+        self.untag(name, digest, tag, reach)
     }
 
-    fn untag(&mut self, name: &Name, digest: Digest, tag: &Tag) -> Result<ImageDeletion, OpError> {
+    fn untag(&mut self, name: &Name, digest: Digest, tag: &Tag, reach: Reach) -> Result<ImageDeletion, OpError> {
+        if reach == Reach::Remotes {
+            self.send_deletion(name, &digest, std::slice::from_ref(tag), false)?;
+        }
         self.remove_tag(name, &digest, tag)?;
         self.emit_deletion(name, &digest, Some(tag))?;
         Ok(ImageDeletion::Deleted { digest, tags: vec![tag.clone()] })
     }
 
-    pub(super) fn delete_by_digest(&mut self, name: &Name, digest: &Digest) -> Result<ImageDeletion, OpError> {
+    pub(super) fn delete_by_digest(
+        &mut self,
+        name: &Name,
+        digest: &Digest,
+        reach: Reach,
+    ) -> Result<ImageDeletion, OpError> {
         if self.tables().image(name, digest)?.is_none() {
             return Ok(ImageDeletion::NotFound);
         }
@@ -66,6 +97,9 @@ impl Applier<'_, '_> {
             return Ok(ImageDeletion::ReferencedByList);
         }
         let tags = self.tables().tags_of(name, digest)?;
+        if reach == Reach::Remotes {
+            self.send_deletion(name, digest, &tags, true)?;
+        }
         for tag in &tags {
             self.remove_tag(name, digest, tag)?;
             self.emit_deletion(name, digest, Some(tag))?;

@@ -6,7 +6,7 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::Refusal;
 
-use super::{Applier, OpError, collection::check_batch_size};
+use super::{Applier, OpError, collection::check_batch_size, deletion::Reach};
 use crate::{
     ImageMark, MAX_LIFECYCLE_IMAGES, MAX_MARKS, MAX_REPORTER_SILENCE, MAX_REPORTERS, MarkChange, MarkChanges, Outcome,
     Reporter,
@@ -89,7 +89,7 @@ impl Applier<'_, '_> {
         check_batch_size("images", images.len(), MAX_LIFECYCLE_IMAGES)?;
         let in_use = self.tables().images_in_use(repository)?;
         for image in images.iter().filter(|image| !in_use.contains(image)) {
-            self.delete_by_digest(repository, image)?;
+            self.delete_by_digest(repository, image, Reach::Here)?;
         }
         Ok(Outcome::Done)
     }

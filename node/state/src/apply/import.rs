@@ -92,6 +92,7 @@ impl Applier<'_, '_> {
             Some(update) => self.move_tag(name, update, import.digest)?,
             None => 0,
         };
+        self.send_to_remotes(name, &import.digest, import.tag.as_ref().map(|update| &update.tag), None)?;
         self.emit(EventKind::PullThrough {
             rule: import.origin.rule.clone(),
             upstream: rule.map(|rule| rule.upstream_url).unwrap_or_default(),

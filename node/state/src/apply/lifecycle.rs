@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
 
-use super::{Applier, OpError};
+use super::{Applier, OpError, deletion::Reach};
 use crate::{
     DueImage, ImageDeletion, LifecycleRun, MAX_LIFECYCLE_IMAGES, Outcome, format::LIFECYCLE_RUNS, policy_hash,
     tags_hash,
@@ -45,6 +45,6 @@ impl Applier<'_, '_> {
             self.archive_image(name, &image.digest, true)?;
             return Ok(true);
         }
-        Ok(matches!(self.delete_by_digest(name, &image.digest)?, ImageDeletion::Deleted { .. }))
+        Ok(matches!(self.delete_by_digest(name, &image.digest, Reach::Remotes)?, ImageDeletion::Deleted { .. }))
     }
 }

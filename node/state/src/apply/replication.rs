@@ -1,50 +1,32 @@
-//! Tracks the replication of images to other regions.
+//! Tracks the replication of images to other regions, and to remotes.
 //!
 //! When an image is recorded, it gets one replication record for each region that must have it. The nodes of each
-//! region then report their progress.
+//! region then report their progress. A remote has the same records and queue, under its destination's queue name.
 //!
 //! Invariant: an image is in a region's queue exactly as long as its record for that region is not complete.
+
+mod backfills;
+mod deletions;
+mod remotes;
+mod reports;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name, Tag};
-use flotilla_registry::{
-    Refusal, ReplicationFailure,
-    document::{DocumentId, DocumentType, Replication},
-    event::EventKind,
-    image::{ImageRecord, Provenance},
-};
+use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_registry::image::{ImageRecord, Provenance};
 
 use super::{Applier, OpError, collection::check_batch_size, images::distinct};
 use crate::{
-    Backfill, BackfillPage, BackfillStatus, ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationOutcome,
-    ReplicationRecord, ReplicationReport, ReplicationState, WaitingImage,
-    format::{
-        BACKFILL_RESULTS, BACKFILLS, REPLICATION_QUEUE, REPLICATIONS, digest_key, number_key, replication_key,
-        waiting_key,
-    },
+    ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationRecord, ReplicationState, WaitingImage,
+    format::{REPLICATION_QUEUE, REPLICATIONS, replication_key, waiting_key},
     payloads::replication::wanted_regions,
 };
 
 /// Delay before the first retry. It doubles with each attempt.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Maximum retry delay after a temporary problem (`NotYet`), such as an unreachable node. It is short, because the node
-/// may return at any moment and retrying is cheap.
-const MAX_UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum attempts to replicate one image in a backfill (the replication of existing images). After that, the backfill
-/// counts the image as failed. With the retry delays, this takes about two and a half minutes.
-const MAX_BACKFILL_ATTEMPTS: u32 = 5;
-/// Maximum number of running backfills, the same as in AWS.
-const MAX_RUNNING_BACKFILLS: usize = 10;
-/// Maximum number of stored backfills, including finished ones.
-const MAX_STORED_BACKFILLS: usize = 1_000;
-const BACKFILL_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Maximum number of expired backfill results that one periodic cleanup deletes.
-const MAX_RESULTS_DELETED_PER_TICK: usize = 512;
 
-/// A region to which an image is replicated.
+/// A region to which an image is replicated, or the queue of a remote.
 struct TargetRegion {
     name: String,
     /// Whether the region has an active node that can keep blobs permanently.
@@ -93,7 +75,7 @@ impl Applier<'_, '_> {
             let wanted_at = record.wanted_at.max(before.wanted_at.plus(Duration::from_millis(1)));
             self.put_replication(name, &image.digest, &region.name, Some(&ReplicationRecord { wanted_at, ..record }))?;
         }
-        Ok(())
+        self.send_gained_layer(name, &image.digest)
     }
 
     /// Queues an image's attachments for the regions that the image was queued for. The nodes there queue the rest.
@@ -132,17 +114,21 @@ impl Applier<'_, '_> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
         for region in regions {
             self.enqueue(&region, name, &image, manifest, None)?;
-            let mut children = distinct(&manifest.children);
-            // Queue only a limited number of child images now, because each one costs a manifest read. The region's
-            // nodes later ask for any remaining children to be queued (see `replicate_listed`).
-            let mut left = MAX_REPLICATIONS;
-            while left > 0
-                && let Some(child) = children.pop_first()
-            {
-                if let Some(manifest) = self.enqueue_if_new(&region, name, &child, None)? {
-                    children.extend(distinct(&manifest.children));
-                    left -= 1;
-                }
+            self.enqueue_children(&region, name, manifest)?;
+        }
+        Ok(())
+    }
+
+    /// Queues a limited number of an image's children, because each one costs a manifest read. A region's nodes later
+    /// ask for the rest to be queued (see `replicate_listed`). A remote gets them with their index.
+    fn enqueue_children(&mut self, region: &TargetRegion, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
+        let (mut children, mut left) = (distinct(&manifest.children), MAX_REPLICATIONS);
+        while left > 0
+            && let Some(child) = children.pop_first()
+        {
+            if let Some(manifest) = self.enqueue_if_new(region, name, &child, None)? {
+                children.extend(distinct(&manifest.children));
+                left -= 1;
             }
         }
         Ok(())
@@ -166,11 +152,10 @@ impl Applier<'_, '_> {
 
     fn target_regions(&self, name: &Name) -> Result<Vec<TargetRegion>, StoreError> {
         let tables = self.tables();
-        let replication = tables.document(&DocumentId::of::<Replication>(""))?;
-        let replication = replication.as_ref().and_then(|record| Replication::of(&record.document));
+        let replication = tables.replication_rules()?;
         let (account_id, nodes) = (tables.settings()?.account_id, tables.cluster_nodes()?);
         let present = nodes.values().filter(|node| !node.record.state.is_gone());
-        let wanted = wanted_regions(Some(name), &account_id, replication, present);
+        let wanted = wanted_regions(Some(name), &account_id, Some(&replication), present);
         Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
@@ -186,7 +171,7 @@ impl Applier<'_, '_> {
         digest: &Digest,
         backfill: Option<u64>,
     ) -> Result<Option<Manifest>, StoreError> {
-        if self.tables().replication(name, digest, &region.name)?.is_some() {
+        if self.tables().valid_replication(name, digest, &region.name)?.is_some() {
             return Ok(None);
         }
         let Some(image) = self.tables().image(name, digest)? else { return Ok(None) };
@@ -268,237 +253,6 @@ impl Applier<'_, '_> {
         for (region, record) in self.tables().replications(name, digest)? {
             self.put_replication(name, digest, &region, None)?;
             self.leave_backfill(&record)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn record_replication(&mut self, reports: Vec<ReplicationReport>) -> Result<Outcome, OpError> {
-        check_batch_size("images", reports.len(), MAX_REPLICATIONS)?;
-        for report in reports {
-            self.record_report(report)?;
-        }
-        Ok(Outcome::Done)
-    }
-
-    /// Returns the replication record that a report refers to, if it is still waiting. Returns `None` for an outdated
-    /// report: the image was deleted or pushed again.
-    fn waiting_record(
-        &self,
-        region: &str,
-        image: &WaitingImage,
-        incarnation: u64,
-    ) -> Result<Option<ReplicationRecord>, StoreError> {
-        let WaitingImage { wanted_at, repository, digest } = image;
-        if self.tables().repository(repository)?.is_none_or(|stored| stored.incarnation != incarnation) {
-            return Ok(None);
-        }
-        let stored = self.tables().replication(repository, digest, region)?;
-        Ok(stored.filter(|stored| stored.wanted_at == *wanted_at && stored.is_waiting()))
-    }
-
-    fn record_report(&mut self, report: ReplicationReport) -> Result<(), StoreError> {
-        let ReplicationReport { region, image, incarnation, outcome } = report;
-        let Some(stored) = self.waiting_record(&region, &image, incarnation)? else { return Ok(()) };
-        let WaitingImage { repository: name, digest, .. } = image;
-        let state = match outcome {
-            ReplicationOutcome::Unwanted => return self.drop_unwanted(&name, &digest, &region, &stored),
-            ReplicationOutcome::Complete => ReplicationState::Complete,
-            ReplicationOutcome::Failed(why) => ReplicationState::Failed(why),
-            ReplicationOutcome::NotYet => stored.state,
-        };
-        let attempts = stored.attempts.saturating_add(1);
-        let limit = if outcome == ReplicationOutcome::NotYet { MAX_UNREACHABLE_RETRY_DELAY } else { MAX_RETRY_DELAY };
-        let wait = INITIAL_RETRY_DELAY.saturating_mul(1 << stored.attempts.min(10)).min(limit);
-        let mut record = ReplicationRecord { state, attempts, retry_at: self.meta.time.plus(wait), ..stored };
-        let (is_settled, failure) = match state {
-            ReplicationState::Waiting => (false, None),
-            ReplicationState::Complete => (true, None),
-            ReplicationState::Failed(why) => (attempts >= MAX_BACKFILL_ATTEMPTS, Some(why)),
-        };
-        if is_settled && let Some(number) = record.backfill.take() {
-            self.count_in_backfill(number, &name, &digest, failure)?;
-        }
-        if state == ReplicationState::Complete {
-            self.add_home_if_pushed(&name, &digest, &region)?;
-        }
-        self.put_replication(&name, &digest, &region, Some(&record))?;
-        if state == stored.state {
-            return Ok(());
-        }
-        let tag = self.event_tag(&name, &digest)?;
-        self.emit(EventKind::Replication { repository: name, digest, tag, region, failure })
-    }
-
-    /// Returns the tag to show in a replication event.
-    ///
-    /// From level 6 on, adding a tag starts a replication, so this is the image's newest tag. At level 5 it is the
-    /// first tag in sort order.
-    fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
-        let tags = self.tables().tags_of(name, digest)?;
-        if !self.meta.replicates_new_tags() {
-            return Ok(tags.into_iter().next());
-        }
-        let mut newest = None;
-        for tag in tags {
-            newest = newest.max(self.tables().tag(name, &tag)?.map(|record| (record.version, tag)));
-        }
-        Ok(newest.map(|(_, tag)| tag))
-    }
-
-    /// Records that `region` must keep the blobs of a pushed image. Does nothing for other images.
-    ///
-    /// This runs when the image's replication completes. Usually the record was already made when the image was queued.
-    /// It is still missing if the region had no nodes at that time.
-    fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
-        match self.tables().image(name, digest)? {
-            Some(image) if image.provenance == Provenance::Pushed => {
-                let manifest = self.stored_manifest(&image)?;
-                self.add_home_region(name, &manifest, region)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn drop_unwanted(
-        &mut self,
-        name: &Name,
-        digest: &Digest,
-        region: &str,
-        stored: &ReplicationRecord,
-    ) -> Result<(), StoreError> {
-        let is_stopping = self.backfill_of(stored)?.is_some_and(|backfill| backfill.status == BackfillStatus::Stopping);
-        if !is_stopping && self.target_regions(name)?.iter().any(|wanted| wanted.name == region) {
-            return Ok(());
-        }
-        self.put_replication(name, digest, region, None)?;
-        self.leave_backfill(stored)
-    }
-
-    pub(super) fn start_backfill(&mut self, region: String) -> Result<Outcome, OpError> {
-        let known = self.tables().backfills()?;
-        let running: Vec<&Backfill> = known.iter().filter(|backfill| !backfill.is_finished()).collect();
-        if running.iter().any(|backfill| backfill.region == region) {
-            return Err(Refusal::BackfillRuns(region).into());
-        }
-        for (count, limit, what) in [
-            (running.len(), MAX_RUNNING_BACKFILLS, "replication backfills at once"),
-            (known.len(), MAX_STORED_BACKFILLS, "replication backfills within 90 days"),
-        ] {
-            if count >= limit {
-                return Err(Refusal::Limit { what: what.into(), limit: limit as u64 }.into());
-            }
-        }
-        self.meta.last_incarnation += 1;
-        let backfill = Backfill {
-            number: self.meta.last_incarnation,
-            region,
-            status: BackfillStatus::Preparing,
-            started_at: self.meta.time,
-            ended_at: None,
-            position: None,
-            total: 0,
-            completed: 0,
-            failed: 0,
-            failures: [].into(),
-        };
-        Ok(Outcome::Backfill(Box::new(self.put_backfill(backfill)?)))
-    }
-
-    /// Stops a backfill. Images that are already replicated stay in the region. The remaining ones are removed from the
-    /// queue later, by the nodes that process it.
-    pub(super) fn stop_backfill(&mut self, number: u64) -> Result<Outcome, OpError> {
-        let Some(stored) = self.tables().backfill(number)? else { return Err(Refusal::NoBackfill.into()) };
-        if stored.is_finished() {
-            return Err(Refusal::BackfillOver.into());
-        }
-        let stopping = Backfill { status: BackfillStatus::Stopping, ..stored };
-        Ok(Outcome::Backfill(Box::new(self.put_backfill(stopping)?)))
-    }
-
-    /// Queues a page of images for a backfill, which is a job that replicates existing images. Images that are already
-    /// replicated or queued are skipped, and are not added to the job's total.
-    pub(super) fn extend_backfill(&mut self, page: BackfillPage) -> Result<Outcome, OpError> {
-        check_batch_size("images", page.images.len(), MAX_REPLICATIONS)?;
-        let stored = self.tables().backfill(page.number)?;
-        let Some(mut backfill) = stored.filter(|stored| stored.status == BackfillStatus::Preparing) else {
-            return Ok(Outcome::Done);
-        };
-        let has_nodes = has_storage_nodes(&backfill.region, &self.tables().cluster_nodes()?);
-        let region = TargetRegion { name: backfill.region.clone(), has_nodes };
-        for (name, digest) in page.images {
-            if self.enqueue_if_new(&region, &name, &digest, Some(backfill.number))?.is_some() {
-                backfill.total = backfill.total.saturating_add(1);
-            }
-        }
-        if page.position.is_none() {
-            backfill.status = BackfillStatus::InProgress;
-        }
-        backfill.position = page.position;
-        self.put_backfill(backfill)?;
-        Ok(Outcome::Done)
-    }
-
-    /// Stores and returns a backfill, which is a job that replicates existing images. If the job has no images left, it
-    /// is first marked as finished.
-    fn put_backfill(&mut self, mut backfill: Backfill) -> Result<Backfill, StoreError> {
-        if let Some(end) = backfill.final_status() {
-            backfill.status = end;
-            backfill.ended_at = Some(self.meta.time);
-        }
-        self.put(BACKFILLS, number_key(backfill.number), &backfill)?;
-        Ok(backfill)
-    }
-
-    fn backfill_of(&self, record: &ReplicationRecord) -> Result<Option<Backfill>, StoreError> {
-        match record.backfill {
-            Some(number) => self.tables().backfill(number),
-            None => Ok(None),
-        }
-    }
-
-    fn count_in_backfill(
-        &mut self,
-        number: u64,
-        name: &Name,
-        digest: &Digest,
-        failure: Option<ReplicationFailure>,
-    ) -> Result<(), StoreError> {
-        let Some(mut backfill) = self.tables().backfill(number)? else { return Ok(()) };
-        match failure {
-            None => backfill.completed = backfill.completed.saturating_add(1),
-            Some(why) => {
-                backfill.failed = backfill.failed.saturating_add(1);
-                backfill.failures.insert(why);
-            }
-        }
-        let key = [number_key(number), digest_key(name, digest)].concat();
-        self.put(BACKFILL_RESULTS, key, &failure)?;
-        self.put_backfill(backfill).map(drop)
-    }
-
-    /// Stops a backfill from waiting for an image. A backfill is a job that replicates existing images.
-    ///
-    /// Call this when the image's replication `record` is deleted. If a backfill queued the image, its total is reduced
-    /// by one. Otherwise that backfill would never finish.
-    fn leave_backfill(&mut self, record: &ReplicationRecord) -> Result<(), StoreError> {
-        let Some(backfill) = self.backfill_of(record)? else { return Ok(()) };
-        let total = backfill.total.saturating_sub(1);
-        self.put_backfill(Backfill { total, ..backfill }).map(drop)
-    }
-
-    /// Deletes a backfill that finished long ago, with its results. A backfill is a job that replicates existing
-    /// images. One call deletes only a limited number of rows, so a large backfill takes several calls.
-    pub(super) fn expire_backfills(&mut self) -> Result<(), StoreError> {
-        let now = self.meta.time;
-        let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_RETENTION);
-        let Some(backfill) = self.tables().backfills()?.into_iter().find(is_old) else { return Ok(()) };
-        let prefix = number_key(backfill.number);
-        let results = self.tables().scan_prefix(BACKFILL_RESULTS, &prefix, None, MAX_RESULTS_DELETED_PER_TICK)?;
-        for (image, _) in &results {
-            self.remove(BACKFILL_RESULTS, [prefix.as_slice(), image].concat())?;
-        }
-        if results.len() < MAX_RESULTS_DELETED_PER_TICK {
-            self.remove(BACKFILLS, prefix)?;
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! Keeps deleted images for a while, so that they can be restored. This applies only to pushed images in replicated
-//! repositories. It is turned off if one of the repository's replication rules also replicates deletions.
+//! repositories. It is turned off if one of the repository's rules for regions also replicates deletions.
 //!
 //! To clients, such an image looks deleted like any other. Its record and tags are removed at once. Later the
 //! repository also stops serving its blobs.
@@ -15,7 +15,6 @@ use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal,
-    document::{DocumentId, DocumentType, Replication},
     event::{EventKind, ImageAction},
     image::Provenance,
 };
@@ -36,9 +35,7 @@ impl Applier<'_, '_> {
         // Only pushed images are kept. A cached image can be fetched from its upstream again.
         let pushed = self.tables().image(name, digest)?.filter(|image| image.provenance == Provenance::Pushed);
         let Some(image) = pushed else { return Ok(()) };
-        let replication = self.tables().document(&DocumentId::of::<Replication>(""))?;
-        let replication = replication.as_ref().and_then(|record| Replication::of(&record.document));
-        if !replication.is_some_and(|replication| replication.keeps_deleted(name)) {
+        if !self.tables().replication_rules()?.keeps_deleted(name, &self.tables().remote_destinations()?) {
             return Ok(());
         }
         let manifest = self.stored_manifest(&image)?;
@@ -64,6 +61,7 @@ impl Applier<'_, '_> {
         }
         self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
+        self.forget_arrival(name, digest)?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
         match self.tables().deleted_image_count(digest)?.saturating_sub(1) {
             0 => self.remove(DELETED_MANIFESTS, digest.key())?,
@@ -107,6 +105,9 @@ impl Applier<'_, '_> {
 
         for image in &images {
             self.restore_one(&name, image, tag.as_ref().filter(|_| *image == digest))?;
+        }
+        for image in &images {
+            self.send_restored(&name, image)?;
         }
         Ok(Outcome::Blobs(images))
     }

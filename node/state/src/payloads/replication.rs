@@ -1,9 +1,11 @@
-//! Records of the replication of images to other regions, and the progress reports that update them.
+//! Records of the replication of images to other regions and to remotes, and the reports that update them.
+//!
+//! For a remote, each `region` is its destination's queue name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::Timestamp;
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{ReplicationFailure, document::Replication};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +14,9 @@ use crate::ClusterNode;
 /// Maximum number of images in one replication operation. Each image has a repository name of up to 256 bytes, and all
 /// must fit into one log entry.
 pub const MAX_REPLICATIONS: usize = 128;
+
+/// Maximum number of deletions of images and tags that wait for one remote. Further ones are dropped, and counted.
+pub const MAX_REMOTE_DELETIONS: u64 = 50_000;
 
 /// The replication state of one image for one region. An image that predates the replication rule has no record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +133,26 @@ pub struct BackfillPage {
     pub images: Vec<(Name, Digest)>,
     /// The new [`Backfill::position`]; `None` if this is the last page.
     pub position: Option<(Name, Option<Digest>)>,
+}
+
+/// The deletion of an image or a tag that has yet to be made at a remote.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoteDeletion {
+    /// The deletion's id. Later deletions have higher numbers.
+    pub number: u64,
+    pub deleted_at: Timestamp,
+    pub repository: Name,
+    pub digest: Digest,
+    /// The tag to remove if it still has `digest` there, or `None` to delete the image.
+    pub tag: Option<Tag>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletionCounts {
+    pub waiting: u64,
+    /// Number of deletions that found the queue full, or that the remote would not make. The count ends when no rule
+    /// asks for deletions there.
+    pub dropped: u64,
 }
 
 impl ReplicationRecord {

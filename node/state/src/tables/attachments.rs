@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::image::named_by_tag;
+use flotilla_registry::{document::Destination, image::named_by_tag};
 
 use super::Tables;
 use crate::{
@@ -76,16 +76,20 @@ impl Tables<'_> {
         image: &Digest,
         region: &str,
     ) -> Result<Option<ReplicationState>, StoreError> {
-        let Some(mut state) = self.replication(repository, image, region)?.map(|own| own.state) else {
+        let Some(mut state) = self.valid_replication(repository, image, region)?.map(|own| own.state) else {
             return Ok(None);
         };
+        let route = Destination::from_queue_name(region).map(|to| self.route(&to, repository)).transpose()?.flatten();
+        // An attachment that came from another registry is not due at a remote, so the image does not wait for it.
+        let is_due = |digest: &Digest| -> Result<bool, StoreError> {
+            let starts_here = route.as_ref().map_or(Ok(true), |route| self.starts_here(route, repository, digest))?;
+            Ok(starts_here && self.is_unqueued(repository, digest, region)?)
+        };
         for (digest, is_attachment) in self.dependents(repository, image)? {
-            state = match (state, self.replication(repository, &digest, region)?.map(|record| record.state)) {
+            state = match (state, self.valid_replication(repository, &digest, region)?.map(|record| record.state)) {
                 (ReplicationState::Failed(_), _) => break,
                 (_, Some(other)) if other != ReplicationState::Complete => other,
-                (_, None) if is_attachment && self.is_unqueued(repository, &digest, region)? => {
-                    ReplicationState::Waiting
-                }
+                (_, None) if is_attachment && is_due(&digest)? => ReplicationState::Waiting,
                 _ => state,
             };
         }
@@ -93,7 +97,7 @@ impl Tables<'_> {
     }
 
     pub(crate) fn is_unqueued(&self, repository: &Name, image: &Digest, region: &str) -> Result<bool, StoreError> {
-        Ok(self.replication(repository, image, region)?.is_none()
+        Ok(self.valid_replication(repository, image, region)?.is_none()
             && !self.archive(repository, image)?.is_some_and(|record| record.archived))
     }
 }

@@ -3,7 +3,7 @@ use flotilla_base::{
     store::{Row, StoreError},
 };
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::ReplicationFailure;
+use flotilla_registry::{ReplicationFailure, document::Destination};
 
 use super::Tables;
 use crate::{
@@ -38,6 +38,11 @@ impl Tables<'_> {
 
     /// Returns the regions whose replication queues are not empty.
     pub fn waiting_regions(&self) -> Result<Vec<String>, StoreError> {
+        Ok(self.waiting_queues()?.into_iter().filter(|name| Destination::from_queue_name(name).is_none()).collect())
+    }
+
+    /// Returns the names of the replication queues that are not empty, of regions and of remotes.
+    pub fn waiting_queues(&self) -> Result<Vec<String>, StoreError> {
         let mut regions: Vec<String> = Vec::new();
         loop {
             // Skip past all rows of the last region found.

@@ -4,14 +4,16 @@ use flotilla_base::{NodeId, Timestamp};
 use flotilla_registry::{
     Glob, Member, NodeRecord, NodeState, ReplicationFailure,
     cache_rule::CacheRule,
+    document::Replication,
     image::ImageId,
     repository::{Mutability, RepositorySettings},
 };
 use proptest::prelude::*;
 
+use super::remotes::{HOST, remote, replica, rule_for_remote, to};
 use crate::{
-    ImportImage, JoinToken, Op, PushBlob, ReplicationOutcome, ReplicationReport, TagUpdate, UsageReport, WaitingImage,
-    tests::support::*,
+    Arrival, ImportImage, JoinToken, Op, PushBlob, ReplicationOutcome, ReplicationReport, TagUpdate, UsageReport,
+    WaitingImage, tests::support::*,
 };
 
 pub(super) const REPOSITORIES: [&str; 3] = ["hub/a", "hub/a/b", "quay/c"];
@@ -133,6 +135,26 @@ pub(super) enum Action {
         repository: usize,
         image: usize,
         outcome: usize,
+        is_remote: bool,
+    },
+    Receive {
+        repository: usize,
+        tag: Option<usize>,
+        image: usize,
+        is_replica: bool,
+    },
+    /// Adds or removes the remote.
+    Remote {
+        exists: bool,
+    },
+    /// Replaces the rule for the remote.
+    RemoteRule {
+        filters_tags: bool,
+        deletes: bool,
+    },
+    /// Reports on the oldest deletion that waits for the remote.
+    FinishDeletion {
+        is_done: bool,
     },
     /// Sends an earlier command again.
     Repeat {
@@ -169,6 +191,7 @@ pub(super) fn any_action() -> impl Strategy<Value = Action> {
             .prop_map(|(repository, tag, image, version)| Action::Use { repository, tag, image, version }),
         1 => Just(Action::Tick),
         8 => push_action(),
+        5 => remote_action(),
         10 => cluster_action(),
         2 => any::<prop::sample::Index>().prop_map(|index| Action::Repeat { earlier: index.index(1_000) }),
     ]
@@ -185,8 +208,19 @@ fn push_action() -> impl Strategy<Value = Action> {
             .prop_map(|(repository, image, archived)| Action::Archive { repository, image, archived }),
         3 => (repository(), image(), prop::option::weighted(0.3, 0..2usize))
             .prop_map(|(repository, image, tag)| Action::Restore { repository, image, tag }),
-        3 => (repository(), image(), 0usize..4)
-            .prop_map(|(repository, image, outcome)| Action::Report { repository, image, outcome }),
+        3 => (repository(), image(), 0usize..4, any::<bool>())
+            .prop_map(|(repository, image, outcome, is_remote)| Action::Report { repository, image, outcome, is_remote }),
+    ]
+}
+
+fn remote_action() -> impl Strategy<Value = Action> {
+    prop_oneof![
+        4 => (0..3usize, prop::option::of(0..2usize), 0..images().len(), any::<bool>())
+            .prop_map(|(repository, tag, image, is_replica)| Action::Receive { repository, tag, image, is_replica }),
+        1 => prop::bool::weighted(0.6).prop_map(|exists| Action::Remote { exists }),
+        1 => (any::<bool>(), prop::bool::weighted(0.8))
+            .prop_map(|(filters_tags, deletes)| Action::RemoteRule { filters_tags, deletes }),
+        1 => any::<bool>().prop_map(|is_done| Action::FinishDeletion { is_done }),
     ]
 }
 
@@ -331,9 +365,24 @@ pub(super) fn ops(world: &World, action: &Action) -> Vec<Op> {
             let (digest, tag) = (images()[*image].digest, tag.map(|n| self::tag(TAGS[n])));
             vec![Op::RestoreImage { repository: repo(*repository), digest, tag }]
         }
-        Action::Report { repository, image, outcome } => {
+        Action::Receive { repository, tag, image, is_replica } => {
+            let push = world.push_image(REPOSITORIES[*repository], tag.map(|n| TAGS[n]), &images()[*image]);
+            let migrated = Arrival::Migrated { host: HOST.into(), pushed_at: Some(START), last_pulled_at: None };
+            let arrival = if *is_replica { replica() } else { migrated };
+            vec![Op::ReceiveImage { push: Box::new(push), arrival: Box::new(arrival) }]
+        }
+        Action::Remote { exists: true } => vec![world.storing(remote(HOST).into())],
+        Action::Remote { exists: false } => vec![world.removing_remote()],
+        Action::RemoteRule { filters_tags, deletes } => vec![world.storing(rules(*filters_tags, *deletes).into())],
+        Action::FinishDeletion { is_done } => {
+            let oldest = world.tables().remote_deletions(&to(), None, 1).unwrap();
+            let (done, given_up) = oldest.iter().map(|deletion| deletion.number).partition(|_| *is_done);
+            vec![Op::FinishRemoteDeletions { destination: to(), done, given_up }]
+        }
+        Action::Report { repository, image, outcome, is_remote } => {
+            let region = if *is_remote { to().queue_name() } else { FAR.to_owned() };
             let (repository, digest) = (repo(*repository), images()[*image].digest);
-            let stored = world.tables().replication(&repository, &digest, FAR).unwrap();
+            let stored = world.tables().replication(&repository, &digest, &region).unwrap();
             let incarnation = world.tables().repository(&repository).unwrap().map_or(0, |stored| stored.incarnation);
             let outcome = match outcome {
                 0 => ReplicationOutcome::Complete,
@@ -343,10 +392,21 @@ pub(super) fn ops(world: &World, action: &Action) -> Vec<Op> {
             };
             let wanted_at = stored.map_or(START, |stored| stored.wanted_at);
             let image = WaitingImage { wanted_at, repository, digest };
-            vec![Op::RecordReplication(vec![ReplicationReport { region: FAR.into(), image, incarnation, outcome }])]
+            vec![Op::RecordReplication(vec![ReplicationReport { region, image, incarnation, outcome }])]
         }
         Action::Repeat { .. } => Vec::new(),
     }
+}
+
+/// Returns a rule for two regions, and one for the remote.
+fn rules(filters_tags: bool, deletes: bool) -> Replication {
+    let for_remote = rule_for_remote(if filters_tags { &["hub", "tag:v*"] } else { &["hub"] }, deletes);
+    Replication { rules: vec![rule_for_regions("hub", &["local", FAR]), for_remote] }
+}
+
+/// Returns the operations that add the remote and let deletions follow. [`first_ops`] also serve older levels.
+pub(super) fn remote_ops(world: &World) -> [Op; 2] {
+    [world.storing(remote(HOST).into()), world.storing(rules(false, true).into())]
 }
 
 pub(super) fn first_ops() -> [Op; 6] {
@@ -360,6 +420,6 @@ pub(super) fn first_ops() -> [Op; 6] {
         Op::PutAuthority(Box::new(authority(1))),
         token(1, 100),
         token(2, 2),
-        replicate(0, "hub", &["local", FAR]),
+        Op::PutDocument { expect_revision: 0, document: Box::new(rules(false, false).into()) },
     ]
 }

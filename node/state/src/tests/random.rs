@@ -7,7 +7,7 @@ use flotilla_base::{ByteLen, LogIndex, NodeId, OpId, Timestamp, codec, store::In
 use proptest::prelude::*;
 
 use super::{
-    actions::{Action, TAGS, any_action, first_ops, images, ops},
+    actions::{Action, TAGS, any_action, first_ops, images, ops, remote_ops},
     recount,
 };
 use crate::{
@@ -55,6 +55,10 @@ fn apply_actions(actions: &[(Action, u64)]) -> (World, History) {
         history.push((world.last.clone().unwrap(), command, world.now, reply));
     };
     for op in first_ops() {
+        let command = world.command(op);
+        step(&mut world, &mut history, command);
+    }
+    for op in remote_ops(&world) {
         let command = world.command(op);
         step(&mut world, &mut history, command);
     }

@@ -11,7 +11,7 @@ use flotilla_registry::{
 
 use crate::{
     Cluster, DeletedImage, KeyShare, LinkRecord, ReplicationRecord, ScanRecord, StateHash, TagRecord, WaitingImage,
-    format::*, meta::Counters, tests::support::Replica,
+    format::*, meta::Counters, tables::remotes::deleted_reference_key, tests::support::Replica,
 };
 
 /// Checks all derived data of the replica.
@@ -107,6 +107,8 @@ pub(crate) fn check(replica: &Replica) {
         RETAINED_LAYERS,
         REPOSITORY_USAGE,
         IMAGE_GRADES,
+        ARRIVALS,
+        MIGRATED,
     ];
     for table in tables_of_names {
         for (key, _) in replica.rows(table) {
@@ -130,6 +132,7 @@ pub(crate) fn check(replica: &Replica) {
         assert!(replica.rows(IMAGES).iter().any(|(image, _)| *image == key), "an archive record has no image");
     }
     check_replication(replica);
+    check_remote_deletions(replica);
     check_key_shares(replica);
     super::usage_recount::check(replica);
     let events = tables.event_range().unwrap();
@@ -275,6 +278,30 @@ fn check_replication(replica: &Replica) {
     }
     let waiting: BTreeSet<Vec<u8>> = replica.rows(REPLICATION_QUEUE).into_iter().map(|(key, _)| key.to_vec()).collect();
     assert_eq!(waiting, queue);
+}
+
+/// Checks the index and the counts of the waiting deletions, and that none of them would undo a push.
+fn check_remote_deletions(replica: &Replica) {
+    let (tables, mut numbers) = (replica.tables(), BTreeMap::new());
+    for to in tables.deleting_destinations().unwrap() {
+        let waiting = tables.remote_deletions(&to, None, 1_000).unwrap();
+        assert_eq!(tables.remote_deletion_counts(&to).unwrap().waiting, waiting.len() as u64);
+        for deletion in waiting {
+            let (name, digest) = (&deletion.repository, &deletion.digest);
+            let is_back = match &deletion.tag {
+                Some(tag) => tables.tags_of(name, digest).unwrap().contains(tag),
+                None => tables.image(name, digest).unwrap().is_some(),
+            };
+            assert!(!is_back, "{deletion:?} would undo a push");
+            let route = tables.route(&to, name).unwrap();
+            assert!(route.is_some_and(|route| route.deleted.is_some()), "no rule asks for {deletion:?}");
+            numbers.insert(deleted_reference_key(&to, name, digest, deletion.tag.as_ref()), deletion.number);
+        }
+    }
+    assert_eq!(numbers.len(), replica.rows(REMOTE_DELETIONS).len());
+    let stored = replica.rows(REMOTE_DELETION_NUMBERS).into_iter();
+    let stored = stored.map(|(key, row)| (key.to_vec(), decode_row::<u64>(REMOTE_DELETION_NUMBERS, &row).unwrap()));
+    assert_eq!(stored.collect::<BTreeMap<_, _>>(), numbers);
 }
 
 /// Checks that the ring matches the node records, and that no two members share a name or a key pair.

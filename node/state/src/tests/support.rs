@@ -215,13 +215,17 @@ impl World {
 
 /// Returns an operation that replicates the repositories starting with `prefix` to `regions`.
 pub(crate) fn replicate(expect_revision: u64, prefix: &str, regions: &[&str]) -> Op {
+    let rules = vec![rule_for_regions(prefix, regions)];
+    Op::PutDocument { expect_revision, document: Box::new(Replication { rules }.into()) }
+}
+
+pub(crate) fn rule_for_regions(prefix: &str, regions: &[&str]) -> ReplicationRule {
     let to = |region: &&str| Destination { region: (*region).to_owned(), account_id: "000000000000".into() };
-    let rule = ReplicationRule {
+    ReplicationRule {
         destinations: regions.iter().map(to).collect(),
         prefixes: vec![prefix.into()],
         delete_replication: None,
-    };
-    Op::PutDocument { expect_revision, document: Box::new(Replication { rules: vec![rule] }.into()) }
+    }
 }
 
 /// A manifest with its digest.

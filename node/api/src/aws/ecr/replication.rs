@@ -5,7 +5,7 @@ mod backfills;
 use flotilla_aws::{ecr::*, validate::InvalidParameter};
 use flotilla_registry::{
     ReplicationFailure,
-    document::{self, Destination, Replication},
+    document::{self, Destination, Replication, ReplicationFilter},
 };
 use flotilla_service::ImageReplication;
 use flotilla_state::ReplicationState;
@@ -37,7 +37,7 @@ async fn put(
         return Err(InvalidParameter::new("replicationConfiguration", why).into());
     }
     let replication = Replication { rules: configuration.rules.iter().map(rule).collect() };
-    call.services().configuration.put(call.permit, replication).await?;
+    call.services().replications.put_rules(call.permit, replication).await?;
     Ok(PutReplicationConfigurationOutput { replication_configuration: configuration })
 }
 
@@ -52,23 +52,35 @@ async fn describe(call: Call<'_>, _: NoInput) -> Result<DescribeRegistryOutput, 
 }
 
 fn rule(rule: &ReplicationRule) -> document::ReplicationRule {
-    let to =
-        |to: &ReplicationDestination| Destination { region: to.region.clone(), account_id: to.registry_id.clone() };
+    let filter = |filter: &RepositoryFilter| match filter.filter_type.as_str() {
+        TAG_MATCH => ReplicationFilter::Tag(&filter.filter).stored(),
+        _ => ReplicationFilter::Prefix(&filter.filter).stored(),
+    };
     document::ReplicationRule {
-        destinations: rule.destinations.iter().map(to).collect(),
-        prefixes: rule.repository_filters.iter().flatten().map(|filter| filter.filter.clone()).collect(),
+        destinations: rule.destinations.iter().map(stored_destination).collect(),
+        prefixes: rule.repository_filters.iter().flatten().map(filter).collect(),
         delete_replication: rule.delete_replication.as_ref().map(|deletion| deletion.enabled),
     }
 }
 
 fn rule_shape(rule: &document::ReplicationRule) -> ReplicationRule {
-    let filter = |prefix: &String| RepositoryFilter { filter: prefix.clone(), filter_type: "PREFIX_MATCH".to_owned() };
-    let filters: Vec<_> = rule.prefixes.iter().map(filter).collect();
+    let filter = |filter: ReplicationFilter<'_>| {
+        let (filter, filter_type) = match filter {
+            ReplicationFilter::Prefix(prefix) => (prefix, "PREFIX_MATCH"),
+            ReplicationFilter::Tag(pattern) => (pattern, TAG_MATCH),
+        };
+        RepositoryFilter { filter: filter.to_owned(), filter_type: filter_type.to_owned() }
+    };
+    let filters: Vec<_> = rule.filters().map(filter).collect();
     ReplicationRule {
         destinations: rule.destinations.iter().map(destination).collect(),
         repository_filters: (!filters.is_empty()).then_some(filters),
         delete_replication: rule.delete_replication.map(|enabled| DeleteReplication { enabled }),
     }
+}
+
+fn stored_destination(to: &ReplicationDestination) -> Destination {
+    Destination { region: to.region.clone(), account_id: to.registry_id.clone() }
 }
 
 fn destination(to: &Destination) -> ReplicationDestination {

@@ -1,10 +1,11 @@
 use flotilla_aws::{ecr::*, validate::InvalidParameter};
 use flotilla_base::RequestId;
 use flotilla_oci::{Digest, Name};
+use flotilla_registry::document::Destination;
 use flotilla_service::BackfillResult;
 use flotilla_state::{Backfill, BackfillStatus};
 
-use super::{Call, Failure, code};
+use super::{Call, Failure, code, stored_destination};
 use crate::aws::page::{Page, invalid_token};
 
 /// Default number of backfills per page, the same as in AWS.
@@ -15,11 +16,8 @@ pub(super) async fn start(
     input: StartReplicationBackfillInput,
 ) -> Result<ReplicationBackfillOutput, Failure> {
     let account = call.registry(input.registry_id.as_deref())?;
-    let destination = input.destination.unwrap_or_default();
-    if destination.registry_id != account {
-        return Err(InvalidParameter::new("destination", "must be a region of this registry").into());
-    }
-    let started = call.services().replications.start_backfill(call.permit, destination.region).await?;
+    let destination = stored_destination(&input.destination.unwrap_or_default());
+    let started = call.services().replications.start_backfill(call.permit, destination).await?;
     Ok(output(account, &started))
 }
 
@@ -101,7 +99,10 @@ fn position(key: &str) -> Result<(Name, Digest), InvalidParameter> {
 }
 
 fn destination(account: &str, backfill: &Backfill) -> ReplicationDestination {
-    ReplicationDestination { region: backfill.region.clone(), registry_id: account.to_owned() }
+    match Destination::from_queue_name(&backfill.region) {
+        Some(remote) => super::destination(&remote),
+        None => ReplicationDestination { region: backfill.region.clone(), registry_id: account.to_owned() },
+    }
 }
 
 fn status(backfill: &Backfill) -> String {
