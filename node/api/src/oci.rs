@@ -9,6 +9,7 @@ mod lists;
 mod lookup;
 mod manifests;
 mod pushes;
+mod replicas;
 mod reply;
 mod sign_in;
 mod uploads;
@@ -103,6 +104,13 @@ async fn route(
         return Err(error);
     }
     let caller = Caller { session_policy, ..context.caller(identity) };
+    let sender = match replicas::sender(app, &caller, &head.headers) {
+        Ok(sender) => sender,
+        Err(error) => {
+            Box::pin(discard(body)).await;
+            return Err(error);
+        }
+    };
     let namespace = namespace(app, context)?;
     match &endpoint {
         Endpoint::Ping | Endpoint::Token => Ok(json(&serde_json::json!({}))),
@@ -111,7 +119,7 @@ async fn route(
                 let text = "a mirror accepts no pushes: push under a name of this registry";
                 return Err(OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, text));
             }
-            let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head: &head };
+            let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head: &head, sender };
             Box::pin(push.serve(endpoint, body)).await
         }
         Endpoint::Catalog if namespace != Namespace::Own => {

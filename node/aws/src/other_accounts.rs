@@ -1,5 +1,5 @@
 //! Finds the accounts that a policy names. A cluster is one account, so a policy that was copied from AWS is valid but
-//! often matches nobody. The console and the client commands warn of that.
+//! often matches nobody. The console and the client commands warn of that, except for accounts that replicate here.
 
 use std::{collections::BTreeSet, slice};
 
@@ -21,17 +21,38 @@ pub fn warning(policy: &str, own: &str) -> Option<String> {
     };
     Some(format!(
         "The policy names {others}, but all callers and resources here belong to {own} (`cluster.account_id`). A name \
-         in another account matches nothing, so it allows, denies and exempts nothing. Write {own} instead."
+         in another account matches nothing but that account's replication, which the registry policy allows with \
+         `ecr:ReplicateImage`. For all other access, write {own} instead."
     ))
 }
 
-/// Returns the accounts in the principals, resources and conditions of `policy`. Invalid JSON has none.
+/// Returns the accounts in the principals, resources and conditions of `policy`. Invalid JSON has none. An account
+/// that may replicate here is left out, unless a resource names it.
 pub fn named(policy: &str) -> BTreeSet<String> {
     let policy: Value = serde_json::from_str(policy).unwrap_or_default();
-    let names = items(&policy["Statement"]).iter().flat_map(|statement| {
-        principals(statement).into_iter().chain(resources(statement)).chain(compared_values(statement))
-    });
-    names.filter_map(account_of).collect()
+    let statements = items(&policy["Statement"]);
+    let callers = |statement| principals(statement).into_iter().chain(compared_values(statement));
+    let senders = statements.iter().filter(|it| is_about_replication(it)).flat_map(callers);
+    let senders: BTreeSet<String> = senders.filter(|name| is_whole_account(name)).filter_map(account_of).collect();
+    let is_sender = |name: &Value| is_whole_account(name) && account_of(name).is_some_and(|id| senders.contains(&id));
+    let others = statements.iter().flat_map(callers).filter(|name| !is_sender(name));
+    others.chain(statements.iter().flat_map(resources)).filter_map(account_of).collect()
+}
+
+/// Returns whether a statement lists `ecr:ReplicateImage` and has the form of a registry policy's. A repository policy
+/// has no resources, and an identity policy no principals.
+fn is_about_replication(statement: &Value) -> bool {
+    let has = |element: &str| !statement[element].is_null() || !statement[format!("Not{element}")].is_null();
+    has("Principal") && has("Resource") && lists_action(statement, "ecr:ReplicateImage")
+}
+
+fn lists_action(statement: &Value, wanted: &str) -> bool {
+    items(&statement["Action"]).iter().any(|action| action.as_str().is_some_and(|it| it.eq_ignore_ascii_case(wanted)))
+}
+
+/// Returns whether `name` is an account's id or its root. A key for another account never stands for a user or role.
+fn is_whole_account(name: &Value) -> bool {
+    name.as_str().is_none_or(|text| is_account(text) || text.ends_with(":root"))
 }
 
 fn principals(statement: &Value) -> Vec<&Value> {
@@ -41,8 +62,7 @@ fn principals(statement: &Value) -> Vec<&Value> {
 
 /// Returns a statement's resources, except for those that can be at AWS: KMS keys, and the roles of cache rules.
 fn resources(statement: &Value) -> Vec<&Value> {
-    let passes_roles = |action: &Value| action.as_str().is_some_and(|it| it.eq_ignore_ascii_case("iam:PassRole"));
-    let passes_roles = items(&statement["Action"]).iter().any(passes_roles);
+    let passes_roles = lists_action(statement, "iam:PassRole");
     let is_at_aws = |arn: Arn<'_>| arn.service == "kms" || (passes_roles && arn.service == "iam");
     let all = [&statement["Resource"], &statement["NotResource"]].into_iter().flat_map(items);
     all.filter(|resource| !resource.as_str().and_then(Arn::parse).is_some_and(is_at_aws)).collect()
@@ -118,6 +138,22 @@ mod tests {
             assert_eq!(warning_for(&statement), None, "{statement}");
         }
         assert_eq!([warning("", OWN), warning("[1]", OWN)], [None, None]);
+    }
+
+    #[test]
+    fn an_account_that_replicates_here_gets_no_warning() {
+        let root = format!("arn:aws:iam::{OTHER}:root");
+        let grant = |principal: &str, action: &str, resource: Value| json!({"Principal": {"AWS": principal}, "Action": [action], "Resource": resource});
+        let both = [grant(&root, "ecr:ReplicateImage", json!("*")), grant(OTHER, "ecr:BatchDeleteImage", json!("*"))];
+        assert_eq!(warning(&json!({"Statement": both}).to_string(), OWN), None);
+        for statement in [
+            grant(&root, "ecr:BatchGetImage", json!("*")),
+            grant(&root, "ecr:ReplicateImage", Value::Null),
+            grant(&root, "ecr:ReplicateImage", json!(format!("arn:aws:ecr:*:{OTHER}:repository/*"))),
+            grant(&format!("arn:aws:iam::{OTHER}:role/ci"), "ecr:ReplicateImage", json!("*")),
+        ] {
+            assert!(warning_for(&statement).is_some(), "{statement}");
+        }
     }
 
     #[test]

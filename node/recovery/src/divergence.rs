@@ -366,7 +366,9 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
             });
         };
         match &command.op {
-            Op::PushImage(push) => add_change(subject_of(&command.op), Some(&push.digest), Some(PushedImage::of(push))),
+            Op::PushImage(push) | Op::ReceiveImage { push, .. } => {
+                add_change(subject_of(&command.op), Some(&push.digest), Some(PushedImage::of(push)));
+            }
             Op::DeleteImages { repository, images } => {
                 for image in images {
                     add_change(resource_name(repository, image.tag.as_ref()), image.digest.as_ref(), None);

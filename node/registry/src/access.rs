@@ -32,6 +32,13 @@ impl PrincipalArn {
         self.resource_of(account_id) == Some("root")
     }
 
+    /// Returns the account's id if this is the root of another account than `own`. Such a principal replicates images
+    /// into this registry.
+    pub fn other_account(&self, own: &str) -> Option<&str> {
+        let account = self.0.strip_suffix(":root")?.strip_prefix("arn:aws:iam::")?;
+        (account != own && account.len() == 12 && account.bytes().all(|c| c.is_ascii_digit())).then_some(account)
+    }
+
     /// Returns the user name if this is the ARN of a user of this account.
     pub fn user_of(&self, account_id: &str) -> Option<&str> {
         self.resource_of(account_id)?.strip_prefix("user/").filter(|name| !name.is_empty())
@@ -138,6 +145,11 @@ mod tests {
         for other in ["root", "anonymous", "system", "arn:aws:iam::012:user/", "arn:aws:iam::012:role/root", ""] {
             let other = PrincipalArn(other.into());
             assert!(!other.is_root("012") && other.user_of("012").is_none(), "{other}");
+        }
+        let (own, other) = ("000000000000", "111111111111");
+        assert_eq!(PrincipalArn::root(other).other_account(own), Some(other));
+        for principal in [PrincipalArn::root(own), PrincipalArn::user(other, "a:root"), PrincipalArn::system()] {
+            assert_eq!(principal.other_account(own), None, "{principal}");
         }
         let session = PrincipalArn("arn:aws:sts::012:assumed-role/dev/alice".into());
         assert_eq!((session.session_of("012"), session.session_of("01")), (Some(("dev", "alice")), None));

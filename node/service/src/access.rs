@@ -8,6 +8,7 @@ mod engine;
 mod forms;
 mod import;
 mod metrics;
+mod other_account;
 mod policy_cache;
 mod push;
 mod reach;
@@ -522,6 +523,7 @@ impl Access {
 
     /// Records a denial in the log and the audit log, and returns the error for the caller.
     fn denied(&self, caller: &Caller, action: Action, denial: &decision::Denial, on: &Resource) -> ServiceError {
+        let action = self.missing_action(caller, action, on);
         self.proposer.audit_denial(caller, action, on);
         let Caller { principal, request, .. } = caller;
         tracing::debug!(%principal, action = action.0, request_id = %request, %denial, "denied");

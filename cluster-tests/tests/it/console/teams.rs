@@ -1,9 +1,10 @@
 //! Tests over plain HTTP the pages for teams, robots and keys.
 
-use cluster_tests::{Client, Cluster, aws::Aws, cluster::Builder, http::Response};
+use cluster_tests::{Client, Cluster, aws::Aws, cluster::Builder, http::Response, wait_for};
 use serde_json::{Value, json};
 
 use super::sessions::{cookie, post, sign_in, values_after};
+use crate::support::common::WAIT_TIMEOUT;
 
 fn session(cluster: &Cluster, key: &Aws) -> Client {
     let node = cluster.node(0).client();
@@ -103,4 +104,21 @@ fn a_team_is_onboarded_and_its_robots_key_is_rotated() {
     assert!(works(&builder) && !works(&second));
     assert_eq!(open(&admin, "/console/identities/robots/delete?name=builder")(&[]).status, 303);
     assert!(!works(&builder));
+}
+
+#[test]
+fn another_accounts_key_is_never_shown_or_rotated_as_roots() {
+    let cluster = Builder::new(crate::FLOTILLA, 1).start();
+    cluster.node(0).run(&["key", "create", "--for-account", "111111111111"]);
+    let admin = session(&cluster, &cluster.aws(0));
+    let page = admin.get("/console/identities/keys").text();
+    assert!(page.contains("keys/create?account=111111111111") && page.contains("another account"), "{page}");
+    assert_eq!(admin.get("/console/identities/keys/create?account=--cluster").status, 400);
+
+    let key = shown_key(&cluster, &open(&admin, "/console/identities/keys/create?account=111111111111")(&[]));
+    assert!(works(&key) && key.try_ecr("CreateRepository", &json!({"repositoryName": "app"})).is_err());
+    wait_for("the denial's audit record", WAIT_TIMEOUT, || {
+        cluster.node(0).run(&["audit", "--denied"]).contains("account 111111111111")
+    });
+    assert!(admin.get("/console/audit").text().contains("account 111111111111"));
 }

@@ -84,15 +84,14 @@ async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<
     let Invocation { row, app, context, .. } = invocation;
     let is_form = matches!(payload, Payload::Query(_));
     // The `const` conditions keep the compiler from generating Query code for services that speak only JSON.
-    let (input, complete) = match payload {
+    let (input, checked) = match payload {
         Payload::Json(body) => json::decode_input::<O>(&body).map_err(|error| row.malformed(&error))?,
         Payload::Query(form) if const { query::is_spoken_by(O::SERVICE) } => {
-            (form.decode::<O::Input>().map_err(|error| row.malformed(&error))?, Ok(()))
+            form.decode_input::<O>().map_err(|error| row.malformed(&error))?
         }
         Payload::Query(_) => return Err(row.malformed(&"this service does not speak the Query protocol")),
     };
-    O::check(&input)?;
-    complete?;
+    checked?;
     let tags = &O::tags(&input);
     let permit = invocation.authorize(O::resource(&input)?, tags).await?;
     let stream = Mutex::new(None);
@@ -110,6 +109,7 @@ impl<'a> Invocation<'a> {
         let Self { row, app, context, caller } = self;
         let access = &app.services.access;
         Box::pin(async move {
+            access.check_other_account(caller, row.name, row.action).map_err(|error| self.service_error(&error))?;
             // Policies do not apply on the Unix socket, so that operators who locked themselves out can recover.
             let is_local = context.listener_kind == ListenerKind::Socket;
             if is_local || matches!(row.open_to, OpenTo::Signers | OpenTo::Unsigned) {

@@ -34,7 +34,8 @@ impl Handle for GetCallerIdentity {
     }
 
     async fn handle(call: Call<'_>, _: GetCallerIdentityInput) -> Result<GetCallerIdentityOutput, Failure> {
-        let account = call.app.account_id();
+        let other_account = call.services().access.other_account(call.permit.caller());
+        let account = other_account.map_or_else(|| call.app.account_id(), str::to_owned);
         let arn = call.permit.caller().principal.to_string();
         let principals = &call.services().principals;
         let user_id = match PrincipalArn::parse(&arn) {

@@ -32,6 +32,10 @@ pub(super) fn classify(
     if caller.principal.is_anonymous() {
         return None;
     }
+    // Another account cannot pull, so each of its reads prepares a push or a deletion.
+    if app.services.access.other_account(caller).is_some() {
+        return Some(if head.method == Method::HEAD { Lookup::Push } else { Lookup::Subject });
+    }
     let lookup = intention(scope, endpoint, head)?;
     if app.services.push.would_accept(caller, &target.repository) {
         return Some(lookup);

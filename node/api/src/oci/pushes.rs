@@ -3,7 +3,7 @@
 use flotilla_oci::{Digest, ErrorCode, MANIFEST_LIMIT, Name, Reference, Tag};
 use flotilla_registry::{access::Resource, mapping::Namespace};
 use flotilla_service::{Caller, NewManifest, Permit, Scope};
-use flotilla_state::ImageDeletion;
+use flotilla_state::{Arrival, ImageDeletion};
 use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
@@ -27,6 +27,8 @@ pub(super) struct WriteRequest<'a> {
     pub(super) caller: &'a Caller,
     pub(super) scope: &'a Scope,
     pub(super) head: &'a request::Parts,
+    /// The cluster whose replication sends the request, if it names itself.
+    pub(super) sender: Option<Arrival>,
 }
 
 impl WriteRequest<'_> {
@@ -96,7 +98,11 @@ impl WriteRequest<'_> {
             media_type: media_type.map(str::to_owned),
             bytes,
         };
-        let pushed = self.app.services.push.put_manifest(permit, name, new).await;
+        let push = &self.app.services.push;
+        let pushed = match self.sender.clone() {
+            Some(sender) => push.receive_manifest(permit, name, new, sender).await,
+            None => push.put_manifest(permit, name, new).await,
+        };
         let pushed = pushed.map_err(|error| self.service_error(&error))?;
         let mut response = Response::builder()
             .status(StatusCode::CREATED)
@@ -105,7 +111,7 @@ impl WriteRequest<'_> {
         if let Some(subject) = pushed.subject {
             response = response.header("OCI-Subject", subject.to_string());
         }
-        for tag in tags {
+        for tag in tags.iter().filter(|tag| !pushed.skipped_tags.contains(tag)) {
             response = response.header("OCI-Tag", tag.to_string());
         }
         Ok(reply::finish(response, Body::Empty))

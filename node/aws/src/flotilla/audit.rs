@@ -46,6 +46,8 @@ shapes! {
         /// One of `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY` and `LOST`.
         outcome: String,
         + principal: String,
+        + /// The principal's account, if it is another one than the cluster's.
+        other_account_id: String,
         + access_key_id: String,
         + action: String,
         + resource: String,

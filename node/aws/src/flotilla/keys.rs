@@ -32,6 +32,12 @@ operation!(
     Flotilla::CreateAccessKey(CreateAccessKeyInput) -> CreateAccessKeyOutput, check = check_create_key
 );
 operation!(
+    /// Creates an access key with which another account replicates into this registry. It is not a member of
+    /// `CreateAccessKey`, because an older node would ignore that and return a key for root.
+    Flotilla::CreateAccountKey(CreateAccountKeyInput) -> CreateAccessKeyOutput,
+    check = |input| matches("accountId", &input.account_id, 12..=12, |c| c.is_ascii_digit(), "[0-9]{12}")
+);
+operation!(
     Flotilla::ListAccessKeys(ListAccessKeysInput) -> ListAccessKeysOutput,
     check = |input| check_page(input.next_token.as_deref(), input.max_results)
 );
@@ -97,6 +103,10 @@ shapes! {
         expires_at: f64,
     }
 
+    CreateAccountKeyInput {
+        account_id: String,
+    }
+
     CreateAccessKeyOutput {
         access_key: NewAccessKey,
     }
@@ -116,9 +126,10 @@ shapes! {
         principal_arn: String,
         + /// The robot that owns the key, if it is a robot's.
         robot_name: String,
-        + /// The user that owns the key, if it is a user's. If this and `robot_name` are both absent, the key belongs
-        /// to root.
+        + /// The user that owns the key, if it is a user's. A key without any owner belongs to root.
         user_name: String,
+        + /// The other account that the key stands for, if any. `user_name` is then `account ID`.
+        account_id: String,
         enabled: bool,
         created_at: f64,
         + /// When the key was last used, to the minute; absent if no use was recorded.

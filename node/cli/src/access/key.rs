@@ -1,11 +1,14 @@
+mod account;
+
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use flotilla_aws::{
     flotilla::{
-        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, DeleteAccessKey, DeleteAccessKeyInput,
-        DeleteRobot, DeleteRobotInput, ListAccessKeys, ListAccessKeysInput, ListAccessKeysOutput, ListRobots,
-        ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput,
+        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateAccountKey,
+        CreateAccountKeyInput, DeleteAccessKey, DeleteAccessKeyInput, DeleteRobot, DeleteRobotInput, ListAccessKeys,
+        ListAccessKeysInput, ListAccessKeysOutput, ListRobots, ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey,
+        UpdateAccessKeyInput,
     },
     iam,
 };
@@ -24,9 +27,10 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyCommand {
-    /// Create an access key for a user, or for a new robot (an identity that may only pull, or also push)
+    /// Create an access key for a user, for a new robot (an identity that may only pull, or also push), or for another account
     #[command(after_long_help = "Examples:\n  \
         flotilla key create --user dev\n  \
+        flotilla key create --for-account 111111111111\n  \
         flotilla key create --pull-only --name ci\n  \
         flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n  \
         flotilla key create --push --name builder --prefix team --repositories 'docker-hub/*' --expires 90d\n\n\
@@ -35,8 +39,11 @@ pub enum KeyCommand {
         /// User who gets the key; a user can have two keys
         #[arg(long, value_name = "NAME", conflicts_with_all = ["robot", "name", "prefixes", "repositories", "expires"])]
         user: Option<String>,
+        /// Account whose cluster replicates into this one with the key, as far as the registry policy allows
+        #[arg(long, value_name = "ID", conflicts_with_all = ["user", "robot", "name", "prefixes", "repositories", "expires"])]
+        for_account: Option<String>,
         /// Create a robot, which is an identity that may only pull
-        #[arg(long, group = "robot", required_unless_present_any = ["user", "push"], requires = "name")]
+        #[arg(long, group = "robot", required_unless_present_any = ["user", "for_account", "push"], requires = "name")]
         pull_only: bool,
         /// Create a robot that may also push below its prefixes, but can neither delete nor change settings
         #[arg(long, group = "robot", requires = "name", requires = "prefixes")]
@@ -117,7 +124,8 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             let shown = output_secret(&mut key, file)?;
             Ok(session.report(&CreateAccessKeyOutput { access_key: key }, || shown))
         }
-        KeyCommand::Create { user: None, pull_only: _, push, name, prefixes, repositories, expires, write } => {
+        KeyCommand::Create { for_account: Some(id), write, .. } => account::create(id, write.as_deref(), session).await,
+        KeyCommand::Create { push, name, prefixes, repositories, expires, write, .. } => {
             let new = robot::NewRobot { name: name.unwrap_or_default(), push, prefixes, repositories, expires };
             robot::create(new, write.as_deref(), session).await
         }
@@ -162,9 +170,12 @@ async fn rotate(
     }
     let file = write.map(PrivateFile::create).transpose()?;
     let input = CreateAccessKeyInput { robot_name: old.robot_name, expires_at };
-    let made = match old.user_name {
-        Some(user) => create_user_key(session, user).await.map(|access_key| CreateAccessKeyOutput { access_key }),
-        None => session.call::<CreateAccessKey>(&input).await,
+    let made = match (old.account_id, old.user_name) {
+        (Some(account_id), _) => session.call::<CreateAccountKey>(&CreateAccountKeyInput { account_id }).await,
+        (None, Some(user)) => {
+            create_user_key(session, user).await.map(|access_key| CreateAccessKeyOutput { access_key })
+        }
+        (None, None) => session.call::<CreateAccessKey>(&input).await,
     };
     let mut made = match made {
         Ok(made) => made,
@@ -215,6 +226,7 @@ fn list(listed: &KeyListing, now: Timestamp) -> String {
             state.to_owned(),
             match robot {
                 Some(robot) => robot::rights(robot),
+                None if key.account_id.is_some() => "replicate, as the registry policy says".into(),
                 None if key.user_name.is_some() => "as its policies say".into(),
                 None => "everything".into(),
             },
@@ -317,6 +329,21 @@ mod tests {
                     D    ci     disabled  pull hub/*           -     0s   -\n\
                     E    dev    enabled   as its policies say  -     0s   0s ago\n";
         assert_eq!(report.text, text);
+    }
+
+    #[tokio::test]
+    async fn a_key_for_another_account_is_made_listed_and_rotated() {
+        let keys = r#"{"accessKeys": [{"accessKeyId": "AKIA0", "accountId": "111111111111",
+            "userName": "account 111111111111", "enabled": true}]}"#;
+        let made = r#"{"accessKey": {"accessKeyId": "AKIA1", "principalArn": "arn:aws:iam::111111111111:root"}}"#;
+        let node = FakeNode::start(&[(200, made), (200, keys), (200, made), (200, keys), (200, "{}")]).await;
+        let report = execute_line(&node, &["key", "create", "--for-account", "111111111111"]).await.unwrap();
+        assert!(report.notes[0].contains(r#"{"AWS":"arn:aws:iam::111111111111:root"}"#), "{:?}", report.notes);
+        execute_line(&node, &["key", "rotate", "AKIA0"]).await.unwrap();
+        let call = ("CreateAccountKey".to_owned(), r#"{"accountId":"111111111111"}"#.to_owned());
+        assert_eq!([&calls(&node)[0], &calls(&node)[2]], [&call, &call]);
+        let listed = execute_line(&node, &["key", "list"]).await.unwrap().text;
+        assert!(listed.contains("account 111111111111  enabled  replicate,"), "{listed}");
     }
 
     #[tokio::test]

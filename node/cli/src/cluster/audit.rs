@@ -97,8 +97,9 @@ fn text(records: &[AuditRecord]) -> String {
                 Some(count) => format!("{} x{count}", record.outcome),
                 None => record.outcome.clone(),
             };
-            // Drop the ARN's prefix, because the account is the same in all records.
+            // Drop the ARN's prefix, because the account is the cluster's unless the record names another.
             let principal = record.principal.as_deref().map(|arn| arn.rsplit(':').next().unwrap_or(arn).to_owned());
+            let principal = record.other_account_id.as_ref().map(|id| format!("account {id}")).or(principal);
             [
                 Timestamp((record.time * 1000.0) as u64).to_rfc3339(),
                 record.node_name.clone(),

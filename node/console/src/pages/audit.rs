@@ -46,10 +46,11 @@ fn row(record: &AuditRecord) -> [Html; 6] {
         "DENIED" | "WRONG_KEY" => Tone::Bad,
         _ => Tone::Warning,
     };
+    let own = principal_name(record.principal.as_deref().unwrap_or_default());
+    let who = record.other_account_id.as_ref().map_or_else(|| own.to_owned(), |id| format!("account {id}"));
     [
         exact_time(Timestamp((record.time * 1000.0) as u64)),
-        text(principal_name(record.principal.as_deref().unwrap_or_default()))
-            + record.access_key_id.as_ref().map(detail),
+        text(who) + record.access_key_id.as_ref().map(detail),
         optional(&record.action),
         optional(&record.resource),
         badge(tone, words(&record.outcome)) + record.count.map(|times| detail(count(times, "time"))),

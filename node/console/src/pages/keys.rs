@@ -14,21 +14,26 @@ pub(super) enum Owner<'a> {
     Root,
     User(&'a str),
     Robot(&'a str),
+    /// Another account, which replicates into this cluster.
+    Account(&'a str),
 }
 
 impl<'a> Owner<'a> {
     fn of(key: &'a AccessKey) -> Self {
         let robot = key.robot_name.as_deref().map(Self::Robot);
-        robot.or(key.user_name.as_deref().map(Self::User)).unwrap_or(Self::Root)
+        robot
+            .or(key.account_id.as_deref().map(Self::Account))
+            .or(key.user_name.as_deref().map(Self::User))
+            .unwrap_or(Self::Root)
     }
 
     fn name(self) -> &'a str {
-        if let Self::User(name) | Self::Robot(name) = self { name } else { "root" }
+        if let Self::User(name) | Self::Robot(name) | Self::Account(name) = self { name } else { "root" }
     }
 
     fn url(self) -> String {
         match self {
-            Self::Root => url(PATH, &[]),
+            Self::Root | Self::Account(_) => url(PATH, &[]),
             Self::User(name) => url("/identities/users/show", &[("name", name)]),
             Self::Robot(name) => robots::robot_url("/show", name),
         }
@@ -39,6 +44,7 @@ impl<'a> Owner<'a> {
             Self::Root => "root",
             Self::User(_) => "user",
             Self::Robot(_) => "robot",
+            Self::Account(_) => "account",
         }
     }
 
@@ -46,6 +52,7 @@ impl<'a> Owner<'a> {
     fn create_button(self, cx: &Context<'_>, text: &str, replaced: &str) -> Option<Html> {
         let is_allowed = match self {
             Self::User(_) => cx.allows::<iam::CreateAccessKey>(Scope::Cluster),
+            Self::Account(_) => cx.allows::<CreateAccountKey>(Scope::Cluster),
             Self::Root | Self::Robot(_) => cx.allows::<CreateAccessKey>(Scope::Cluster),
         };
         let href = url("/identities/keys/create", &[(self.kind(), self.name()), ("replaces", replaced)]);
@@ -61,7 +68,12 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
 }
 
 pub(crate) async fn create(cx: &Context<'_>) -> Reply {
+    let account = cx.query.get("account");
     let owner = match (cx.query.get("robot"), cx.query.get("user"), cx.query.get("root")) {
+        ("", "", "") if !account.is_empty() => {
+            CreateAccountKey::check(&CreateAccountKeyInput { account_id: account.to_owned() })?;
+            Owner::Account(account)
+        }
         ("", "", "") => return Err(ApiError::new(ErrorCode::INVALID_PARAMETER, "The address names no owner.")),
         ("", "", _) => Owner::Root,
         ("", name, _) => Owner::User(name),
@@ -76,7 +88,7 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
     }
     let lead = format!(
         "This creates a key for `{}`. An earlier key keeps working, so that clients can switch without an outage: \
-         disable it afterwards, and then delete it. A user or robot can have two keys.",
+         disable it afterwards, and then delete it. A user, robot or other account can have two keys.",
         owner.name()
     );
     let mut form = Form::new(cx, "Create key", fields).lead(&lead);
@@ -89,6 +101,7 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
                 secret_access_key: made.access_key.secret_access_key.0.clone(),
                 principal_arn: String::new(),
             }),
+            Owner::Account(_) => outputs.of::<CreateAccountKey>().map(|made| made.access_key),
             Owner::Root | Owner::Robot(_) => outputs.of::<CreateAccessKey>().map(|made| made.access_key),
         };
         page("New key of").action(button(Tone::Plain, "Done", &owner.url())).add(key.map(|key| new_key(cx, &key)))
@@ -100,6 +113,10 @@ fn creation(cx: &Context<'_>, form: &mut Form<'_>, owner: Owner<'_>) -> Step {
     let robot_name = match owner {
         Owner::User(name) => {
             return Step::new::<iam::CreateAccessKey>(&iam::CreateAccessKeyInput { user_name: Some(name.to_owned()) });
+        }
+        Owner::Account(id) => {
+            let step = Step::new::<CreateAccountKey>(&CreateAccountKeyInput { account_id: id.to_owned() });
+            return step.shown_as_flotilla(cx, &["key", "create", "--for-account", id]);
         }
         Owner::Robot(name) => Some(name.to_owned()),
         Owner::Root => None,
@@ -204,6 +221,7 @@ async fn key_table(cx: &Context<'_>, keys: &[AccessKey], shows_owners: bool) -> 
         let whose = match owner {
             _ if !shows_owners => Html::default(),
             Owner::Root => text("root"),
+            Owner::Account(id) => text(id) + detail("another account, which replicates here"),
             _ => link(owner.name(), &owner.url()) + detail(owner.kind()),
         };
         let actions = Html::default()

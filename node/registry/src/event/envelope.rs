@@ -104,7 +104,9 @@ pub struct ReplicationDetail {
     pub image_digest: String,
     pub source_account: String,
     pub action_type: &'static str,
-    /// Always the registry's home region, even if the image was pushed to or cached in another region.
+    /// The source registry's home region, even if the image was pushed to or cached in another region. It is empty if
+    /// another account did not name its region.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub source_region: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_tag: Option<String>,
@@ -137,7 +139,10 @@ impl Envelope {
         });
         let detail = detail(registry, &event.what, event.at, &repository_arn);
         let resources = match &event.what {
-            EventKind::PullThrough { .. } | EventKind::Replication { .. } | EventKind::Scan(_) => vec![repository_arn],
+            EventKind::PullThrough { .. }
+            | EventKind::Replication { .. }
+            | EventKind::Received { .. }
+            | EventKind::Scan(_) => vec![repository_arn],
             EventKind::Finding(finding) | EventKind::FindingGroup(finding, _) => {
                 vec![format!("{repository_arn}/{}", finding.digest)]
             }
@@ -243,6 +248,17 @@ fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp, reposito
             image_tag: tag.as_ref().map(|tag| text(tag)),
             failure_code: failure.map(ReplicationFailure::code),
             failure_reason: failure.map(ReplicationFailure::reason),
+        }),
+        EventKind::Received { repository, digest, tag, account_id, region } => Detail::Replication(ReplicationDetail {
+            result: "SUCCESS",
+            repository_name: text(repository),
+            image_digest: text(digest),
+            source_account: account_id.clone(),
+            action_type: "REPLICATE",
+            source_region: region.clone(),
+            image_tag: tag.as_ref().map(|tag| text(tag)),
+            failure_code: None,
+            failure_reason: None,
         }),
         EventKind::BlobIntegrity { state, digest, node, repository, images } => {
             Detail::BlobIntegrity(BlobIntegrityDetail {

@@ -79,6 +79,11 @@ impl NamedPrincipal {
 }
 
 impl Principals {
+    /// Returns whether the element lists `account` itself, rather than everybody.
+    pub(super) fn name_account(&self, account: &str) -> bool {
+        !self.negated && self.named.contains(&NamedPrincipal::Account(account.into()))
+    }
+
     pub(super) fn cover(&self, subject: &Subject<'_>, denies: bool) -> bool {
         let named = self.named.iter().any(|named| named.matches(subject, denies || self.negated, self.negated));
         match self.negated {

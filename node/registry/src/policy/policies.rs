@@ -79,6 +79,19 @@ impl Policies {
         self.first(&self.allows, request, scope, cacheable)
     }
 
+    /// Returns the first statement that allows the request, and names both its action and the subject's account.
+    pub(super) fn find_named_allow(&self, request: &Request<'_>, cacheable: &mut bool) -> Option<DecidingStatement> {
+        self.policies.iter().find_map(|(name, policy)| {
+            let statement = policy.statements.iter().find(|statement| {
+                statement.effect == Effect::Allow
+                    && statement.actions.name(request.action)
+                    && statement.principals.as_ref().is_some_and(|named| named.name_account(request.subject.account))
+                    && statement.decides(request, ResourceScope::One, cacheable)
+            })?;
+            Some(DecidingStatement { policy: name.clone(), statement: statement.name.clone() })
+        })
+    }
+
     fn first(
         &self,
         index: &Index,

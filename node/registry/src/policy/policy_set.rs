@@ -1,6 +1,6 @@
 use super::{DecidingStatement, Policies, Policy, Request, ResourceScope};
 
-/// All policies that apply to one decision about a principal of the registry's own account.
+/// All policies that apply to one decision.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PolicySet<'a> {
     /// The principal's own policies.
@@ -56,6 +56,31 @@ impl PolicySet<'_> {
         }
         let direct = Policies::one("key policy", key_policy.without_accounts());
         PolicySet { resource: Some(&direct), ..*self }.decide(request, scope, cacheable)
+    }
+
+    /// Decides a request by another account, which needs all of `grants` from the registry policy. A Deny of the
+    /// request's action or of a grant wins, in any policy.
+    ///
+    /// A deletion is allowed only by a statement that names both the action and the account, so that no wildcard lets
+    /// a sender destroy its replica.
+    pub fn evaluate_for_other_account(&self, request: &Request<'_>, grants: &[&str]) -> Evaluation {
+        let (scope, mut is_cacheable) = (ResourceScope::One, true);
+        for action in grants.iter().copied().chain([request.action]) {
+            let (request, mut all) = (Request { action, ..*request }, self.registry.into_iter().chain(self.resource));
+            if let Some(ruling) = all.find_map(|policies| policies.find_deny(&request, scope, &mut is_cacheable)) {
+                return Evaluation { decision: PolicyDecision::Denied(ruling), is_cacheable };
+            }
+        }
+        let allow = |action: &&str| {
+            let request = Request { action, ..*request };
+            match *action {
+                "ecr:BatchDeleteImage" => self.registry?.find_named_allow(&request, &mut is_cacheable),
+                _ => self.registry?.find_allow(&request, scope, &mut is_cacheable),
+            }
+        };
+        let rulings: Option<Vec<_>> = grants.iter().map(allow).collect();
+        let ruling = rulings.and_then(|mut rulings| rulings.pop());
+        Evaluation { decision: ruling.map_or(PolicyDecision::NoMatch, PolicyDecision::Allowed), is_cacheable }
     }
 
     fn decide(&self, request: &Request<'_>, scope: ResourceScope, cacheable: &mut bool) -> PolicyDecision {

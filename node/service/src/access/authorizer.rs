@@ -18,6 +18,7 @@ use flotilla_state::View;
 use super::{
     decision::{AccessRequest, AllowReason, AnonymousFacts, Cause, Denial, Requester, RuleFacts, decide},
     engine::{PolicyEngine, RobotRights},
+    other_account::grants_for,
     policy_cache::{IamIdentity, PolicySnapshot},
 };
 use crate::Caller;
@@ -55,6 +56,7 @@ pub(super) enum ResolvedPrincipal {
     Iam(Arc<IamIdentity>),
     Robot(Arc<RobotRights>),
     Anonymous,
+    OtherAccount,
     Unknown,
 }
 
@@ -247,6 +249,7 @@ impl Authorizer<'_> {
             ResolvedPrincipal::Robot(_) => 2,
             ResolvedPrincipal::Anonymous => 3,
             ResolvedPrincipal::Unknown => 4,
+            ResolvedPrincipal::OtherAccount => 5,
         };
         let mut hasher = blake3::Hasher::new_keyed(&self.engine.hash_key);
         hasher.update(&[requester, kind, u8::try_from(actions.len()).unwrap_or(u8::MAX)]);
@@ -302,20 +305,22 @@ impl Authorizer<'_> {
             let session = self.caller.principal.session_of(&settings.account_id).map_or("", |(_, session)| session);
             format!("{}:{session}", member.id)
         });
+        let other_account = self.caller.principal.other_account(&settings.account_id);
+        let account = other_account.unwrap_or(&settings.account_id);
         let subject = Subject {
             kind: match &self.resolved {
-                ResolvedPrincipal::Root => SubjectKind::Root,
+                ResolvedPrincipal::Root | ResolvedPrincipal::OtherAccount => SubjectKind::Root,
                 ResolvedPrincipal::Iam(member) => member.kind,
                 ResolvedPrincipal::Robot(_) => SubjectKind::User,
                 ResolvedPrincipal::Anonymous | ResolvedPrincipal::Unknown => SubjectKind::Anonymous,
             },
             arn: principal,
             role_arn: session_id.as_ref().and(member).map(|member| member.arn.as_str()),
-            account: &settings.account_id,
+            account,
             id: match (&session_id, &self.resolved) {
                 (Some(id), _) => Some(id),
                 (None, ResolvedPrincipal::Iam(member)) => Some(&member.id),
-                (None, ResolvedPrincipal::Root) => Some(&settings.account_id),
+                (None, ResolvedPrincipal::Root | ResolvedPrincipal::OtherAccount) => Some(account),
                 (None, _) => None,
             },
             name: match &self.resolved {
@@ -335,6 +340,11 @@ impl Authorizer<'_> {
             ..ConditionContext::at(self.engine.now())
         };
         let request = Request { subject, action, resource: &about.arn, context };
+        if other_account.is_some() {
+            let grants = grants_for(action);
+            let registry = grants.last().and_then(|grant| self.snapshot.registry_policy_for(grant));
+            return PolicySet { registry, ..policy_set }.evaluate_for_other_account(&request, grants);
+        }
         let Some(key) = &about.key else { return policy_set.evaluate(&request, about.reach) };
         let via_service = format!("ecr.{}.amazonaws.com", context.region.unwrap_or_default());
         let others = [
@@ -356,6 +366,7 @@ impl Authorizer<'_> {
         Ok(match &self.resolved {
             ResolvedPrincipal::Root => about(&Requester::Root),
             ResolvedPrincipal::Iam(_) => about(&Requester::Iam),
+            ResolvedPrincipal::OtherAccount => about(&Requester::OtherAccount),
             ResolvedPrincipal::Unknown => about(&Requester::Unknown),
             ResolvedPrincipal::Robot(rights) => {
                 let RobotRights { robot, pushes } = &**rights;

@@ -192,6 +192,12 @@ impl ConsoleSessions {
             return Err(ServiceError::NotNow(why.to_owned()));
         }
         match self.access.authenticate(Credential::Basic { user: id, password: secret }, None).await {
+            // A key for another account only replicates.
+            Ok(signed_in)
+                if signed_in.principal.other_account(&self.access.view.load().settings.account_id).is_some() =>
+            {
+                Ok(None)
+            }
             Ok(signed_in) => Ok(Some(signed_in)),
             Err(SignInFailure::Refused(_)) => Ok(None),
             Err(SignInFailure::Service(error)) => Err(error),

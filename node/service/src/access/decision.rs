@@ -15,7 +15,10 @@ use flotilla_registry::{
     policy::{DecidingStatement, PolicyDecision},
 };
 
-use super::Anonymous;
+use super::{
+    Anonymous,
+    other_account::{SIGN_INS, grants_for},
+};
 
 /// The read actions that robots and anonymous callers may request.
 const READS: [&str; 7] = [
@@ -71,6 +74,8 @@ pub(super) enum Requester<'a> {
         expired: bool,
     },
     Anonymous(AnonymousFacts<'a>),
+    /// Another account, whose permissions come from the registry policy.
+    OtherAccount,
     /// A principal that does not exist, or is of an unknown kind.
     Unknown,
 }
@@ -143,6 +148,10 @@ pub(crate) enum Denial {
     NotPullOrPush,
     #[error("the robot may not push to this repository")]
     PushRepository,
+    #[error("another account may only replicate images into repositories")]
+    NotReplication,
+    #[error("the registry policy does not grant the account {}", .0.join(" and "))]
+    NotGranted(&'static [&'static str]),
     #[error("anonymous access is not allowed from this address")]
     AnonymousDisabled,
     #[error("no rule in access.anonymous.rules covers the repository")]
@@ -161,7 +170,7 @@ impl Denial {
         match self {
             Self::Principal => {
                 "`flotilla key list` shows the robots, and IAM the users and roles; the only other \
-                 principals are `root` and `anonymous`"
+                 principals are `root`, `anonymous` and other accounts (`arn:aws:iam::ID:root`)"
             }
             Self::Statement(_) => "an explicit Deny wins over every Allow: change that statement",
             Self::Session => "allow it in the session policy passed when assuming the role, or pass none",
@@ -174,6 +183,11 @@ impl Denial {
             Self::NotPullOrPush => "robots cannot delete or change settings; create a user and attach a policy",
             Self::PushRepository => "create a robot for this name: `flotilla key create --push --prefix PREFIX`",
             Self::Repository => "none of the robot's globs matches the name: `flotilla key create --repositories GLOB`",
+            Self::NotReplication => "no policy can extend that; create a user or a robot for other access",
+            Self::NotGranted(_) => {
+                "allow it in the registry policy; for deletions, the statement must name both the account and \
+                 ecr:BatchDeleteImage, without wildcards"
+            }
             Self::AnonymousDisabled => {
                 "set access.anonymous.pull and list the address in access.anonymous.networks, or sign in"
             }
@@ -213,6 +227,7 @@ pub(super) fn decide<'a>(
             _ if implied_by_rule => Ok(AllowReason::Rule),
             _ => Err(Denial::NoPolicyAllows),
         },
+        (Requester::OtherAccount, _) => decide_for_other_account(policy_result, request),
         (Requester::Robot { expired: true, .. }, _) => Err(Denial::Expired),
         (Requester::Robot { repositories, pushes, .. }, Resource::Repository(name)) => {
             decide_for_robot(repositories, pushes, name, request, is_import)
@@ -234,6 +249,23 @@ pub(super) fn decide<'a>(
         }
         (Requester::Robot { pushes: [_, ..], .. }, _) => Err(Denial::NotPullOrPush),
         (Requester::Robot { .. } | Requester::Anonymous(_), _) => Err(Denial::Action),
+    }
+}
+
+fn decide_for_other_account<'a>(
+    policy_result: &'a PolicyDecision,
+    request: &AccessRequest<'_>,
+) -> Result<AllowReason<'a>, Denial> {
+    if SIGN_INS.contains(&request.action) {
+        return Ok(AllowReason::AlwaysAllowed);
+    }
+    let grants = grants_for(request.action);
+    let is_import = request.cause == Cause::Pull && request.action == CREATE;
+    match (request.on, policy_result) {
+        _ if grants.is_empty() || is_import => Err(Denial::NotReplication),
+        (Resource::Repository(_), PolicyDecision::Allowed(ruling)) => Ok(AllowReason::Statement(ruling)),
+        (Resource::Repository(_), _) => Err(Denial::NotGranted(grants)),
+        _ => Err(Denial::NotReplication),
     }
 }
 

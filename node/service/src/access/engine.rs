@@ -100,6 +100,9 @@ impl PolicyEngine {
         if principal.is_anonymous() {
             return Ok(ResolvedPrincipal::Anonymous);
         }
+        if principal.other_account(account).is_some() {
+            return Ok(ResolvedPrincipal::OtherAccount);
+        }
         let robot = match principal.user_of(account) {
             Some(name) => self.robot(view, name)?,
             None => None,

@@ -120,6 +120,25 @@ impl Principals {
         Ok(new)
     }
 
+    /// Creates an access key that stands for another account.
+    ///
+    /// # Errors
+    /// - `Invalid` for this registry's own account, because that key would be root's.
+    /// - `NotNow` below level 15.
+    /// - `Refused(Limit)` if the account already has two keys.
+    pub async fn create_account_key(&self, permit: Permit<'_>, account_id: &str) -> Result<NewKey, ServiceError> {
+        let principal = PrincipalArn::root(account_id);
+        if principal.other_account(&self.account_id()).is_none() {
+            let why = "must not be this cluster's own account; give each cluster its own cluster.account_id".into();
+            return Err(ServiceError::Invalid { member: "accountId", why });
+        }
+        if !self.view.load().meta.knows_remotes() {
+            let why = "keys for other accounts work from level 15 on: upgrade all nodes, and see `flotilla upgrade status`";
+            return Err(ServiceError::NotNow(why.into()));
+        }
+        self.create_key(permit, principal).await
+    }
+
     /// Enables or disables an access key. Either change invalidates the key's existing tokens.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest, Manifest, MediaType, Name, Reference, Tag};
 use flotilla_registry::{Refusal, access::Action};
-use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage, View};
+use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
 
 use super::{Push, PushError};
@@ -23,6 +23,9 @@ const MAX_ATTEMPTS: usize = 3;
 const FETCH_BLOB: [Action; 2] = [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage")];
 /// How long a push waits for the link of a blob that it has fetched from the upstream.
 const LINK_WAIT: Duration = Duration::from_secs(5);
+
+const NEEDS_LEVEL: &str =
+    "images from other registries are accepted from level 15 on: upgrade all nodes, and see `flotilla upgrade status`";
 
 #[derive(Clone, Debug)]
 pub struct NewManifest {
@@ -43,10 +46,12 @@ pub struct Pushed {
     pub subject: Option<Digest>,
     /// Whether the push changed nothing: the manifest existed, and all given tags already pointed to it.
     pub known: bool,
+    /// The tags that an image from another registry did not get, because they are taken and may not move.
+    pub skipped_tags: Vec<Tag>,
 }
 
 impl Push {
-    /// Stores a manifest and points its tags to it.
+    /// Stores a manifest and points its tags to it. A push by another account counts as that account's replication.
     ///
     /// # Errors
     /// - [`PushError::BadManifest`] if the manifest is invalid.
@@ -59,6 +64,36 @@ impl Push {
         permit: Permit<'_>,
         repository: &Name,
         new: NewManifest,
+    ) -> Result<Pushed, ServiceError> {
+        let account = permit.caller().principal.other_account(&self.view.load().settings.account_id);
+        let arrival = account.map(|id| Arrival::Replica { account_id: id.to_owned(), region: String::new() });
+        self.store_manifest(permit, repository, new, arrival).await
+    }
+
+    /// Stores a manifest that comes from another registry. It arrives without a tag that is immutable and taken. A
+    /// migrated one also arrives without a tag that a push here has set.
+    ///
+    /// # Errors
+    /// As [`Push::put_manifest`], except for `FrozenTag`.
+    pub async fn receive_manifest(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        new: NewManifest,
+        arrival: Arrival,
+    ) -> Result<Pushed, ServiceError> {
+        if !self.view.load().meta.knows_remotes() {
+            return Err(ServiceError::NotNow(NEEDS_LEVEL.into()));
+        }
+        self.store_manifest(permit, repository, new, Some(arrival)).await
+    }
+
+    async fn store_manifest(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        new: NewManifest,
+        arrival: Option<Arrival>,
     ) -> Result<Pushed, ServiceError> {
         let NewManifest { reference, mut tags, media_type, bytes } = new;
         let manifest = Manifest::parse(media_type.as_deref(), &bytes);
@@ -94,16 +129,25 @@ impl Push {
             len: ByteLen(bytes.len() as u64),
             bytes: None,
         };
-        let mut known = true;
+        let (mut known, mut skipped_tags) = (true, Vec::new());
         let tags = if tags.is_empty() { vec![None] } else { tags.into_iter().map(Some).collect() };
         for tag in tags {
             push.tag = tag;
-            known &= self.put_image(permit, &mut push, &bytes).await?;
+            let (was_known, has_tag) = self.put_image(permit, &mut push, &bytes, arrival.as_ref()).await?;
+            known &= was_known;
+            skipped_tags.extend(push.tag.take().filter(|_| !has_tag));
         }
-        Ok(Pushed { digest, media_type, subject, known })
+        Ok(Pushed { digest, media_type, subject, known, skipped_tags })
     }
 
-    async fn put_image(&self, permit: Permit<'_>, push: &mut PushImage, bytes: &Bytes) -> Result<bool, ServiceError> {
+    /// Records the image. Returns whether that changed nothing, and whether the image has the push's tag.
+    async fn put_image(
+        &self,
+        permit: Permit<'_>,
+        push: &mut PushImage,
+        bytes: &Bytes,
+        arrival: Option<&Arrival>,
+    ) -> Result<(bool, bool), ServiceError> {
         let fits = bytes.len() as u64 <= PART_LIMIT.0;
         let mut staged = fits || self.view.load().tables().manifest(&push.digest)?.is_some();
         push.bytes = fits.then(|| bytes.clone());
@@ -111,8 +155,12 @@ impl Push {
             if !staged {
                 self.stage(&push.digest, bytes).await?;
             }
-            match self.proposer.propose(permit, Op::PushImage(Box::new(push.clone()))).await {
-                Ok(Outcome::Pushed { known, .. }) => return Ok(known),
+            let op = match arrival {
+                Some(arrival) => Op::ReceiveImage { push: Box::new(push.clone()), arrival: Box::new(arrival.clone()) },
+                None => Op::PushImage(Box::new(push.clone())),
+            };
+            match self.proposer.propose(permit, op).await {
+                Ok(Outcome::Pushed { known, tag_version }) => return Ok((known, tag_version > 0)),
                 Ok(_) => return Err(ServiceError::Unexpected("PushImage")),
                 Err(ServiceError::Refused(Refusal::PartsMissing(_))) => staged = false,
                 Err(error) => return Err(error),

@@ -2,7 +2,7 @@
 
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Refusal,
+    Refusal, Repository,
     access::{Action, Resource},
 };
 use flotilla_state::{Op, Outcome, View};
@@ -23,8 +23,22 @@ impl Push {
         check_rule(&self.view.load(), name).is_ok()
     }
 
+    /// Creates a repository for another account's replication, exactly as its first push would. The sender chooses no
+    /// settings, because a policy or mutable tags would give it more than the registry policy grants.
+    ///
+    /// # Errors
+    /// `Refused(RepositoryExists)`, or as [`Push::begin`].
+    pub async fn create_for_replication(&self, permit: Permit<'_>, name: &Name) -> Result<Repository, ServiceError> {
+        let find = || self.view.load().tables().repository(name);
+        if find()?.is_some() {
+            return Err(Refusal::RepositoryExists(name.clone()).into());
+        }
+        self.find_or_create(permit, name).await?;
+        find()?.ok_or_else(|| Refusal::NoRepository(name.clone()).into())
+    }
+
     /// Makes sure that the repository exists, and that its key allows pushes. A missing one is created if the caller
-    /// may create it and a creation template covers its name.
+    /// may create it and a creation template covers its name. Another account's replication needs no template.
     ///
     /// Returns the repository's incarnation, a number that tells it apart from earlier repositories of the same name.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {

@@ -44,9 +44,14 @@ impl Handle for CreateRepository {
 
     async fn handle(call: Call<'_>, input: CreateRepositoryInput) -> Result<CreateRepositoryOutput, Failure> {
         call.registry(input.registry_id.as_deref())?;
+        let name = repository("repositoryName", &input.repository_name)?;
+        if call.services().access.other_account(call.permit.caller()).is_some() {
+            let repository = call.services().push.create_for_replication(call.permit, &name).await?;
+            return Ok(CreateRepositoryOutput { repository: call.repository_shape(&repository) });
+        }
         let filters = input.image_tag_mutability_exclusion_filters;
         let new = NewRepository {
-            name: repository("repositoryName", &input.repository_name)?,
+            name,
             mutability: input.image_tag_mutability.map(|mode| shapes::mutability(Some(&mode), filters)),
             scan_on_push: input.image_scanning_configuration.map(|scanning| scanning.scan_on_push),
             encryption: input.encryption_configuration.map(|given| shapes::encryption(Some(given))),

@@ -3,7 +3,7 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_base::Timestamp;
-use flotilla_registry::access::{Action, Resource};
+use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_service::{self as service, AuditPage, AuditPosition, AuditQuery};
 
 use crate::aws::{
@@ -55,18 +55,20 @@ impl Handle for ListAuditRecords {
             None => query.after.map(|last_read| token::<Self>(call, &last_read.to_string())).transpose()?,
             full => full,
         };
-        let audit_records = found.records.into_iter().map(shape).collect();
+        let account_id = call.app.account_id();
+        let audit_records = found.records.into_iter().map(|record| shape(record, &account_id)).collect();
         Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, next_token })
     }
 }
 
-fn shape(record: service::AuditRecord) -> AuditRecord {
+fn shape(record: service::AuditRecord, account_id: &str) -> AuditRecord {
     let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
     AuditRecord {
         time: record.time.seconds(),
         node_name: record.node,
         number: record.number,
         outcome: record.outcome.as_str().to_owned(),
+        other_account_id: PrincipalArn(record.principal.clone()).other_account(account_id).map(str::to_owned),
         principal: non_empty(record.principal),
         access_key_id: record.access_key_id,
         action: non_empty(record.action),

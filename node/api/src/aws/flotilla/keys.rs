@@ -2,10 +2,11 @@
 
 use flotilla_aws::{
     flotilla::{
-        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateRobot, CreateRobotInput,
-        CreateRobotOutput, DeleteAccessKey, DeleteAccessKeyInput, DeleteAccessKeyOutput, DeleteRobot, DeleteRobotInput,
-        DeleteRobotOutput, ListAccessKeys, ListAccessKeysInput, ListAccessKeysOutput, ListRobots, ListRobotsInput,
-        ListRobotsOutput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput, UpdateAccessKeyOutput,
+        AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateAccountKey,
+        CreateAccountKeyInput, CreateRobot, CreateRobotInput, CreateRobotOutput, DeleteAccessKey, DeleteAccessKeyInput,
+        DeleteAccessKeyOutput, DeleteRobot, DeleteRobotInput, DeleteRobotOutput, ListAccessKeys, ListAccessKeysInput,
+        ListAccessKeysOutput, ListRobots, ListRobotsInput, ListRobotsOutput, NewAccessKey, Robot, UpdateAccessKey,
+        UpdateAccessKeyInput, UpdateAccessKeyOutput,
     },
     validate::InvalidParameter,
 };
@@ -93,6 +94,19 @@ impl Handle for CreateAccessKey {
     }
 }
 
+impl Handle for CreateAccountKey {
+    const ACTION: Action = Action("flotilla:CreateAccountKey");
+
+    fn resource(_: &CreateAccountKeyInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: CreateAccountKeyInput) -> Result<CreateAccessKeyOutput, Failure> {
+        let key = call.services().principals.create_account_key(call.permit, &input.account_id).await?;
+        Ok(CreateAccessKeyOutput { access_key: new_key(&key) })
+    }
+}
+
 impl Handle for ListAccessKeys {
     const ACTION: Action = Action("flotilla:ListAccessKeys");
 
@@ -158,11 +172,15 @@ fn key_shape(call: Call<'_>, key: &access::AccessKey, last: Option<&KeyUse>) -> 
     let user_name = short_name
         .and_then(|short_name| call.services().principals.get_local::<User>(short_name))
         .map(|user| user.name);
+    let account_id = key.principal.other_account(&call.app.account_id()).map(str::to_owned);
     AccessKey {
         access_key_id: key.id.clone(),
         principal_arn: key.principal.to_string(),
         robot_name: name.filter(|_| user_name.is_none()).map(str::to_owned),
-        user_name,
+        // An older `flotilla key rotate` would replace a key without a user or robot by a key of root. With a name that
+        // no user can have, it fails instead.
+        user_name: user_name.or(account_id.as_ref().map(|id| format!("account {id}"))),
+        account_id,
         enabled: key.enabled,
         created_at: key.created_at.seconds(),
         last_used_at: last.map(|last| last.at.seconds()),

@@ -1,4 +1,9 @@
-use flotilla_registry::access::Action;
+use flotilla_base::Timestamp;
+use flotilla_registry::{
+    access::Action,
+    policy::{ConditionContext, Kind, NO_TAGS, Policies, Policy, PolicySet, Request, Subject, SubjectKind},
+};
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -217,5 +222,79 @@ fn iam_identities_need_a_policy_except_for_imports_allowed_by_rule() {
         for decision in [&PolicyDecision::NoMatch, &PolicyDecision::OutsideSession] {
             assert_eq!(decide(decision, action, Cause::Pull, true), Ok(AllowReason::Rule), "{action}");
         }
+    }
+}
+
+/// Decides a request of the account 111111111111 on `app`, under a registry policy and a repository policy.
+fn decide_for_sender(registry: &[Value], resource: &[Value], action: &str, cause: Cause) -> Result<(), Denial> {
+    let policies = |statements: &[Value], kind| {
+        let text = json!({"Version": "2012-10-17", "Statement": statements}).to_string();
+        (!statements.is_empty()).then(|| Policies::one("policy", Policy::parse(&text, kind).unwrap()))
+    };
+    let (registry, resource) = (policies(registry, Kind::Registry), policies(resource, Kind::Repository));
+    let (kind, arn, account) = (SubjectKind::Root, SENDER, "111111111111");
+    let request = Request {
+        subject: Subject { kind, arn, role_arn: None, account, id: None, name: None, tags: &NO_TAGS },
+        action,
+        resource: "arn:aws:ecr::000000000000:repository/app",
+        context: ConditionContext::at(Timestamp(0)),
+    };
+    let set = PolicySet { registry: registry.as_ref(), resource: resource.as_ref(), ..PolicySet::default() };
+    let decision = set.evaluate_for_other_account(&request, grants_for(action)).decision;
+    let asked = AccessRequest { action, cause, on: &repository("app"), imports_by_rule: true };
+    super::decide(&Requester::OtherAccount, &decision, &asked).map(|_| ())
+}
+
+const SENDER: &str = "arn:aws:iam::111111111111:root";
+const REPLICATE: &str = "ecr:ReplicateImage";
+const DELETE: &str = "ecr:BatchDeleteImage";
+
+fn statement(effect: &str, principal: &str, actions: &[&str]) -> Value {
+    json!({"Effect": effect, "Principal": {"AWS": principal}, "Action": actions, "Resource": "*"})
+}
+
+#[test]
+fn another_account_may_do_what_the_registry_policy_grants_it() {
+    let allow = |principal, actions| statement("Allow", principal, actions);
+    let deny = |actions| statement("Deny", "*", actions);
+    let all = || allow(SENDER, &[REPLICATE, CREATE, DELETE]);
+    let mut elsewhere = all();
+    elsewhere["Resource"] = json!("arn:aws:ecr:*:000000000000:repository/other/*");
+    // The registry policy, the repository policy, and whether the account may push, create and delete.
+    for (registry, resource, expected) in [
+        (vec![], vec![], [false, false, false]),
+        (vec![allow(SENDER, &[REPLICATE])], vec![], [true, false, false]),
+        (vec![allow("111111111111", &[REPLICATE, CREATE])], vec![], [true, true, false]),
+        (vec![all()], vec![], [true, true, true]),
+        (vec![elsewhere], vec![], [false, false, false]),
+        (vec![allow("222222222222", &["ecr:*"]), allow("000000000000", &["ecr:*"])], vec![], [false, false, false]),
+        (vec![allow("*", &[CREATE, DELETE, "ecr:PutImage"])], vec![], [false, false, false]),
+        (vec![allow(SENDER, &["ecr:*"])], vec![], [true, true, false]),
+        (vec![allow(SENDER, &[REPLICATE]), allow("*", &[DELETE])], vec![], [true, false, false]),
+        (vec![], vec![allow("*", &["ecr:*"]), all()], [false, false, false]),
+        (vec![allow(SENDER, &[REPLICATE])], vec![all()], [true, false, false]),
+        (vec![all(), deny(&[REPLICATE])], vec![], [false, false, false]),
+        (vec![all()], vec![deny(&[REPLICATE])], [false, false, false]),
+        (vec![all()], vec![deny(&["ecr:PutImage", DELETE])], [false, true, false]),
+    ] {
+        let decided = [("ecr:PutImage", Cause::Call), (CREATE, Cause::Push), (DELETE, Cause::Call)]
+            .map(|(action, cause)| decide_for_sender(&registry, &resource, action, cause).is_ok());
+        assert_eq!(decided, expected, "{registry:?} {resource:?}");
+    }
+}
+
+#[test]
+fn no_policy_lets_another_account_do_more_than_replicate() {
+    let everything = [statement("Allow", SENDER, &["ecr:*"])];
+    let may = |action, cause| decide_for_sender(&everything, &everything, action, cause);
+    let others = OTHER_ACTIONS.into_iter().filter(|action| !PUSHES.contains(action) && *action != DELETE);
+    for action in others.chain(["ecr:GetDownloadUrlForLayer", "ecr:ListImages", "sts:GetSessionToken"]) {
+        assert_eq!(may(action, Cause::Call), Err(Denial::NotReplication), "{action}");
+    }
+    for action in IMPORTS {
+        assert_eq!(may(action, Cause::Pull), Err(Denial::NotReplication), "{action}");
+    }
+    for action in SIGN_INS {
+        assert_eq!(decide(&Requester::OtherAccount, Action(action), Cause::Call, &Resource::Registry), Ok(()));
     }
 }

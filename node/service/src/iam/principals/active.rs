@@ -27,7 +27,8 @@ pub(crate) fn active_principal(
 ) -> Result<Option<ActivePrincipal>, StoreError> {
     let account_id = &view.settings.account_id;
     let Some(path_and_name) = principal.user_of(account_id) else {
-        return Ok(principal.is_root(account_id).then_some(ActivePrincipal { ends_at: None }));
+        let is_account = principal.is_root(account_id) || principal.other_account(account_id).is_some();
+        return Ok(is_account.then_some(ActivePrincipal { ends_at: None }));
     };
     let name = path_and_name.rsplit('/').next().unwrap_or_default();
     if view.documents.get::<User>(name).is_some_and(|user| user.arn(account_id) == principal.0) {

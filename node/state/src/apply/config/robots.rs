@@ -15,13 +15,16 @@ use crate::{
 
 const MAX_ROBOTS: usize = 1000;
 
-/// Maximum number of access keys per robot or user, as in AWS. With two, a new key can be rolled out before the old one
-/// is deleted.
+/// Maximum number of access keys per robot, user or other account, as in AWS. With two, a new key can be rolled out
+/// before the old one is deleted.
 const MAX_ROBOT_KEYS: usize = 2;
 
 /// Maximum keys of the root principal. The limit is higher than a user's, because the operator's own machines also use
 /// root keys.
 const MAX_ROOT_KEYS: usize = 10;
+
+/// Maximum keys of all other accounts together.
+const MAX_OTHER_ACCOUNT_KEYS: usize = 200;
 
 /// Access keys read per page when searching for the keys of one principal.
 const KEYS_PER_PAGE: usize = 1000;
@@ -101,15 +104,23 @@ impl Applier<'_, '_> {
         self.put_access_key(&AccessKey { created_at, ..key })
     }
 
-    /// Checks that `principal` may get another key: it must be root or an existing user or robot, and be below its key
-    /// limit.
+    /// Checks that `principal` may get another key: it must be root, another account, or an existing user or robot,
+    /// and be below its key limit.
     fn check_key_limit(&self, principal: &PrincipalArn, root: &PrincipalArn) -> Result<(), OpError> {
+        let own = self.tables().settings()?.account_id;
         let limit = match principal.user_name() {
             Some(name) if self.tables().robot(name)?.is_none() && !self.is_user(principal)? => {
                 return Err(Refusal::NoRobot(name.to_owned()).into());
             }
             Some(_) => MAX_ROBOT_KEYS,
             None if principal == root => MAX_ROOT_KEYS,
+            None if self.meta.knows_remotes() && principal.other_account(&own).is_some() => {
+                if self.keys_where(|owner| owner.other_account(&own).is_some())?.len() >= MAX_OTHER_ACCOUNT_KEYS {
+                    let what = "access keys of other accounts".into();
+                    return Err(Refusal::Limit { what, limit: MAX_OTHER_ACCOUNT_KEYS as u64 }.into());
+                }
+                MAX_ROBOT_KEYS
+            }
             None => return Err(Refusal::NoRobot(principal.to_string()).into()),
         };
         if self.keys_of(principal)?.len() >= limit {
@@ -162,13 +173,17 @@ impl Applier<'_, '_> {
     }
 
     pub(in crate::apply) fn keys_of(&self, principal: &PrincipalArn) -> Result<Vec<AccessKey>, OpError> {
+        self.keys_where(|owner| owner == principal)
+    }
+
+    fn keys_where(&self, is_wanted: impl Fn(&PrincipalArn) -> bool) -> Result<Vec<AccessKey>, OpError> {
         let mut keys = Vec::new();
         let mut after: Option<String> = None;
         loop {
             let page = self.tables().access_keys(after.as_deref(), KEYS_PER_PAGE)?;
             let Some(last) = page.last() else { return Ok(keys) };
             after = Some(last.id.clone());
-            keys.extend(page.into_iter().filter(|key| key.principal == *principal));
+            keys.extend(page.into_iter().filter(|key| is_wanted(&key.principal)));
         }
     }
 }

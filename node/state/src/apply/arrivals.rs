@@ -1,0 +1,136 @@
+//! Applies pushes that come from another registry, and remembers their origin.
+//!
+//! Invariants:
+//! - An image has an [`Arrival`] only while it is in its repository or can be restored.
+//! - A migration never moves a tag that a push here has set to another image.
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name, Reference, Tag};
+use flotilla_registry::{event::EventKind, image::ImageRecord};
+
+use super::{Applier, OpError};
+use crate::{
+    Arrival, Outcome, PushImage,
+    arrivals::{TAG_MARK, migrated_key},
+    format::{ARRIVALS, IMAGES, MIGRATED, decode_row, digest_key, read_tag, repository_prefix},
+};
+
+/// The number of a repository's rows in [`MIGRATED`] above which those of deleted tags and images are dropped.
+const MAX_MIGRATED_ROWS: u64 = if cfg!(test) { 8 } else { 200_000 };
+
+/// The number of rows that are examined for each row added above [`MAX_MIGRATED_ROWS`].
+const PRUNED_ROWS: usize = 32;
+
+impl Applier<'_, '_> {
+    /// Stores an image from another registry. If its tag may not move, the image arrives without it, and the outcome
+    /// has the tag version 0.
+    pub(super) fn receive_image(&mut self, mut push: PushImage, arrival: &Arrival) -> Result<Outcome, OpError> {
+        let (name, digest) = (push.repository.clone(), push.digest);
+        let mutability = self.check_incarnation(&name, push.incarnation)?.settings.mutability;
+        if let Some(tag) = &push.tag
+            && let Some(stored) = self.tables().tag(&name, tag)?.filter(|stored| stored.digest != digest)
+        {
+            let is_pushed_here = matches!(arrival, Arrival::Migrated { .. })
+                && self.tables().migrated(&name, &Reference::Tag(tag.clone()))? != Some(stored.digest);
+            if is_pushed_here || mutability.is_immutable(tag) {
+                push.tag = None;
+            }
+        }
+        let tag = push.tag.clone();
+        let outcome = self.push_image(push, Some(arrival))?;
+        match arrival {
+            Arrival::Replica { .. } if matches!(outcome, Outcome::Pushed { known: true, .. }) => {}
+            Arrival::Replica { account_id, region } => {
+                let (account_id, region) = (account_id.clone(), region.clone());
+                self.emit(EventKind::Received { repository: name, digest, tag, account_id, region })?;
+            }
+            Arrival::Migrated { .. } => {
+                for reference in [Reference::Digest(digest)].into_iter().chain(tag.map(Reference::Tag)) {
+                    self.remember_migrated(&name, &reference, &digest)?;
+                }
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Records the origin of an image that a push has just stored. An image that was here already keeps its origin,
+    /// unless a client pushes it here. Returns whether the image lost its arrival in that way.
+    pub(super) fn record_arrival(
+        &mut self,
+        name: &Name,
+        digest: &Digest,
+        arrival: Option<&Arrival>,
+        is_new: bool,
+    ) -> Result<bool, StoreError> {
+        let Some(arrival) = arrival else {
+            let has_arrived = self.meta.knows_remotes() && self.tables().arrival(name, digest)?.is_some();
+            if has_arrived {
+                self.remove(ARRIVALS, digest_key(name, digest))?;
+            }
+            return Ok(has_arrived);
+        };
+        if is_new {
+            self.put(ARRIVALS, digest_key(name, digest), arrival)?;
+        }
+        // Lifecycle rules select by these times, and must select the same images as at the source.
+        if let Arrival::Migrated { pushed_at, last_pulled_at, .. } = arrival
+            && let Some(image) = self.tables().image(name, digest)?
+        {
+            let now = self.meta.time;
+            let pushed_at = pushed_at.filter(|_| is_new).map_or(image.pushed_at, |at| at.min(now));
+            let last_pulled_at = image.last_pulled_at.max(last_pulled_at.map(|at| at.min(now)));
+            self.put(IMAGES, digest_key(name, digest), &ImageRecord { pushed_at, last_pulled_at, ..image })?;
+            self.change_usage(name, |usage| usage.last_pulled_at = usage.last_pulled_at.max(last_pulled_at))?;
+        }
+        Ok(false)
+    }
+
+    /// Removes the arrival of an image that is neither in its repository nor restorable.
+    pub(super) fn forget_arrival(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
+        if self.meta.knows_remotes()
+            && self.tables().image(name, digest)?.is_none()
+            && self.tables().deleted_image(name, digest)?.is_none()
+        {
+            self.remove(ARRIVALS, digest_key(name, digest))?;
+        }
+        Ok(())
+    }
+
+    /// Forgets everything that migrations brought into a repository.
+    pub(super) fn forget_migrated(&mut self, name: &Name) -> Result<(), StoreError> {
+        self.each_row(MIGRATED, name, |applier, key, _| applier.remove(MIGRATED, key))
+    }
+
+    fn remember_migrated(&mut self, name: &Name, reference: &Reference, digest: &Digest) -> Result<(), StoreError> {
+        let (prefix, key) = (repository_prefix(name), migrated_key(name, reference));
+        if self.tables().migrated(name, reference)?.is_none() {
+            let (mut rows, mut cursor): (u64, Vec<u8>) = self.tables().row(MIGRATED, &prefix)?.unwrap_or_default();
+            if rows >= MAX_MIGRATED_ROWS {
+                rows = rows.saturating_sub(self.prune_migrated(name, &mut cursor)?);
+            }
+            self.put(MIGRATED, prefix, &(rows + 1, cursor))?;
+        }
+        self.put(MIGRATED, key, digest)
+    }
+
+    /// Drops the rows of deleted tags and images in the page after `cursor`, and returns their number. The cursor goes
+    /// round all rows of the repository.
+    fn prune_migrated(&mut self, name: &Name, cursor: &mut Vec<u8>) -> Result<u64, StoreError> {
+        let prefix = repository_prefix(name);
+        let page = self.tables().scan_prefix(MIGRATED, &prefix, Some(cursor.as_slice()), PRUNED_ROWS)?;
+        *cursor = page.get(PRUNED_ROWS - 1).map(|(last, _)| last.to_vec()).unwrap_or_default();
+        let mut dropped = 0;
+        for (rest, row) in page {
+            let tag: Option<Tag> = rest.strip_prefix(&[TAG_MARK]).map(|tag| read_tag(MIGRATED, tag)).transpose()?;
+            let is_present = match tag {
+                Some(tag) => self.tables().tag(name, &tag)?.is_some(),
+                None => self.tables().image(name, &decode_row(MIGRATED, &row)?)?.is_some(),
+            };
+            if !is_present {
+                self.remove(MIGRATED, [prefix.as_slice(), &rest].concat())?;
+                dropped += 1;
+            }
+        }
+        Ok(dropped)
+    }
+}

@@ -1,0 +1,42 @@
+//! The origin of images that came from another registry, by its replication or by a migration.
+
+use flotilla_base::{Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Name, Reference};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Tables,
+    format::{ARRIVALS, MIGRATED, digest_key, repository_prefix},
+};
+
+/// The way in which an image came from another registry. Add new variants only at the end, because it is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Arrival {
+    /// Another account's replication sent the image. `region` is empty if the sender did not name its own.
+    Replica { account_id: String, region: String },
+    /// A migration fetched the image from `host`. The times are the source's, if it tells them.
+    Migrated { host: String, pushed_at: Option<Timestamp>, last_pulled_at: Option<Timestamp> },
+}
+
+impl Tables<'_> {
+    /// Returns how an image came into its repository, or `None` if a client pushed it here or a cache rule imported it.
+    pub fn arrival(&self, repository: &Name, digest: &Digest) -> Result<Option<Arrival>, StoreError> {
+        self.row(ARRIVALS, &digest_key(repository, digest))
+    }
+
+    /// Returns the digest that a migration last gave a tag, or the digest itself if a migration brought that image.
+    /// The answer outlives the tag and the image, so that a migration can leave out what was deleted here.
+    pub fn migrated(&self, repository: &Name, reference: &Reference) -> Result<Option<Digest>, StoreError> {
+        self.row(MIGRATED, &migrated_key(repository, reference))
+    }
+}
+
+/// The first byte of a tag in a key of [`MIGRATED`]. No digest's key begins with it.
+pub(crate) const TAG_MARK: u8 = b':';
+
+pub(crate) fn migrated_key(name: &Name, reference: &Reference) -> Vec<u8> {
+    match reference {
+        Reference::Digest(digest) => digest_key(name, digest),
+        Reference::Tag(tag) => [repository_prefix(name).as_slice(), &[TAG_MARK], tag.as_str().as_bytes()].concat(),
+    }
+}
