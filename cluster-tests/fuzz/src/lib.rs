@@ -4,7 +4,7 @@
 //! Two programs include this file: the libFuzzer binaries in `fuzz_targets/`, and an ordinary test that runs the corpus
 //! and mutations of it (`tests/it/api/parser_mutations.rs`).
 
-use flotilla_aws::sigv4;
+use flotilla_aws::{cloudwatch::GetMetricData, json, sigv4};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{
     Digest, Manifest, Name, Reference, Tag,
@@ -23,7 +23,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets, each with the name of its folder in the corpus.
-pub const ALL: [(&str, Target); 9] = [
+pub const ALL: [(&str, Target); 10] = [
+    ("cbor", cbor),
     ("challenge", challenge),
     ("content_range", content_range),
     ("frame", frame),
@@ -38,6 +39,16 @@ pub const ALL: [(&str, Target); 9] = [
 fn text(bytes: &[u8]) -> &str {
     // In production, invalid UTF-8 never reaches a text parser.
     std::str::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Fuzzes the decoder of CloudWatch's CBOR bodies.
+pub fn cbor(bytes: &[u8]) -> bool {
+    let Ok(value) = flotilla_aws::cbor::decode(bytes) else { return false };
+    // Encoding adds a tag to some numbers, which may take the value past the limits.
+    if let Ok(again) = flotilla_aws::cbor::decode(&flotilla_aws::cbor::encode(&value)) {
+        assert_eq!(again, value);
+    }
+    json::decode_input::<GetMetricData>(&json::encode(&value)).is_ok()
 }
 
 /// Fuzzes the parsers of repository names, tags and digests.

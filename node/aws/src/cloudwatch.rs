@@ -1,4 +1,4 @@
-//! The operations of CloudWatch that read metrics. Clients send them as JSON or in the Query protocol.
+//! The operations of CloudWatch that read metrics. Clients send them as JSON, as CBOR or in the Query protocol.
 
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -126,6 +126,8 @@ shapes! {
         + start_time: MetricTime,
         + end_time: MetricTime,
         + scan_by: String,
+        + max_datapoints: i64,
+        + next_token: String,
     }
 
     MetricDataResult {
@@ -139,6 +141,7 @@ shapes! {
     GetMetricDataOutput {
         metric_data_results: Vec<MetricDataResult>,
         messages: Vec<Value>,
+        + next_token: String,
     }
 }
 
@@ -181,3 +184,6 @@ fn check_data(input: &GetMetricDataInput) -> Checked {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod model_tests;

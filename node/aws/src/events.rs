@@ -1,19 +1,21 @@
 //! The part of EventBridge's API that leads this registry's events to webhooks: rules on the default event bus, and API
 //! destinations as their targets.
-//!
-//! An input that asks for an unsupported feature is refused. Ignoring it would deliver something else than was asked.
 
+mod buses;
 mod destinations;
 mod rules;
 
+pub use buses::*;
 pub use destinations::*;
 pub use rules::*;
-use serde_json::Value;
 
 use crate::{
     shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
+
+/// The name of the only event bus.
+pub const DEFAULT_BUS: &str = "default";
 
 shapes! {
     case = "PascalCase";
@@ -29,6 +31,8 @@ shapes! {
         + event_bus_name: String,
         + /// Restricts a list of API destinations to those of one connection.
         connection_arn: String,
+        + /// Restricts a list of connections to those in one state.
+        connection_state: String,
         + next_token: String,
         + limit: i64,
     }
@@ -53,9 +57,14 @@ fn check_list(input: &ListInput) -> Checked {
     check_bus(input.event_bus_name.as_deref())
 }
 
+/// Returns whether a name or an ARN is that of the default event bus.
+pub fn is_default_bus(name: &str) -> bool {
+    name == DEFAULT_BUS || name.ends_with(":event-bus/default")
+}
+
 fn check_bus(name: Option<&str>) -> Checked {
     match name {
-        Some(name) if name != "default" && !name.ends_with(":event-bus/default") => {
+        Some(name) if !is_default_bus(name) => {
             Err(InvalidParameter::new("EventBusName", "only the default event bus exists here"))
         }
         _ => Ok(()),
@@ -66,14 +75,5 @@ fn check_text(member: &str, text: Option<&String>, max: usize) -> Checked {
     text.map_or(Ok(()), |text| validate::length(member, text, 0, max))
 }
 
-/// Refuses a member that is not supported. An empty value passes, because Terraform sends some of those unasked.
-fn check_unused(member: &str, value: Option<&Value>) -> Checked {
-    fn is_empty(value: &Value) -> bool {
-        match value {
-            Value::Object(members) => members.values().all(is_empty),
-            Value::Array(items) => items.is_empty(),
-            value => value.is_null() || value == "",
-        }
-    }
-    if value.is_none_or(is_empty) { Ok(()) } else { Err(InvalidParameter::new(member, "is not supported here")) }
-}
+#[cfg(test)]
+mod model_tests;

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{Operation, Service, ecr, member::Member, validate::Checked};
+use crate::{Operation, member::Member, required, unsupported, validate::Checked};
 
 /// A body that cannot be decoded. The server reports it as `SerializationException`.
 #[derive(Debug, thiserror::Error)]
@@ -26,17 +26,25 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     T::deserialize(Member::json(object(body)?)).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation, and checks that the JSON has all required members. Returns both the input and the
-/// result of that check.
-///
-/// The check cannot be done later, because decoding fills in a default for each missing member.
+/// Decodes the input of an operation, and runs all its checks. Returns both the input and their result.
 ///
 /// # Errors
 /// Fails like [`decode`].
 pub fn decode_input<O: Operation>(body: &[u8]) -> Result<(O::Input, Checked), MalformedBody> {
-    let value = object(body)?;
-    let complete = if O::SERVICE == Service::Ecr { ecr::check_required(O::NAME, &value) } else { Ok(()) };
-    Ok((O::Input::deserialize(Member::json(value)).map_err(MalformedBody::Type)?, complete))
+    checked_input::<O>(object(body)?, Member::json).map_err(MalformedBody::Type)
+}
+
+/// Decodes and checks the members of a request. Two checks need the raw members, because decoding drops an unsupported
+/// member, and fills in a default for a missing one.
+pub(crate) fn checked_input<O: Operation>(
+    members: Value,
+    deserializer: fn(Value) -> Member,
+) -> Result<(O::Input, Checked), serde_json::Error> {
+    let supported = unsupported::check(O::SERVICE, O::NAME, &members);
+    let complete = required::check(O::SERVICE, O::NAME, &members);
+    let input = O::Input::deserialize(deserializer(members))?;
+    let checked = supported.and_then(|()| O::check(&input)).and(complete);
+    Ok((input, checked))
 }
 
 fn object(body: &[u8]) -> Result<Value, MalformedBody> {

@@ -187,6 +187,7 @@ shapes! {
     ListKeyRotationsOutput {
         rotations: Vec<Rotation>,
         truncated: bool,
+        + next_marker: String,
     }
 
     TagResourceInput {
@@ -202,6 +203,7 @@ shapes! {
     ListResourceTagsOutput {
         tags: Vec<Tag>,
         truncated: bool,
+        + next_marker: String,
     }
 
     /// Creates, moves or deletes an alias.
@@ -283,3 +285,6 @@ fn check_alias(input: &AliasInput) -> Checked {
     let is_valid = input.alias_name.strip_prefix("alias/").is_some_and(is_name);
     if is_valid { Ok(()) } else { Err(InvalidParameter::new("AliasName", why)) }
 }
+
+#[cfg(test)]
+mod model_tests;

@@ -5,12 +5,13 @@
 //! or output struct, and a *member* is one of its fields.
 //!
 //! Invariants:
-//! - A member that is `null` or missing is absent. Unknown members of an input are ignored, and absent members of an
-//!   output are not written.
+//! - A member that is `null` or missing is absent. Absent members of an output are not written.
+//! - Unknown members of an input are ignored, except those that `unsupported` refuses.
 //! - [`Operation::check`], not deserialization, validates values. A wrong value is therefore an
 //!   `InvalidParameterException`, and only a wrong JSON type is a `SerializationException`.
 
 pub mod arn;
+pub mod cbor;
 pub mod cloudwatch;
 pub mod ecr;
 mod error;
@@ -26,10 +27,12 @@ mod operation;
 pub mod other_accounts;
 mod percent;
 pub mod query;
+mod required;
 pub mod secretsmanager;
 mod shape;
 pub mod sigv4;
 pub mod sts;
+mod unsupported;
 pub mod validate;
 
 pub use error::{ErrorBody, ErrorCode};

@@ -1,10 +1,14 @@
-//! Test helpers that compare this crate's shapes with AWS's API models, as extracted from botocore.
+//! Test helpers that compare this crate's shapes with AWS's API models, which `extract-model.py` takes from botocore.
 
-use std::{cell::Cell, collections::BTreeMap, fmt};
+mod ignored;
+mod members;
 
-use serde::{Deserialize, de};
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Operation, Service, json};
+use serde::{Deserialize, de::DeserializeOwned};
+
+use self::members::{Struct, struct_at};
+use crate::{Operation, Service, json, unsupported};
 
 #[derive(Deserialize)]
 pub(crate) struct Model {
@@ -19,96 +23,142 @@ pub(crate) struct OperationModel {
     pub(crate) output: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct ShapeModel {
     pub(crate) members: Vec<String>,
     pub(crate) required: Vec<String>,
-}
-
-/// A fake deserializer that finds out a struct's field names. A derived `Deserialize` passes those names to its
-/// deserializer, and this one records them.
-struct MemberNames<'a>(&'a Cell<&'static [&'static str]>);
-
-#[derive(Debug)]
-struct Caught;
-
-impl fmt::Display for Caught {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("caught")
-    }
-}
-
-impl std::error::Error for Caught {}
-
-impl de::Error for Caught {
-    fn custom<T: fmt::Display>(_: T) -> Self {
-        Self
-    }
-}
-
-impl<'de> de::Deserializer<'de> for MemberNames<'_> {
-    type Error = Caught;
-
-    fn deserialize_any<V: de::Visitor<'de>>(self, _: V) -> Result<V::Value, Caught> {
-        Err(Caught)
-    }
-
-    fn deserialize_struct<V: de::Visitor<'de>>(
-        self,
-        _: &'static str,
-        members: &'static [&'static str],
-        _: V,
-    ) -> Result<V::Value, Caught> {
-        self.0.set(members);
-        Err(Caught)
-    }
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
-    }
+    /// The shape of each member that is a struct, or a list of structs.
+    pub(crate) nested: BTreeMap<String, String>,
+    pub(crate) timestamps: Vec<String>,
 }
 
 /// Returns the sorted member names of one of this crate's shapes.
-pub(crate) fn members<T: de::DeserializeOwned>() -> Vec<&'static str> {
-    let caught = Cell::new(&[][..]);
-    assert!(T::deserialize(MemberNames(&caught)).is_err());
-    let mut names = caught.get().to_vec();
+pub(crate) fn members<T: DeserializeOwned>() -> Vec<&'static str> {
+    let mut names = struct_at::<T>(&[]).unwrap().1.to_vec();
     names.sort_unstable();
     names
 }
 
-/// Asserts that every member of `T` exists in the model's shape. `T` may omit members.
-pub(crate) fn assert_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) {
-    let known = model.shapes.get(shape).map(|shape| shape.members.as_slice()).unwrap_or_default();
-    for member in members::<T>() {
-        assert!(known.iter().any(|name| name == member), "{shape} has no {member}");
+/// Asserts that the named operations are exactly those of the `model.json` beside the calling file, and match it.
+macro_rules! assert_operations {
+    ($service:ident; $($operation:path),* $(,)?) => {{
+        let model: $crate::model::Model = serde_json::from_str(include_str!("model.json")).unwrap();
+        let mut comparison = $crate::model::Comparison::new($crate::Service::$service, &model);
+        $(comparison.add::<$operation>();)*
+        comparison.assert_complete(&[]);
+    }};
+}
+pub(crate) use assert_operations;
+
+/// A comparison of one service's operations with its model, down to the innermost shapes.
+pub(crate) struct Comparison<'a> {
+    service: Service,
+    model: &'a Model,
+    operations: BTreeSet<&'static str>,
+    /// Each of our members as `Struct.Member`, and whether the model has it. Operations share shapes, so one operation
+    /// that has the member is enough.
+    is_known: BTreeMap<String, bool>,
+    faults: Vec<String>,
+}
+
+/// A member of the model that our shape lacks.
+struct Lacking {
+    path: String,
+    is_required: bool,
+}
+
+type StructAt = fn(&[&str]) -> Option<Struct>;
+
+impl<'a> Comparison<'a> {
+    pub(crate) fn new(service: Service, model: &'a Model) -> Self {
+        Self { service, model, operations: BTreeSet::new(), is_known: BTreeMap::new(), faults: Vec::new() }
+    }
+
+    pub(crate) fn add<O: Operation>(&mut self) {
+        assert_eq!(O::SERVICE, self.service);
+        self.compare(O::NAME, struct_at::<O::Input>, struct_at::<O::Output>, refusal::<O>("{}"));
+    }
+
+    fn compare(&mut self, name: &'static str, input: StructAt, output: StructAt, empty_refusal: Option<String>) {
+        let model = self.model;
+        let operation = &model.operations[name];
+        self.operations.insert(name);
+        let lacking = self.lacking(input, &operation.input, &[]);
+        let lacking: BTreeSet<&str> = lacking.iter().map(|member| member.path.as_str()).collect();
+        let listed: BTreeSet<&str> = unsupported::members(self.service, name)
+            .iter()
+            .chain(ignored::members(self.service, name))
+            .copied()
+            .collect();
+        for path in lacking.difference(&listed) {
+            self.faults.push(format!("{name} drops {path}: act on it, or refuse it in unsupported.rs"));
+        }
+        for path in listed.difference(&lacking) {
+            self.faults
+                .push(format!("{path} of {name} is refused or ignored, but the shape has it or the model lacks it"));
+        }
+        // `GetLoginProfile` always fails, because no user has a password.
+        let is_due = |member: &&Lacking| member.is_required && name != "GetLoginProfile";
+        for member in self.lacking(output, &operation.output, &[]).iter().filter(is_due) {
+            self.faults.push(format!("the output of {name} lacks the required {}", member.path));
+        }
+        let required = &model.shapes[&operation.input].required;
+        if !empty_refusal.as_ref().map_or(required.is_empty(), |member| required.contains(member)) {
+            self.faults.push(format!("{name} requires {required:?}, but refuses {empty_refusal:?} in an empty input"));
+        }
+    }
+
+    /// Compares our struct at `path` with the model's `shape`, and returns the members that ours lacks.
+    fn lacking(&mut self, ours: StructAt, shape: &str, path: &[&'a str]) -> Vec<Lacking> {
+        // A list that is always empty has items without members.
+        let Some((name, members)) = ours(path).filter(|(_, members)| path.is_empty() || !members.is_empty()) else {
+            return Vec::new();
+        };
+        let model = self.model;
+        let shape = model.shapes.get(shape);
+        for member in members {
+            let is_known = shape.is_some_and(|shape| shape.members.iter().any(|known| known == member));
+            *self.is_known.entry(format!("{name}.{member}")).or_default() |= is_known;
+        }
+        let Some(shape) = shape else { return Vec::new() };
+        let mut lacking = Vec::new();
+        for member in &shape.members {
+            let path = [path, &[member.as_str()]].concat();
+            if !members.contains(&member.as_str()) {
+                lacking.push(Lacking { path: path.join("."), is_required: shape.required.contains(member) });
+            } else if let Some(nested) = shape.nested.get(member) {
+                lacking.extend(self.lacking(ours, nested, &path));
+            }
+        }
+        lacking
+    }
+
+    /// Asserts that no difference was found. The `extensions`, such as `Tag.Colour`, are Flotilla's own members.
+    pub(crate) fn assert_complete(mut self, extensions: &[&str]) {
+        for (member, is_known) in &self.is_known {
+            if *is_known == extensions.contains(&member.as_str()) {
+                self.faults.push(format!("{member} must be either in the model or an extension"));
+            }
+        }
+        for name in self.model.operations.keys().filter(|name| !self.operations.contains(name.as_str())) {
+            self.faults.push(format!("{name} was not compared"));
+        }
+        assert!(self.faults.is_empty(), "{}", self.faults.join("\n"));
     }
 }
 
-/// Asserts that an empty request is handled as AWS's API model demands. If the model has required members, the request
-/// must be rejected with an error that names one of them. Otherwise it must be accepted.
-pub(crate) fn assert_required<O: Operation>(model: &Model) {
-    let required = &model.shapes[&model.operations[O::NAME].input].required;
-    match refusal::<O>("{}") {
-        None => assert!(required.is_empty(), "{} demands {required:?}", O::NAME),
-        Some(member) => assert!(required.contains(&member), "{}: {member}", O::NAME),
-    }
-}
-
-/// Asserts that an operation's input, output and required members match AWS's API model. The input and output may leave
-/// out members that the model has. Adds the operation's name to `checked`.
-pub(crate) fn assert_operation<O: Operation>(service: Service, model: &Model, checked: &mut Vec<&'static str>) {
-    assert_eq!(O::SERVICE, service);
-    let operation = &model.operations[O::NAME];
-    assert_shape::<O::Input>(model, &operation.input);
-    assert_shape::<O::Output>(model, &operation.output);
-    assert_required::<O>(model);
-    checked.push(O::NAME);
-}
-
-/// Runs the operation's `check` on the request `body`. Returns the name of the member that it rejects, if any.
+/// Runs the checks of the operation on the request `body`. Returns the name of the member that they reject, if any.
 pub(crate) fn refusal<O: Operation>(body: &str) -> Option<String> {
-    let input: O::Input = json::decode(body.as_bytes()).unwrap();
-    O::check(&input).err().map(|refused| refused.member)
+    json::decode_input::<O>(body.as_bytes()).unwrap().1.err().map(|refused| refused.member)
+}
+
+#[test]
+#[should_panic(expected = "PutTargets drops Targets.Colour")]
+fn a_member_that_aws_adds_to_an_inner_shape_is_found() {
+    let mut model: Model = serde_json::from_str(include_str!("events/model.json")).unwrap();
+    model.shapes.get_mut("Target").unwrap().members.push("Colour".to_owned());
+    let mut comparison = Comparison::new(Service::Events, &model);
+    comparison.add::<crate::events::PutTargets>();
+    comparison.assert_complete(&[]);
 }

@@ -177,6 +177,9 @@ fn check_duration(seconds: Option<i64>, max: i64) -> Checked {
 }
 
 #[cfg(test)]
+mod model_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Operation, json, query};

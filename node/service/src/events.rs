@@ -7,7 +7,7 @@ use flotilla_base::{Secret, causes};
 use flotilla_registry::{
     Encrypted, Refusal,
     document::{DocumentId, DocumentRecord, DocumentType},
-    event::{CONNECTION_PURPOSE, Envelope, EventKind, EventRule, WEBHOOK_PURPOSE},
+    event::{CONNECTION_PURPOSE, Envelope, EventKind, EventPattern, EventRule, WEBHOOK_PURPOSE},
 };
 use flotilla_runtime::{Clock, Entropy, Published};
 use flotilla_state::{Op, View};
@@ -127,6 +127,19 @@ impl Events {
     /// `Invalid` if they may not.
     pub fn check_url(&self, member: &'static str, url: &str) -> Result<(), ServiceError> {
         self.webhooks.check(url).map_err(|error| ServiceError::Invalid { member, why: causes(&error) })
+    }
+
+    /// Checks that every node can apply a pattern, because any of them may come to deliver its rule's events.
+    ///
+    /// # Errors
+    /// `NotNow` if the pattern needs a level that the cluster has not reached.
+    pub fn check_pattern(&self, pattern: &EventPattern) -> Result<(), ServiceError> {
+        if pattern.has_cidr_or_escapes() && !self.view.load().meta.knows_remotes() {
+            let why = "patterns can have \"cidr\" and escaped wildcards from level 15 on: upgrade all nodes, and see \
+                `flotilla upgrade status`";
+            return Err(ServiceError::NotNow(why.into()));
+        }
+        Ok(())
     }
 
     /// Encrypts the value of the header with which an EventBridge connection authenticates its deliveries.

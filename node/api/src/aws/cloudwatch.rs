@@ -12,7 +12,7 @@ use flotilla_state::HOUR_MS;
 
 use super::{
     AwsError, Call, Failure, calls,
-    page::{Page, token},
+    page::{Page, invalid_token, token},
 };
 
 const NAMESPACE: &str = "AWS/ECR";
@@ -23,6 +23,8 @@ const UNIT: &str = "Count";
 const LISTED_HOURS: u64 = 14 * 24;
 /// The only value of `RecentlyActive`, and its length in hours.
 const RECENTLY_ACTIVE: (&str, u64) = ("PT3H", 3);
+/// Maximum number of data points in one reply of `GetMetricData`, as in AWS.
+const MAX_DATAPOINTS: i64 = 100_800;
 
 calls! {
     "cloudwatch" registry {
@@ -106,17 +108,39 @@ async fn statistics(call: Call<'_>, input: GetMetricStatisticsInput) -> Result<G
     Ok(GetMetricStatisticsOutput { label: stat.metric.metric_name, datapoints })
 }
 
+/// Reads the position in a page token: the number of a query, and the time of its first data point that is still due.
+fn position(key: &str) -> Result<(usize, Timestamp), InvalidParameter> {
+    let parsed = key.split_once('/').and_then(|(query, at)| Some((query.parse().ok()?, Timestamp(at.parse().ok()?))));
+    parsed.ok_or_else(invalid_token)
+}
+
 async fn data(call: Call<'_>, input: GetMetricDataInput) -> Result<GetMetricDataOutput, Failure> {
-    let mut metric_data_results = Vec::new();
-    for query in input.metric_data_queries.into_iter().filter(|query| query.return_data != Some(false)) {
+    let limit = input.max_datapoints.filter(|max| (1..MAX_DATAPOINTS).contains(max)).unwrap_or(MAX_DATAPOINTS);
+    let page = Page::read::<GetMetricData>(call, input.next_token.as_deref(), Some(limit))?;
+    let (start, mut room) = (page.after.as_deref().map(position).transpose()?, page.limit());
+    let is_ascending = input.scan_by.as_deref() == Some("TimestampAscending");
+    let mut output = GetMetricDataOutput::default();
+    let queries = input.metric_data_queries.into_iter().filter(|query| query.return_data != Some(false));
+    for (number, query) in queries.enumerate().skip(start.map_or(0, |(first, _)| first)) {
         let stat = query.metric_stat.unwrap_or_default();
         let mut sums = sums(call, &stat, [input.start_time, input.end_time])?;
-        if input.scan_by.as_deref() != Some("TimestampAscending") {
+        if !is_ascending {
             sums.reverse();
         }
+        if let Some((_, due)) = start.filter(|(first, _)| *first == number) {
+            sums.retain(|(time, _)| if is_ascending { time.at >= due } else { time.at <= due });
+        }
+        let due = sums.get(room).map(|(time, _)| format!("{number}/{}", time.at.0));
+        sums.truncate(room);
+        room -= sums.len();
         let (timestamps, values) = sums.into_iter().map(|(at, sum)| (at, value_of(&stat.stat, sum))).unzip();
-        let (label, status_code) = (query.label.unwrap_or(stat.metric.metric_name), "Complete".to_owned());
-        metric_data_results.push(MetricDataResult { id: query.id, label, timestamps, values, status_code });
+        let label = query.label.unwrap_or(stat.metric.metric_name);
+        let status_code = if due.is_some() { "PartialData" } else { "Complete" }.to_owned();
+        output.metric_data_results.push(MetricDataResult { id: query.id, label, timestamps, values, status_code });
+        if let Some(due) = due {
+            output.next_token = Some(token::<GetMetricData>(call, &due)?);
+            break;
+        }
     }
-    Ok(GetMetricDataOutput { metric_data_results, messages: Vec::new() })
+    Ok(output)
 }

@@ -1,5 +1,6 @@
 //! EventBridge operations. Their permissions are checked on the registry as a whole.
 
+mod buses;
 mod destinations;
 mod rules;
 

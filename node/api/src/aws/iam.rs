@@ -10,12 +10,15 @@ mod users;
 
 use std::collections::BTreeMap;
 
-use flotilla_aws::{ErrorCode, ecr::Tag, query::Time};
+use flotilla_aws::{ErrorCode, ecr::Tag, iam::Tags, query::Time};
 use flotilla_base::{Timestamp, causes};
 use flotilla_registry::policy::{Kind, Policy};
 use flotilla_service::{DocumentEntry, Principals};
 
-use super::{AwsError, Call, Failure, Handle, page::Page};
+use super::{
+    AwsError, Call, Failure, Handle,
+    page::{Page, page_of},
+};
 
 /// Implements an IAM operation that requires the permission `iam:<operation name>`.
 macro_rules! serve {
@@ -58,6 +61,16 @@ impl<'a> Call<'a> {
 
 fn tag_shapes(tags: &BTreeMap<String, String>) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag { key: key.clone(), value: value.clone() }).collect()
+}
+
+/// Returns the page of `tags` that `window`, a marker and a limit, asks for.
+fn tag_page<O: Handle>(
+    call: Call<'_>,
+    tags: &BTreeMap<String, String>,
+    window: (Option<&str>, Option<i64>),
+) -> Result<Tags, Failure> {
+    let (tags, marker) = page_of::<O, _>(call, tag_shapes(tags), window, |tag| tag.key.clone())?;
+    Ok(Tags { tags, is_truncated: marker.is_some(), marker })
 }
 
 /// Collects tags into a map. Input validation has already rejected duplicate keys.

@@ -7,7 +7,7 @@
 use flotilla_aws::{Operation, validate::InvalidParameter};
 use flotilla_service::ServiceError;
 
-use super::Call;
+use super::{Call, Failure};
 
 const DEFAULT_LIMIT: usize = 100;
 
@@ -60,6 +60,24 @@ impl Page {
         entries.truncate(self.limit);
         entries.last().filter(|_| more).map(|last| token::<O>(call, &key(last))).transpose()
     }
+}
+
+/// Sorts a short list by `key`, and returns the requested page of it with the next page's token. Without a limit, the
+/// page is the whole rest of the list: some callers never ask for a second page.
+///
+/// # Errors
+/// Same as [`Page::read`] and [`token`].
+pub(super) fn page_of<O: Operation, T>(
+    call: Call<'_>,
+    mut entries: Vec<T>,
+    (next_token, limit): (Option<&str>, Option<i64>),
+    key: fn(&T) -> String,
+) -> Result<(Vec<T>, Option<String>), Failure> {
+    let page = Page::read::<O>(call, next_token, limit.filter(|limit| *limit > 0).or(Some(i64::MAX)))?;
+    entries.retain(|entry| Some(key(entry)) > page.after);
+    entries.sort_by_key(key);
+    let next_token = page.truncate::<O, _>(call, &mut entries, key)?;
+    Ok((entries, next_token))
 }
 
 /// Creates the token of the page that starts after `key`.

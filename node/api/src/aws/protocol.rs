@@ -1,7 +1,7 @@
-//! The two wire formats of AWS operations: JSON, and Query (form-encoded requests with XML replies).
+//! The wire formats of AWS operations: JSON, Query (form-encoded requests with XML replies), and CBOR.
 
 use bytes::Bytes;
-use flotilla_aws::{ErrorCode, Service, flotilla::STREAM_MEDIA_TYPE, query};
+use flotilla_aws::{ErrorCode, Service, cbor, flotilla::STREAM_MEDIA_TYPE, json, query};
 use flotilla_base::RequestId;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request};
 
@@ -14,6 +14,8 @@ const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1")
 pub(super) enum Protocol {
     Json,
     Query,
+    /// Only CloudWatch speaks it. Its bodies are translated to and from JSON here.
+    Cbor,
 }
 
 const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; \
@@ -34,7 +36,7 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
     ("TrentService", "Only the KMS operations that manage keys and aliases are served here"),
     ("AmazonSSM", SYSTEMS_MANAGER_HINT),
-    ("AWSEvents", "Only EventBridge's rules, API destinations and connections are served here"),
+    ("AWSEvents", "Only EventBridge's default bus, rules, API destinations and connections are served here"),
     ("SpencerFrontendService", "ECR Public is not served here: this is a private registry's API"),
     ("2016-11-15", "EC2 is not served here"),
 ];
@@ -46,6 +48,9 @@ fn targeted(table: &'static [Row], headers: &HeaderMap) -> Option<&'static Row> 
 
 impl Protocol {
     pub(super) fn of(headers: &HeaderMap) -> Self {
+        if headers.get(cbor::PROTOCOL_HEADER).is_some_and(|name| name == cbor::PROTOCOL) {
+            return Self::Cbor;
+        }
         let form = headers
             .get(header::CONTENT_TYPE)
             .is_some_and(|value| value.as_bytes().starts_with(b"application/x-www-form-urlencoded"));
@@ -56,7 +61,7 @@ impl Protocol {
     ///
     /// # Errors
     /// - `UnknownOperationException`, with a hint, if this server does not offer the operation.
-    /// - `SerializationException` if a form-encoded body cannot be parsed.
+    /// - `SerializationException` if a form or a CBOR body cannot be parsed.
     pub(super) fn read(
         self,
         table: &'static [Row],
@@ -82,6 +87,19 @@ impl Protocol {
                 let row = row.ok_or_else(|| not_served(&form.version, &form.action))?;
                 Ok((row, Payload::Query(form)))
             }
+            Self::Cbor => {
+                // The protocol forbids this header, which would also choose another operation's limits.
+                if head.headers.contains_key("x-amz-target") {
+                    return Err(AwsError::new(ErrorCode::SERIALIZATION, "a CBOR request must not have X-Amz-Target"));
+                }
+                let (service, name) = cbor::target(head.uri.path())
+                    .ok_or_else(|| unknown("the path of a CBOR request must end in /service/NAME/operation/NAME"))?;
+                let served = cbor::service_named(service).ok_or_else(|| unknown("Only CloudWatch speaks CBOR here"))?;
+                let row = Row::find(table, served, name).ok_or_else(|| not_served(service, name))?;
+                let input =
+                    cbor::decode(body).map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
+                Ok((row, Payload::Json(json::encode(&input).into())))
+            }
         }
     }
 
@@ -97,6 +115,10 @@ impl Protocol {
     }
 
     pub(super) fn success(self, reply: Reply) -> Response<Body> {
+        if self == Self::Cbor {
+            let output = serde_json::from_slice(&reply.output).expect("an operation answers JSON with JSON");
+            return self.respond(StatusCode::OK, cbor::encode(&output));
+        }
         let Some(blob) = reply.stream else { return self.respond(StatusCode::OK, reply.output) };
         let mut response = Response::new(blob.body);
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(STREAM_MEDIA_TYPE));
@@ -109,12 +131,18 @@ impl Protocol {
             Self::Json => error.body(),
             // Use STS's XML namespace even for IAM errors. That is harmless, because clients read only the error code.
             Self::Query => query::error(Service::Sts, error.code(), error.message(), &request.to_string()).into_bytes(),
+            Self::Cbor => cbor::error(error.code(), error.message()),
         };
         let status = match self {
             Self::Query if error.retry_after().is_none() => error.code().query_status(),
             _ => error.status(),
         };
         let mut response = self.respond(status, body);
+        if self == Self::Cbor
+            && let Ok(value) = HeaderValue::try_from(cbor::query_error(error.code()))
+        {
+            response.headers_mut().insert(cbor::QUERY_ERROR_HEADER, value);
+        }
         if let Some(after) = error.retry_after() {
             response
                 .headers_mut()
@@ -129,6 +157,10 @@ impl Protocol {
         let media_type = match self {
             Self::Json => JSON,
             Self::Query => HeaderValue::from_static(query::CONTENT_TYPE),
+            Self::Cbor => {
+                response.headers_mut().insert(cbor::PROTOCOL_HEADER, HeaderValue::from_static(cbor::PROTOCOL));
+                HeaderValue::from_static(cbor::CONTENT_TYPE)
+            }
         };
         response.headers_mut().insert(header::CONTENT_TYPE, media_type);
         response

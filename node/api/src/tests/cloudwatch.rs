@@ -2,17 +2,22 @@
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use flotilla_aws::Service::{CloudWatch, Ecr};
+use flotilla_aws::{
+    Service::{CloudWatch, Ecr},
+    cbor, sigv4,
+};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Clock, Host};
 use flotilla_service::AccessConfig;
 use flotilla_state::{HOUR_MS, Op};
+use http::Request;
 use serde_json::{Value, json};
 
 use super::{
     push::manifest,
-    world::{SECRET, World},
+    world::{KEY_ID, SECRET, World, long_term_credentials},
 };
+use crate::http::test_client::{Reply, send};
 
 /// Returns a node whose repository `own/app` had 5 pulls three hours ago, 7 two hours ago and 3 in this hour, and the
 /// start of this hour in seconds.
@@ -70,4 +75,64 @@ async fn older_clients_get_the_same_sums_in_the_query_protocol() {
     let headers = [("content-type", "application/x-www-form-urlencoded")];
     let text = world.post(body.as_bytes(), SECRET, "monitoring", &headers).await.text().to_string();
     assert!(text.contains("<Sum>15") && text.contains("<Timestamp>2020-01-01T00:00:00"), "{text}");
+}
+
+#[tokio::test]
+async fn data_points_are_paged_across_queries() {
+    let (world, now) = pulled().await;
+    let stat = json!({ "Metric": metric("RepositoryPullCount"), "Period": 3600, "Stat": "Sum" });
+    let queries = ["a", "b"].map(|id| json!({ "Id": id, "MetricStat": stat }));
+    for (order, [first, second, third]) in [("Ascending", [5.0, 7.0, 3.0]), ("Descending", [3.0, 7.0, 5.0])] {
+        let mut input = json!({
+            "MetricDataQueries": queries, "StartTime": 0, "EndTime": now + 1, "MaxDatapoints": 4,
+            "ScanBy": format!("Timestamp{order}"),
+        });
+        for expected in [
+            json!([["a", [first, second, third], "Complete"], ["b", [first], "PartialData"]]),
+            json!([["b", [second, third], "Complete"]]),
+        ] {
+            let mut page = world.json(CloudWatch, "GetMetricData", input.clone()).await;
+            let results = page["MetricDataResults"].as_array().unwrap().iter();
+            let results: Value = results.map(|it| json!([it["Id"], it["Values"], it["StatusCode"]])).collect();
+            assert_eq!(results, expected);
+            input["NextToken"] = page["NextToken"].take();
+        }
+        assert_eq!(input["NextToken"], Value::Null);
+    }
+}
+
+async fn post_cbor(world: &World, operation: &str, body: &[u8], secret: &str) -> Reply {
+    let path = format!("/service/GraniteServiceVersion20100801/operation/{operation}");
+    let request = Request::post(&path).header("host", world.to.to_string());
+    let request = request.header("smithy-protocol", "rpc-v2-cbor").header("content-type", "application/cbor");
+    let (mut head, ()) = request.body(()).unwrap().into_parts();
+    let keys = long_term_credentials((KEY_ID, secret));
+    sigv4::sign(&mut head, body, &keys, "us-west-2", "monitoring", world.host.clock.now()).unwrap();
+    let lines = Vec::from_iter(head.headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())));
+    let reply = send(world.to, "POST", &path, &Vec::from_iter(lines.iter().map(String::as_str)), body).await;
+    assert_eq!((reply.header("smithy-protocol"), reply.header("content-type")), ("rpc-v2-cbor", "application/cbor"));
+    reply
+}
+
+#[tokio::test]
+async fn newer_clients_get_sums_and_errors_in_cbor() {
+    let (world, now) = pulled().await;
+    let query =
+        json!({ "Id": "a", "MetricStat": { "Metric": metric("RepositoryPullCount"), "Period": 60, "Stat": "Sum" } });
+    let input = cbor::encode(&json!({ "MetricDataQueries": [query], "StartTime": now, "EndTime": now + 1 }));
+    let output = cbor::decode(&post_cbor(&world, "GetMetricData", &input, SECRET).await.body).unwrap();
+    let result = &output["MetricDataResults"][0];
+    assert_eq!((&result["Values"], &result["Timestamps"]), (&json!([3.0]), &json!([now])));
+    for (operation, body, secret, code, query_code) in [
+        ("GetMetricData", &b"\xa0"[..], SECRET, "InvalidParameterValueException", "InvalidParameterValue"),
+        ("GetMetricData", b"\xbf", SECRET, "SerializationException", "Serialization"),
+        ("GetMetricData", &input, "wrong", "InvalidSignatureException", "SignatureDoesNotMatch"),
+        // SDKs compress the body of this operation.
+        ("PutMetricData", b"\x1f\x8b", SECRET, "UnknownOperationException", "InvalidAction"),
+    ] {
+        let reply = post_cbor(&world, operation, body, secret).await;
+        assert_eq!(reply.status, 400, "{code}");
+        assert_eq!(reply.header("x-amzn-query-error"), format!("{query_code};Sender"));
+        assert_eq!(cbor::decode(&reply.body).unwrap()["__type"], format!("com.amazonaws.cloudwatch#{code}"));
+    }
 }

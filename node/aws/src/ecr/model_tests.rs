@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::*;
 use crate::{
     Operation, Service,
-    model::{Model, assert_required, members, refusal},
+    model::{Comparison, Model, members, refusal},
 };
 
 fn model() -> Model {
@@ -17,26 +17,25 @@ fn assert_shape<T: DeserializeOwned>(model: &Model, shape: &str) {
     let mut members = members::<T>();
     // Templates have one member that AWS's do not.
     members.retain(|member| !(shape.contains("CreationTemplate") && *member == "imageScanningConfiguration"));
-    assert_eq!(members, model.shapes[shape].members, "{shape}");
+    // A rule with this member is refused, so no output has it either.
+    let expected = model.shapes[shape].members.iter().filter(|member| *member != "upstreamRoleArn");
+    assert_eq!(members, expected.collect::<Vec<_>>(), "{shape}");
 }
 
-/// Checks that the operation's shapes match the model, and that a request without its required members is rejected for
-/// the first of them.
-fn assert_operation<O: Operation>(model: &Model, checked: &mut Vec<&'static str>) {
-    assert_eq!(O::SERVICE, Service::Ecr);
+/// Adds the operation to the comparison. Unlike those of other services, ECR's outputs must have all their members.
+fn assert_operation<O: Operation>(model: &Model, comparison: &mut Comparison<'_>) {
     let operation = &model.operations[O::NAME];
     assert_shape::<O::Input>(model, &operation.input);
     assert_shape::<O::Output>(model, &operation.output);
-    assert_required::<O>(model);
-    checked.push(O::NAME);
+    comparison.add::<O>();
 }
 
 #[test]
 fn operations_have_the_members_of_the_model() {
     let model = model();
-    let mut checked = Vec::new();
+    let mut comparison = Comparison::new(Service::Ecr, &model);
     macro_rules! assert_all {
-        ($($operation:ident)*) => { $(assert_operation::<$operation>(&model, &mut checked);)* };
+        ($($operation:ident)*) => { $(assert_operation::<$operation>(&model, &mut comparison);)* };
     }
     assert_all! {
         CreatePullThroughCacheRule DescribePullThroughCacheRules UpdatePullThroughCacheRule DeletePullThroughCacheRule
@@ -56,8 +55,11 @@ fn operations_have_the_members_of_the_model() {
         InitiateLayerUpload UploadLayerPart CompleteLayerUpload BatchCheckLayerAvailability
         GetDownloadUrlForLayer PutImage ListImageReferrers
     }
-    let is_missing = |name: &&String| !checked.contains(&name.as_str());
-    assert_eq!(model.operations.keys().filter(is_missing).collect::<Vec<_>>(), Vec::<&String>::new());
+    comparison.assert_complete(&[
+        "CreateRepositoryCreationTemplateInput.imageScanningConfiguration",
+        "RepositoryCreationTemplate.imageScanningConfiguration",
+        "UpdateRepositoryCreationTemplateInput.imageScanningConfiguration",
+    ]);
 }
 
 #[test]

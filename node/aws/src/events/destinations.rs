@@ -1,6 +1,4 @@
-use serde_json::Value;
-
-use super::{ListInput, NameInput, NoOutput, check_list, check_name, check_named, check_text, check_unused};
+use super::{ListInput, NameInput, NoOutput, check_list, check_name, check_named, check_text};
 use crate::{
     operation::operation,
     secretsmanager::Sensitive,
@@ -31,14 +29,11 @@ shapes! {
         + description: String,
         + authorization_type: String,
         + auth_parameters: AuthParameters,
-        + invocation_connectivity_parameters: Value,
-        + kms_key_identifier: Value,
     }
 
     AuthParameters {
         + basic_auth_parameters: BasicAuth,
         + api_key_auth_parameters: ApiKeyAuth,
-        + invocation_http_parameters: Value,
     }
 
     BasicAuth {
@@ -62,6 +57,8 @@ shapes! {
         creation_time: f64,
         last_modified_time: f64,
         + description: String,
+        + /// Only `DescribeConnection` returns this.
+        secret_arn: String,
     }
 
     ListConnectionsOutput {
@@ -101,13 +98,10 @@ shapes! {
 fn check_connection(input: &ConnectionInput) -> Checked {
     check_name("Name", &input.name)?;
     check_text("Description", input.description.as_ref(), 512)?;
-    check_unused("InvocationConnectivityParameters", input.invocation_connectivity_parameters.as_ref())?;
-    check_unused("KmsKeyIdentifier", input.kms_key_identifier.as_ref())?;
     if let Some(kind) = &input.authorization_type {
         validate::one_of("AuthorizationType", kind, &["API_KEY", "BASIC"])?;
     }
     let Some(auth) = &input.auth_parameters else { return Ok(()) };
-    check_unused("InvocationHttpParameters", auth.invocation_http_parameters.as_ref())?;
     let check_secret = |member: &str, secret: &Option<Sensitive>| {
         let secret = &validate::given(member, secret.as_ref())?.0;
         validate::length(member, secret, 1, 512)?;

@@ -1,6 +1,6 @@
 use serde_json::Value;
 
-use super::{ListInput, NameInput, NoOutput, check_bus, check_list, check_name, check_named, check_text, check_unused};
+use super::{ListInput, NameInput, NoOutput, check_bus, check_list, check_name, check_named, check_text};
 use crate::{
     ecr::Tag,
     operation::operation,
@@ -39,7 +39,6 @@ shapes! {
         + role_arn: String,
         + tags: Vec<Tag>,
         + event_bus_name: String,
-        + schedule_expression: Value,
     }
 
     PutRuleOutput {
@@ -69,18 +68,14 @@ shapes! {
         /// The ids of the targets to remove.
         ids: Vec<String>,
         + event_bus_name: String,
+        + next_token: String,
+        + limit: i64,
     }
 
     Target {
         id: String,
         arn: String,
         + role_arn: String,
-        + input: Value,
-        + input_path: Value,
-        + input_transformer: Value,
-        + http_parameters: Value,
-        + dead_letter_config: Value,
-        + retry_policy: Value,
     }
 
     /// The output of a change of targets. The change succeeds or fails as a whole, so no entry is ever listed.
@@ -91,6 +86,7 @@ shapes! {
 
     ListTargetsOutput {
         targets: Vec<Target>,
+        + next_token: String,
     }
 
     /// The input of the operations on a rule's tags.
@@ -117,7 +113,6 @@ shapes! {
 
 fn check_put_rule(input: &PutRuleInput) -> Checked {
     check_name("Name", &input.name)?;
-    check_unused("ScheduleExpression", input.schedule_expression.as_ref())?;
     validate::length("EventPattern", &input.event_pattern, 1, MAX_PATTERN_CHARS)?;
     validate::one_of("State", input.state.as_deref().unwrap_or("ENABLED"), &["ENABLED", "DISABLED"])?;
     check_text("Description", input.description.as_ref(), 512)?;
@@ -139,16 +134,6 @@ fn check_put_targets(input: &TargetsInput) -> Checked {
             return Err(InvalidParameter::new("Arn", "only API destinations can be targets here"));
         }
         check_text("RoleArn", target.role_arn.as_ref(), MAX_ARN_CHARS)?;
-        for (member, value) in [
-            ("Input", &target.input),
-            ("InputPath", &target.input_path),
-            ("InputTransformer", &target.input_transformer),
-            ("HttpParameters", &target.http_parameters),
-            ("DeadLetterConfig", &target.dead_letter_config),
-            ("RetryPolicy", &target.retry_policy),
-        ] {
-            check_unused(member, value.as_ref())?;
-        }
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ shapes! {
     Tags {
         tags: Vec<Tag>,
         is_truncated: bool,
+        + marker: String,
     }
 
     /// A managed policy that is attached to a user or a role.

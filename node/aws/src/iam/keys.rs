@@ -55,6 +55,7 @@ shapes! {
     ListAccessKeysOutput {
         access_key_metadata: Vec<AccessKeyMetadata>,
         is_truncated: bool,
+        + marker: String,
     }
 
     AccessKeyMetadata {

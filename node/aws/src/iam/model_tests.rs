@@ -1,20 +1,12 @@
 //! Checks the shapes against AWS's own model. `model.json` is an extract of botocore's `iam/2010-05-08/service-2.json`.
-//! A shape here may have only a subset of the model's members.
 
 use super::*;
-use crate::{
-    Service,
-    model::{Model, assert_operation, assert_shape, refusal},
-};
+use crate::model::{assert_operations, refusal};
 
 #[test]
-fn operations_have_members_of_the_model() {
-    let model: Model = serde_json::from_str(include_str!("model.json")).unwrap();
-    let mut checked = Vec::new();
-    macro_rules! assert_all {
-        ($($operation:path,)*) => { $(assert_operation::<$operation>(Service::Iam, &model, &mut checked);)* };
-    }
-    assert_all! {
+fn operations_match_the_model() {
+    assert_operations! {
+        Iam;
         role::AttachRolePolicy, user::AttachUserPolicy, CreateAccessKey, CreatePolicy, CreatePolicyVersion, CreateRole,
         CreateUser, DeleteAccessKey, DeleteLoginProfile, DeletePolicy, DeletePolicyVersion, DeleteRole,
         role::DeleteRolePolicy, DeleteUser, user::DeleteUserPolicy, role::DetachRolePolicy, user::DetachUserPolicy,
@@ -27,17 +19,6 @@ fn operations_have_members_of_the_model() {
         role::TagRole, user::TagUser, UntagPolicy, role::UntagRole, user::UntagUser, UpdateAccessKey,
         UpdateAssumeRolePolicy, UpdateRole, UpdateRoleDescription, UpdateUser,
     }
-    assert_eq!(checked, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
-    assert_shape::<Role>(&model, "Role");
-    assert_shape::<User>(&model, "User");
-    assert_shape::<Policy>(&model, "Policy");
-    assert_shape::<PolicyVersion>(&model, "PolicyVersion");
-    assert_shape::<AttachedPolicy>(&model, "AttachedPolicy");
-    assert_shape::<PolicyUser>(&model, "PolicyUser");
-    assert_shape::<PolicyRole>(&model, "PolicyRole");
-    assert_shape::<AccessKey>(&model, "AccessKey");
-    assert_shape::<AccessKeyMetadata>(&model, "AccessKeyMetadata");
-    assert_shape::<AccessKeyLastUsed>(&model, "AccessKeyLastUsed");
 }
 
 #[test]

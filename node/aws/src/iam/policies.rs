@@ -111,6 +111,7 @@ shapes! {
     ListPolicyVersionsOutput {
         versions: Vec<PolicyVersion>,
         is_truncated: bool,
+        + marker: String,
     }
 
     ListEntitiesForPolicyInput {

@@ -55,10 +55,12 @@ macro_rules! principal_operations {
                 policy_document: PolicyText,
             }
 
-            /// The input of the listing operations. The response is never paginated, because all items fit in one.
+            /// The input of the listing operations.
             Listing {
                 #[serde(rename = $member)]
                 owner: String,
+                + /// Restricts a list of attached policies to those below this path.
+                path_prefix: String,
                 + marker: String,
                 + max_items: i64,
             }
@@ -66,6 +68,7 @@ macro_rules! principal_operations {
             PolicyNames {
                 policy_names: Vec<String>,
                 is_truncated: bool,
+                + marker: String,
             }
 
             PolicyAt {
@@ -77,6 +80,7 @@ macro_rules! principal_operations {
             AttachedPolicies {
                 attached_policies: Vec<AttachedPolicy>,
                 is_truncated: bool,
+                + marker: String,
             }
 
             TagsToPut {

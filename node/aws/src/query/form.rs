@@ -1,7 +1,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::member::Member;
+use crate::{Operation, json, member::Member, validate::Checked};
 
 /// Maximum number of parts in a dotted member name, more than any operation needs.
 const MAX_DEPTH: usize = 16;
@@ -49,12 +49,20 @@ pub fn parse(body: &[u8]) -> Result<Request, MalformedForm> {
 }
 
 impl Request {
-    /// Deserializes the members into an operation's input.
+    /// Deserializes the members into a shape, without checks.
     ///
     /// # Errors
     /// Returns [`MalformedForm::Type`] if a member has the wrong type.
     pub fn decode<T: DeserializeOwned>(self) -> Result<T, MalformedForm> {
         T::deserialize(Member::form(self.members)).map_err(MalformedForm::Type)
+    }
+
+    /// Like [`json::decode_input`], for a form.
+    ///
+    /// # Errors
+    /// Returns [`MalformedForm::Type`] if a member has the wrong type.
+    pub fn decode_input<O: Operation>(self) -> Result<(O::Input, Checked), MalformedForm> {
+        json::checked_input::<O>(self.members, Member::form).map_err(MalformedForm::Type)
     }
 }
 

@@ -1,34 +1,20 @@
 //! Checks the shapes against AWS's own model. `model.json` is an extract of botocore's
-//! `secretsmanager/2017-10-17/service-2.json`. Rotation and replicas are not implemented, so a shape here may have only
-//! a subset of the model's members.
+//! `secretsmanager/2017-10-17/service-2.json`.
 
 use super::*;
 use crate::{
-    Service,
-    ecr::Tag,
     json,
-    model::{Model, assert_operation, assert_shape, refusal},
+    model::{assert_operations, refusal},
 };
 
 #[test]
-fn operations_have_members_of_the_model() {
-    let model: Model = serde_json::from_str(include_str!("model.json")).unwrap();
-    let mut checked = Vec::new();
-    macro_rules! assert_all {
-        ($($operation:ident)*) => { $(assert_operation::<$operation>(Service::SecretsManager, &model, &mut checked);)* };
+fn operations_match_the_model() {
+    assert_operations! {
+        SecretsManager;
+        CreateSecret, DeleteResourcePolicy, DeleteSecret, DescribeSecret, GetResourcePolicy, GetSecretValue,
+        ListSecretVersionIds, ListSecrets, PutResourcePolicy, PutSecretValue, RestoreSecret, TagResource, UntagResource,
+        UpdateSecret, UpdateSecretVersionStage, ValidateResourcePolicy,
     }
-    assert_all! {
-        CreateSecret DeleteResourcePolicy DeleteSecret DescribeSecret GetResourcePolicy GetSecretValue
-        ListSecretVersionIds ListSecrets PutResourcePolicy PutSecretValue RestoreSecret TagResource UntagResource
-        UpdateSecret UpdateSecretVersionStage ValidateResourcePolicy
-    }
-    assert_eq!(checked, model.operations.keys().map(String::as_str).collect::<Vec<_>>());
-    assert_shape::<Filter>(&model, "Filter");
-    assert_shape::<ReplicaRegion>(&model, "ReplicaRegionType");
-    assert_shape::<SecretListEntry>(&model, "SecretListEntry");
-    assert_shape::<SecretVersionsListEntry>(&model, "SecretVersionsListEntry");
-    assert_shape::<Tag>(&model, "Tag");
-    assert_shape::<ValidationError>(&model, "ValidationErrorsEntry");
 }
 
 #[test]

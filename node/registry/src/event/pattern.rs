@@ -1,8 +1,14 @@
 //! EventBridge's event patterns.
 
+mod dotted_keys;
+mod wildcard;
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 use serde_json::{Map, Value};
 
-use crate::Glob;
+use self::wildcard::Wildcard;
 
 /// A parsed event pattern. An event matches if it meets every condition.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,7 +28,8 @@ enum Test {
     Equals(Value),
     Prefix(String),
     Suffix(String),
-    Wildcard(Glob),
+    Wildcard(Wildcard),
+    Cidr(IpNet),
     /// Applies a test, whose text is in lower case, to the lower-case form of the value.
     IgnoreCase(Box<Test>),
     AnythingBut(Vec<Test>),
@@ -47,12 +54,26 @@ impl EventPattern {
         members.iter().map(|(name, value)| Condition::of(name, value)).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Returns whether the pattern has `cidr` or an escape in a wildcard. Nodes below level 15 cannot parse those, and
+    /// would deliver nothing for its rule.
+    pub fn has_cidr_or_escapes(&self) -> bool {
+        self.0.iter().any(|condition| match condition {
+            Condition::Nested(_, pattern) => pattern.has_cidr_or_escapes(),
+            Condition::Values(_, tests) => tests.iter().any(Test::has_cidr_or_escapes),
+            Condition::Or(patterns) => patterns.iter().any(Self::has_cidr_or_escapes),
+        })
+    }
+
     pub fn matches(&self, event: &Value) -> bool {
+        self.matches_nested(&dotted_keys::nest(event))
+    }
+
+    fn matches_nested(&self, event: &Value) -> bool {
         self.0.iter().all(|condition| match condition {
-            Condition::Or(patterns) => patterns.iter().any(|pattern| pattern.matches(event)),
+            Condition::Or(patterns) => patterns.iter().any(|pattern| pattern.matches_nested(event)),
             Condition::Nested(name, pattern) => match &event[name] {
-                Value::Array(items) if !items.is_empty() => items.iter().any(|item| pattern.matches(item)),
-                member => pattern.matches(member),
+                Value::Array(items) if !items.is_empty() => items.iter().any(|item| pattern.matches_nested(item)),
+                member => pattern.matches_nested(member),
             },
             Condition::Values(name, tests) => {
                 let values = match event.get(name) {
@@ -111,7 +132,11 @@ impl Test {
             ("prefix", _, Some(text)) => ignore_case(Self::Prefix(text)),
             ("suffix", _, Some(text)) => ignore_case(Self::Suffix(text)),
             ("equals-ignore-case", Value::String(text), _) => ignore_case(Self::Equals(text.to_lowercase().into())),
-            ("wildcard", Value::String(text), _) if !text.contains('\\') => Self::Wildcard(Glob(text.clone())),
+            ("wildcard", Value::String(text), _) => Self::Wildcard(Wildcard::parse(text)?),
+            ("cidr", Value::String(text), _) => {
+                let why = |_| format!("\"cidr\" needs a network such as \"10.0.0.0/24\", not {operand}");
+                Self::Cidr(text.parse().map_err(why)?)
+            }
             ("exists", Value::Bool(exists), _) => Self::Exists(*exists),
             ("numeric", Value::Array(items), _) if !items.is_empty() => {
                 Self::Numeric(items.chunks(2).map(comparison).collect::<Result<_, _>>()?)
@@ -131,6 +156,15 @@ impl Test {
         })
     }
 
+    fn has_cidr_or_escapes(&self) -> bool {
+        match self {
+            Self::Cidr(_) => true,
+            Self::Wildcard(wildcard) => wildcard.has_escapes(),
+            Self::AnythingBut(tests) => tests.iter().any(Self::has_cidr_or_escapes),
+            _ => false,
+        }
+    }
+
     fn passes(&self, value: &Value) -> bool {
         let text = value.as_str();
         match self {
@@ -138,7 +172,10 @@ impl Test {
             Self::Equals(expected) => expected == value,
             Self::Prefix(prefix) => text.is_some_and(|text| text.starts_with(prefix)),
             Self::Suffix(suffix) => text.is_some_and(|text| text.ends_with(suffix)),
-            Self::Wildcard(glob) => text.is_some_and(|text| glob.matches(text)),
+            Self::Wildcard(wildcard) => text.is_some_and(|text| wildcard.matches(text)),
+            Self::Cidr(network) => {
+                text.and_then(|text| text.parse::<IpAddr>().ok()).is_some_and(|address| network.contains(&address))
+            }
             Self::IgnoreCase(test) => text.is_some_and(|text| test.passes(&text.to_lowercase().into())),
             Self::AnythingBut(tests) => !tests.iter().any(|test| test.passes(value)),
             Self::Numeric(comparisons) => value.as_f64().is_some_and(|number| {
@@ -210,13 +247,53 @@ mod tests {
     }
 
     #[test]
+    fn networks_and_escapes_match_and_are_told_from_older_operators() {
+        let event = json!({"v4": "10.0.0.255", "v6": "2001:db8::1", "text": r"a*b\c"});
+        for (pattern, matches, is_new) in [
+            (json!({"v4": [{"cidr": "10.0.0.0/24"}]}), true, true),
+            (json!({"v4": [{"cidr": "10.0.1.0/24"}]}), false, true),
+            (json!({"v4": [{"cidr": "::/0"}]}), false, true),
+            (json!({"$or": [{"v6": [{"cidr": "2001:DB8::/120"}]}, {"a": [1]}]}), true, true),
+            (json!({"text": [{"cidr": "0.0.0.0/0"}]}), false, true),
+            (json!({"text": [{"wildcard": r"a\*b\\*"}]}), true, true),
+            (json!({"text": [{"wildcard": r"a\*"}]}), false, true),
+            (json!({"a.b": [{"anything-but": {"wildcard": [r"\*"]}}]}), false, true),
+            // EventBridge refuses two stars in a row, but stored patterns may have them.
+            (json!({"text": [{"wildcard": "a**c"}]}), true, false),
+        ] {
+            let parsed = EventPattern::parse(&pattern.to_string()).unwrap();
+            assert_eq!((parsed.matches(&event), parsed.has_cidr_or_escapes()), (matches, is_new), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_dot_in_a_key_means_nesting_in_patterns_and_in_events() {
+        for pattern in [r#"{"a": {"b": {"c": [1]}}}"#, r#"{"a": {"b.c": [1]}}"#, r#"{"a.b.c": [1]}"#] {
+            for (event, matches) in [
+                (json!({"a": {"b": {"c": 1}}}), true),
+                (json!({"a": [{"b.c": 1}]}), true),
+                (json!({"a.b": {"c": 1}, "a": {"d": 2}}), true),
+                (json!({"a.b.c": 1, "a": {"b": {"c": 2}}}), true),
+                (json!({"a.b.c": 2, "a.b": 1}), false),
+                (json!({".".repeat(100_000): 1}), false),
+            ] {
+                assert_eq!(EventPattern::parse(pattern).unwrap().matches(&event), matches, "{pattern} {event}");
+            }
+        }
+    }
+
+    #[test]
     fn a_malformed_pattern_is_refused_with_its_cause() {
         for (pattern, cause) in [
             ("{", "not JSON"),
             ("{}", "at least one member"),
             (r#"{"source": "aws.ecr"}"#, "\"source\" must be an object or a list"),
             (r#"{"source": []}"#, "empty list"),
-            (r#"{"ip": [{"cidr": "10.0.0.0/8"}]}"#, "\"cidr\" is not supported"),
+            (r#"{"ip": [{"regex": "a"}]}"#, "\"regex\" is not supported"),
+            (r#"{"ip": [{"cidr": "10.0.0.1"}]}"#, "needs a network"),
+            (r#"{"ip": [{"cidr": "10.0.0.0/33"}]}"#, "needs a network"),
+            (r#"{"a": [{"wildcard": "a\\b"}]}"#, "backslash"),
+            (r#"{"a": [{"wildcard": "a\\"}]}"#, "backslash"),
             (r#"{"n": [{"numeric": [">"]}]}"#, "pairs"),
             (r#"{"n": [{"prefix": "a", "suffix": "b"}]}"#, "exactly one operator"),
             (&format!(r#"{{"{}": [1]}}"#, ".".repeat(4000)), "too many dots"),

@@ -19,6 +19,8 @@ use crate::aws::{AwsError, Call, Failure, calls};
 
 /// The deliveries per second of a destination that states no limit, as in AWS.
 const DEFAULT_RATE_LIMIT: u32 = 300;
+/// The state of every stored connection.
+const AUTHORIZED: &str = "AUTHORIZED";
 
 calls! {
     "events" registry {
@@ -77,12 +79,13 @@ fn connection_shape((record, connection): (DocumentRecord, event::Connection)) -
     Connection {
         name: connection.name,
         connection_arn: connection.arn,
-        connection_state: "AUTHORIZED".to_owned(),
+        connection_state: AUTHORIZED.to_owned(),
         authorization_type: authorization_type.to_owned(),
         auth_parameters,
         creation_time: record.created_at.seconds(),
         last_modified_time: record.changed_at.seconds(),
         description: connection.description,
+        secret_arn: None,
     }
 }
 
@@ -111,8 +114,12 @@ async fn update_connection(call: Call<'_>, input: ConnectionInput) -> Result<Con
     find_connection(call, &input.name).await
 }
 
+/// Adds the ARN that the connection's secret has in AWS, because tools write it into policies. No such secret exists
+/// here: the credential can never be read back.
 async fn describe_connection(call: Call<'_>, input: NameInput) -> Result<Connection, Failure> {
-    find_connection(call, &input.name).await
+    let connection = find_connection(call, &input.name).await?;
+    let arn = connection.connection_arn.replacen(":events:", ":secretsmanager:", 1);
+    Ok(Connection { secret_arn: Some(arn.replacen(":connection/", ":secret:events!connection/", 1)), ..connection })
 }
 
 async fn delete_connection(call: Call<'_>, input: NameInput) -> Result<Connection, Failure> {
@@ -122,7 +129,8 @@ async fn delete_connection(call: Call<'_>, input: NameInput) -> Result<Connectio
 }
 
 async fn list_connections(call: Call<'_>, input: ListInput) -> Result<ListConnectionsOutput, Failure> {
-    let (connections, next_token) = list::<ListConnections, event::Connection>(call, &input, |_| true)?;
+    let has_state = input.connection_state.as_deref().is_none_or(|state| state == AUTHORIZED);
+    let (connections, next_token) = list::<ListConnections, event::Connection>(call, &input, |_| has_state)?;
     Ok(ListConnectionsOutput { connections: connections.into_iter().map(connection_shape).collect(), next_token })
 }
 

@@ -8,7 +8,7 @@ use flotilla_registry::{
 use flotilla_service::ServiceError;
 
 use super::{arn, existing, list};
-use crate::aws::{AwsError, Call, Failure, calls, shapes};
+use crate::aws::{AwsError, Call, Failure, calls, page::page_of, shapes};
 
 /// Maximum number of targets of one rule, and of tags on it. Both are as in AWS.
 const MAX_TARGETS: usize = 5;
@@ -43,7 +43,7 @@ fn shape(call: Call<'_>, rule: BusRule) -> Rule {
         name: rule.name,
         event_pattern: rule.pattern,
         state: if rule.enabled { "ENABLED" } else { "DISABLED" }.to_owned(),
-        event_bus_name: "default".to_owned(),
+        event_bus_name: DEFAULT_BUS.to_owned(),
         description: rule.description,
         role_arn: rule.role_arn,
     }
@@ -69,7 +69,7 @@ async fn change(call: Call<'_>, name: &str, edit: &(dyn Fn(&mut BusRule) + Sync)
 
 /// Creates or replaces a rule. As in AWS, an existing rule keeps its targets and its tags.
 async fn put(call: Call<'_>, input: PutRuleInput) -> Result<PutRuleOutput, Failure> {
-    parse_pattern(&input.event_pattern)?;
+    call.services().events.check_pattern(&parse_pattern(&input.event_pattern)?)?;
     let tags = shapes::resource_tags(input.tags.unwrap_or_default())?;
     let change = |stored: Option<BusRule>| {
         Ok::<_, Failure>(BusRule {
@@ -134,13 +134,11 @@ async fn remove_targets(call: Call<'_>, input: TargetsInput) -> Result<ChangedTa
 
 async fn list_targets(call: Call<'_>, input: TargetsInput) -> Result<ListTargetsOutput, Failure> {
     let rule: BusRule = call.services().configuration.find(call.permit, &input.rule).await?;
-    let shape = |(id, target): (String, BusTarget)| Target {
-        id,
-        arn: target.destination_arn,
-        role_arn: target.role_arn,
-        ..Target::default()
-    };
-    Ok(ListTargetsOutput { targets: rule.targets.into_iter().map(shape).collect() })
+    let shape =
+        |(id, target): (String, BusTarget)| Target { id, arn: target.destination_arn, role_arn: target.role_arn };
+    let (targets, window) = (rule.targets.into_iter().map(shape).collect(), (input.next_token.as_deref(), input.limit));
+    let (targets, next_token) = page_of::<ListTargetsByRule, Target>(call, targets, window, |it| it.id.clone())?;
+    Ok(ListTargetsOutput { targets, next_token })
 }
 
 fn rule_name(input: &TagsInput) -> Result<&str, InvalidParameter> {

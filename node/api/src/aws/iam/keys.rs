@@ -9,7 +9,7 @@ use flotilla_aws::{
 };
 use flotilla_registry::{Refusal, access::PrincipalArn};
 
-use super::{Call, Failure, serve, time};
+use super::{Call, Failure, page_of, serve, time};
 
 serve!(CreateAccessKey, |call, input| {
     let principal = key_owner(call, input.user_name.as_deref()).await?;
@@ -27,13 +27,15 @@ serve!(CreateAccessKey, |call, input| {
 serve!(ListAccessKeys, |call, input| {
     let principal = key_owner(call, input.user_name.as_deref()).await?;
     let keys = call.principals().keys_of(call.permit, &principal).await?;
+    let window = (input.marker.as_deref(), input.max_items);
+    let (keys, marker) = page_of::<Self, _>(call, keys, window, |key| key.id.clone())?;
     let access_key_metadata = keys.into_iter().map(|key| AccessKeyMetadata {
         user_name: user_name(&key.principal),
         access_key_id: key.id,
         status: if key.enabled { ACTIVE } else { INACTIVE }.to_owned(),
         create_date: time(key.created_at),
     });
-    ListAccessKeysOutput { access_key_metadata: access_key_metadata.collect(), is_truncated: false }
+    ListAccessKeysOutput { access_key_metadata: access_key_metadata.collect(), is_truncated: marker.is_some(), marker }
 });
 
 serve!(UpdateAccessKey, |call, input| {

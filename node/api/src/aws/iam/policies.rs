@@ -5,7 +5,7 @@ use flotilla_aws::{
         self, CreatePolicy, CreatePolicyVersion, DeletePolicy, DeletePolicyVersion, Done, GetPolicy, GetPolicyVersion,
         ListEntitiesForPolicy, ListPolicies, ListPoliciesOutput, ListPolicyTags, ListPolicyVersions,
         ListPolicyVersionsOutput, PolicyEntities, PolicyOutput, PolicyRole, PolicyUser, PolicyVersionOutput,
-        SetDefaultPolicyVersion, TagPolicy, Tags, UntagPolicy, version_number,
+        SetDefaultPolicyVersion, TagPolicy, UntagPolicy, version_number,
     },
     query::PolicyText,
     validate::InvalidParameter,
@@ -16,7 +16,7 @@ use flotilla_registry::{
 };
 use flotilla_service::DocumentEntry;
 
-use super::{Call, Failure, Kind, Page, check_policy, page, serve, tag_map, tag_shapes, time};
+use super::{Call, Failure, Kind, Page, check_policy, page, page_of, serve, tag_map, tag_page, tag_shapes, time};
 
 serve!(CreatePolicy, |call, input| {
     check_policy(&input.policy_document, Kind::Identity)?;
@@ -121,9 +121,11 @@ serve!(GetPolicyVersion, |call, input| {
 serve!(ListPolicyVersions, |call, input| {
     let policy = call.principals().policy(call.permit, &input.policy_arn).await?.value;
     // List the newest version first, as AWS does.
-    let versions = policy.versions.iter().rev().map(|version| version_shape(&policy, version));
+    let (versions, window) = (policy.versions.iter().collect(), (input.marker.as_deref(), input.max_items));
+    let (versions, marker) = page_of::<Self, _>(call, versions, window, |version| format!("{:010}", !version.number))?;
+    let versions = versions.into_iter().map(|version| version_shape(&policy, version));
     let versions = versions.map(|version| iam::PolicyVersion { document: None, ..version }).collect();
-    ListPolicyVersionsOutput { versions, is_truncated: false }
+    ListPolicyVersionsOutput { versions, is_truncated: marker.is_some(), marker }
 });
 
 serve!(SetDefaultPolicyVersion, |call, input| {
@@ -152,7 +154,7 @@ serve!(UntagPolicy, |call, input| {
 
 serve!(ListPolicyTags, |call, input| {
     let policy = call.principals().policy(call.permit, &input.policy_arn).await?.value;
-    Tags { tags: tag_shapes(&policy.tags), is_truncated: false }
+    tag_page::<Self>(call, &policy.tags, (input.marker.as_deref(), input.max_items))?
 });
 
 /// Parses a version id such as `v3` into its number.

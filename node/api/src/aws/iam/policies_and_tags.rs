@@ -9,17 +9,19 @@ fn attached(arn: &str) -> AttachedPolicy {
     AttachedPolicy { policy_name: arn.rsplit('/').next().unwrap_or_default().to_owned(), policy_arn: arn.to_owned() }
 }
 
+/// Returns the path in a managed policy's ARN, such as `/teams/a/`.
+fn path(arn: &str) -> &str {
+    arn.find('/').zip(arn.rfind('/')).map_or("", |(first, last)| &arn[first..=last])
+}
+
 macro_rules! serve_held {
     (
         $put:ident $get:ident $delete:ident $list:ident, $attach:ident $detach:ident $attached:ident,
         $tag:ident $untag:ident $tags:ident
     ) => {
-        use flotilla_aws::{
-            iam::{Done, Tags},
-            query::PolicyText,
-        };
+        use flotilla_aws::{iam::Done, query::PolicyText};
 
-        use crate::aws::iam::{Kind, check_policy, serve, tag_map, tag_shapes};
+        use crate::aws::iam::{Kind, check_policy, page_of, serve, tag_map, tag_page};
 
         serve!($put, |call, input| {
             check_policy(&input.policy_document, Kind::Identity)?;
@@ -37,7 +39,10 @@ macro_rules! serve_held {
         });
         serve!($list, |call, input| {
             let holder = call.principals().find::<Holder>(call.permit, &input.owner).await?.value;
-            PolicyNames { policy_names: holder.policies.inline.into_keys().collect(), is_truncated: false }
+            let names = holder.policies.inline.into_keys().collect();
+            let window = (input.marker.as_deref(), input.max_items);
+            let (policy_names, marker) = page_of::<Self, _>(call, names, window, String::clone)?;
+            PolicyNames { policy_names, is_truncated: marker.is_some(), marker }
         });
         serve!($attach, |call, input| {
             call.principals().attach::<Holder>(call.permit, &input.owner, &input.policy_arn).await?;
@@ -49,8 +54,12 @@ macro_rules! serve_held {
         });
         serve!($attached, |call, input| {
             let holder = call.principals().find::<Holder>(call.permit, &input.owner).await?.value;
-            let attached_policies = holder.policies.attached.iter().map(|arn| super::attached(arn)).collect();
-            AttachedPolicies { attached_policies, is_truncated: false }
+            let prefix = input.path_prefix.as_deref().unwrap_or_default();
+            let arns = holder.policies.attached.into_iter().filter(|arn| super::path(arn).starts_with(prefix));
+            let window = (input.marker.as_deref(), input.max_items);
+            let (arns, marker) = page_of::<Self, _>(call, arns.collect(), window, String::clone)?;
+            let attached_policies = arns.iter().map(|arn| super::attached(arn)).collect();
+            AttachedPolicies { attached_policies, is_truncated: marker.is_some(), marker }
         });
         serve!($tag, |call, input| {
             call.principals().tag::<Holder>(call.permit, &input.owner, &tag_map(input.tags), &[]).await?;
@@ -64,7 +73,7 @@ macro_rules! serve_held {
         });
         serve!($tags, |call, input| {
             let holder = call.principals().find::<Holder>(call.permit, &input.owner).await?.value;
-            Tags { tags: tag_shapes(&holder.tags), is_truncated: false }
+            tag_page::<Self>(call, &holder.tags, (input.marker.as_deref(), input.max_items))?
         });
     };
 }

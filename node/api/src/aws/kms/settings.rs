@@ -12,7 +12,7 @@ use flotilla_registry::{
 };
 
 use super::{NOT_FOUND, arn, change, check_not_pending, error, find, key_calls};
-use crate::aws::{Call, Failure};
+use crate::aws::{Call, Failure, page::page_of};
 
 /// Maximum number of times that a key can be rotated on demand. Every version is kept.
 const MAX_ON_DEMAND_ROTATIONS: usize = 25;
@@ -116,12 +116,15 @@ async fn rotate(call: Call<'_>, input: KeyInput) -> Result<KeyInput, Failure> {
 
 async fn list_rotations(call: Call<'_>, input: ListInput) -> Result<ListKeyRotationsOutput, Failure> {
     let key = find(call, input.key_id.as_ref()).await?;
-    let rotations = key.versions.iter().skip(1).map(|version| kms::Rotation {
+    let (versions, window) = (key.versions.iter().enumerate().skip(1), (input.marker.as_deref(), input.limit));
+    let (versions, next_marker) =
+        page_of::<ListKeyRotations, _>(call, versions.collect(), window, |(number, _)| format!("{number:010}"))?;
+    let rotations = versions.into_iter().map(|(_, version)| kms::Rotation {
         key_id: arn(call, &key),
         rotation_date: version.created_at.seconds(),
         rotation_type: if version.is_on_demand { "ON_DEMAND" } else { "AUTOMATIC" }.to_owned(),
     });
-    Ok(ListKeyRotationsOutput { rotations: rotations.collect(), truncated: false })
+    Ok(ListKeyRotationsOutput { rotations: rotations.collect(), truncated: next_marker.is_some(), next_marker })
 }
 
 pub(super) fn to_map(tags: &[Tag]) -> Tags {
@@ -155,5 +158,7 @@ async fn untag(call: Call<'_>, input: UntagResourceInput) -> Result<NoOutput, Fa
 async fn list_tags(call: Call<'_>, input: ListInput) -> Result<ListResourceTagsOutput, Failure> {
     let tags = find(call, input.key_id.as_ref()).await?.tags.into_iter();
     let tags = tags.map(|(tag_key, tag_value)| Tag { tag_key, tag_value }).collect();
-    Ok(ListResourceTagsOutput { tags, truncated: false })
+    let window = (input.marker.as_deref(), input.limit);
+    let (tags, next_marker) = page_of::<ListResourceTags, Tag>(call, tags, window, |tag| tag.tag_key.clone())?;
+    Ok(ListResourceTagsOutput { tags, truncated: next_marker.is_some(), next_marker })
 }

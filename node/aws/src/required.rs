@@ -4,13 +4,27 @@
 
 use serde_json::Value;
 
-use crate::validate::{Checked, InvalidParameter};
+use crate::{
+    Service,
+    validate::{Checked, InvalidParameter},
+};
 
 /// Returns the required input members of an operation, as paths such as `tags.Value`.
 ///
 /// That example means: if `tags` is present, it must contain `Value`. Since `tags` is a list, this applies to each of
 /// its items.
-fn paths(operation: &str) -> &'static [&'static str] {
+fn paths(service: Service, operation: &str) -> &'static [&'static str] {
+    match (service, operation) {
+        (Service::Ecr, _) => of_ecr(operation),
+        (Service::Events, "ListTagsForResource" | "TagResource" | "UntagResource") => &["ResourceARN"],
+        (Service::Kms, "CreateKey" | "DeleteAlias" | "ListAliases" | "ListKeys") => &[],
+        (Service::Kms, "CreateAlias" | "UpdateAlias") => &["TargetKeyId"],
+        (Service::Kms, _) => &["KeyId"],
+        _ => &[],
+    }
+}
+
+fn of_ecr(operation: &str) -> &'static [&'static str] {
     match operation {
         "CreateRepository" => &["tags.Value", "encryptionConfiguration.encryptionType"],
         "CreateRepositoryCreationTemplate" | "UpdateRepositoryCreationTemplate" => {
@@ -28,8 +42,8 @@ fn paths(operation: &str) -> &'static [&'static str] {
     }
 }
 
-pub(crate) fn check_required(operation: &str, input: &Value) -> Checked {
-    match paths(operation).iter().find(|path| is_missing(input, path)) {
+pub(crate) fn check(service: Service, operation: &str, input: &Value) -> Checked {
+    match paths(service, operation).iter().find(|path| is_missing(input, path)) {
         Some(path) => Err(InvalidParameter::new(*path, "must not be null")),
         None => Ok(()),
     }
