@@ -9,13 +9,14 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Prefix,
     cache_rule::{CacheRule, Origin},
-    secret::Secret,
+    document::{Login, Remote},
+    secret::{Secret, pin_for_writing},
     upstream::is_built_in,
 };
 use flotilla_runtime::Published;
 use flotilla_state::View;
 use flotilla_storage::Keyring;
-use flotilla_upstream::{Upstream, Upstreams};
+use flotilla_upstream::{Upstream, Upstreams, Writer};
 
 use crate::origins::credentials::{CredentialCache, CredentialError};
 
@@ -72,6 +73,26 @@ impl Origins {
             trust_head: is_built_in(&rule.upstream_host),
             host: rule.upstream_host.clone(),
         })
+    }
+
+    /// Returns the client with which a migration reads from the canonical `host`. Its requests never hold up those of a
+    /// cache rule. Call this again from time to time, so that a rotated secret takes effect.
+    ///
+    /// # Errors
+    /// Fails if the credential cannot be used.
+    pub fn source(&self, host: &str, login: &Login) -> Result<Arc<Upstream>, CredentialError> {
+        let account = self.credentials.login_account(&self.view.load(), (host, host), login, &self.upstreams)?;
+        Ok(self.upstreams.source(&account))
+    }
+
+    /// Returns the client that writes to `remote`.
+    ///
+    /// # Errors
+    /// Fails if the credential cannot be used.
+    pub fn remote(&self, remote: &Remote) -> Result<Writer, CredentialError> {
+        let (view, pin) = (self.view.load(), pin_for_writing(&remote.host));
+        let account = self.credentials.login_account(&view, (&remote.host, &pin), &remote.login, &self.upstreams)?;
+        Ok(self.upstreams.writer(&account, &format!("{}/{}", view.settings.account_id, view.settings.home_region)))
     }
 
     /// Checks that the current value of a secret is a credential, without contacting an upstream.

@@ -164,6 +164,8 @@ pub enum HttpError {
     HeadTimeout { target: Arc<str> },
     #[error("{target} sent nothing for too long in the middle of a body")]
     Stalled { target: Arc<str> },
+    #[error("{target} accepted no bytes for too long in the middle of an upload")]
+    UploadStalled { target: Arc<str> },
     #[error("connection to {target} was cut")]
     Cut {
         target: Arc<str>,
@@ -263,7 +265,7 @@ impl HttpError {
             Self::Tls { .. } => "tls",
             Self::Proxy { .. } | Self::ProxyStatus { .. } => "proxy",
             Self::Blocked { .. } | Self::Url { .. } => "refused",
-            Self::HeadTimeout { .. } | Self::Stalled { .. } => "timeout",
+            Self::HeadTimeout { .. } | Self::Stalled { .. } | Self::UploadStalled { .. } => "timeout",
             Self::Cut { .. } | Self::Short { .. } => "cut",
             Self::Status { .. } | Self::AwsRole => "status",
         }

@@ -6,6 +6,8 @@
 //!
 //! Invariants:
 //! - A credential or token is sent only to the upstream itself, and to the token services that are allowed for it.
+//! - Only a [`Writer`] asks for a token with write actions, and no other client gets its tokens.
+//! - Migrations and writers take no slots from a cache rule, and never open its circuit breaker or pause it.
 //! - The query string of a redirect never appears in a log or an error.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
@@ -25,6 +27,7 @@ mod session;
 mod upstream;
 mod upstreams;
 mod webhook;
+mod writer;
 
 #[cfg(test)]
 mod tests;
@@ -52,6 +55,11 @@ pub use net::{
     environment::EnvironmentProxies,
     resolver::Resolver,
 };
+pub use requests::ecr_api::EcrCallError;
 pub use upstream::{BlobHead, Download, FetchedManifest, ManifestHead, Probe, Upstream};
 pub use upstreams::Upstreams;
 pub use webhook::{WebhookAuth, WebhookError, Webhooks};
+pub use writer::{
+    BlobPut, REPLICA_HEADER, Stored, Writer,
+    error::{WriteError, WriteRefusal},
+};

@@ -33,7 +33,7 @@ const BLOCK_REASONS: [&str; 15] = [
 ];
 
 /// The metrics of all upstreams, labelled by host. The number of label values is bounded, because only hosts that a
-/// cache rule names can appear.
+/// cache rule, a migration or a remote names can appear.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     requests: Family<RequestLabels, Counter>,

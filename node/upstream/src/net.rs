@@ -11,6 +11,7 @@ pub(crate) mod http_client;
 pub(crate) mod origin;
 pub(crate) mod pool;
 pub(crate) mod proxy;
+pub(crate) mod request_body;
 pub(crate) mod resolver;
 pub(crate) mod tls;
 pub(crate) mod tunnel;

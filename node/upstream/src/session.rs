@@ -21,7 +21,8 @@ use tokio::time::Instant;
 use url::Url;
 
 use crate::{
-    AwsIdentity, BlockReason, Credential, HttpError, UpstreamConfig, UpstreamConfigError, UpstreamError,
+    AwsIdentity, BlockReason, Credential, HttpError, REPLICA_HEADER, UpstreamConfig, UpstreamConfigError,
+    UpstreamError,
     auth::{
         challenge::Challenge,
         ecr::EcrEndpoint,
@@ -97,7 +98,18 @@ impl SharedState {
     }
 }
 
-/// The state shared by all accounts of one upstream.
+/// The use of a client. Each has its own slots, circuit breaker, pauses and tokens at a host, so that copying cannot
+/// hold up pulls.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Purpose {
+    Cache,
+    /// The source of a migration.
+    Source,
+    /// A registry that is written to, with the value of [`REPLICA_HEADER`].
+    Remote(Arc<str>),
+}
+
+/// The state shared by all accounts of one upstream that have the same purpose.
 pub(crate) struct HostState {
     /// The upstream's host name, in canonical form. It identifies the upstream, even if requests are sent to a
     /// different URL (`base`).
@@ -105,6 +117,7 @@ pub(crate) struct HostState {
     /// The upstream's base URL, to which `/v2/...` paths are appended. The origin holds that URL's scheme, host and
     /// port. `None` if `name` is not a valid host.
     pub(crate) base: Option<(Url, UrlOrigin)>,
+    pub(crate) purpose: Purpose,
     pub(crate) profile: ClientProfile,
     /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
     pub(crate) ecr: Option<EcrEndpoint>,
@@ -267,7 +280,19 @@ impl UpstreamSession {
         outgoing: OutgoingRequest<'_>,
         body: Bytes,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        self.shared.http.send(&self.site.profile, outgoing, body).await.map_err(|error| self.failed(error))
+        self.shared.http.send(&self.site.profile, self.marked(outgoing), body).await.map_err(|error| self.failed(error))
+    }
+
+    /// Adds [`REPLICA_HEADER`] to a writer's request for the registry itself. AWS keys make an ordinary push.
+    pub(crate) fn marked<'a>(&self, mut outgoing: OutgoingRequest<'a>) -> OutgoingRequest<'a> {
+        if let (Purpose::Remote(sender), Some((_, base))) = (&self.site.purpose, &self.site.base)
+            && matches!(self.credential, None | Some(Credential::Password { .. }))
+            && (outgoing.origin == base || outgoing.origin.matches_authority(&self.site.name))
+            && let Ok(sender) = HeaderValue::from_str(sender)
+        {
+            outgoing.headers.insert(REPLICA_HEADER, sender);
+        }
+        outgoing
     }
 
     pub(crate) fn failed(&self, error: HttpError) -> UpstreamError {
@@ -362,16 +387,20 @@ impl UpstreamSession {
 
     /// Returns the account's credential as Basic authorization. For AWS keys or a role, this fetches an ECR password.
     pub(crate) async fn basic(&self) -> Result<Option<Authorization>, UpstreamError> {
-        let identity = match &self.credential {
-            None => return Ok(None),
-            Some(Credential::Password { username, secret }) => {
-                return Ok(basic_header(username, secret).map(Authorization::Basic));
-            }
-            Some(Credential::Aws(keys)) => AwsIdentity::fixed(keys.clone()),
-            Some(Credential::Role(role)) => role.identity.clone(),
-        };
+        if let Some(Credential::Password { username, secret }) = &self.credential {
+            return Ok(basic_header(username, secret).map(Authorization::Basic));
+        }
+        let Some(identity) = self.aws_identity() else { return Ok(None) };
         let (key, granted) = Box::pin(self.ecr_password(&identity)).await?;
         Ok(Some(Authorization::Token(key, granted)))
+    }
+
+    pub(crate) fn aws_identity(&self) -> Option<AwsIdentity> {
+        match self.credential.as_ref()? {
+            Credential::Password { .. } => None,
+            Credential::Aws(keys) => Some(AwsIdentity::fixed(keys.clone())),
+            Credential::Role(role) => Some(role.identity.clone()),
+        }
     }
 
     pub(crate) fn challenges(&self) -> MutexGuard<'_, Challenges> {

@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
@@ -182,10 +182,7 @@ impl Upstream {
     /// # Errors
     /// Fails if the request waits too long under the upstream's concurrency limit, or if the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
-        let site = &self.session.site;
-        let permit = site.limiter.current().acquire_blob(&self.priority).await;
-        let permit = permit.ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })?;
-        download::open(&self.session, permit, name, digest, from).await
+        download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from).await
     }
 
     /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.
@@ -203,6 +200,17 @@ impl Upstream {
         len: ByteLen,
     ) -> Result<ByteStream, UpstreamError> {
         range::open(&self.session, self.acquire_slot().await?, name, digest, range, len).await
+    }
+
+    /// Returns how long work that can wait should fetch no manifests, because only the reserve of the account's rate
+    /// limit is left.
+    pub fn reserved_for(&self) -> Option<Duration> {
+        self.session.rate_limit.reserved_for()
+    }
+
+    /// Returns whether the upstream has recently reported a rate limit for this account.
+    pub fn has_rate_limit(&self) -> bool {
+        self.session.rate_limit.remaining().is_some()
     }
 
     /// Returns how many blob downloads this node may run at once from this upstream, over all accounts.
@@ -228,6 +236,12 @@ impl Upstream {
             .ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })
     }
 
+    pub(crate) async fn acquire_blob_slot(&self) -> Result<ConcurrencyPermit, UpstreamError> {
+        let site = &self.session.site;
+        let permit = site.limiter.current().acquire_blob(&self.priority).await;
+        permit.ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })
+    }
+
     async fn send(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
         self.session.check_status(self.session.exchange(request).await?).await
     }
@@ -248,7 +262,7 @@ impl Upstream {
         Ok((headers, bytes))
     }
 
-    fn web_page_error(&self) -> UpstreamError {
+    pub(crate) fn web_page_error(&self) -> UpstreamError {
         UpstreamError::NotARegistry { host: self.session.site.name.clone(), reason: "it answers with a web page" }
     }
 
@@ -257,12 +271,12 @@ impl Upstream {
     }
 }
 
-fn manifest(method: Method, name: &Name, reference: &Reference) -> RegistryRequest {
+pub(crate) fn manifest(method: Method, name: &Name, reference: &Reference) -> RegistryRequest {
     let path = format!("/v2/{name}/manifests/{reference}");
     RegistryRequest { name: Some(name.clone()), accept: Some(MANIFEST_TYPES), ..RegistryRequest::new(method, path) }
 }
 
-fn hash(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
+pub(crate) fn hash(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
     Digest::from_hash(algorithm, digest::digest(hash_function(algorithm), bytes).as_ref()).ok()
 }
 

@@ -4,13 +4,16 @@ use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
 use flotilla_runtime::Host;
 use parking_lot::Mutex;
-use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use prometheus_client::{
+    metrics::{counter::Counter, gauge::Gauge},
+    registry::Registry,
+};
 use rustls::ClientConfig;
 use url::Url;
 
 use crate::{
     Account, AwsConfig, AwsIdentity, AwsRole, HostConfig, KeyService, Upstream, UpstreamConfig, UpstreamConfigError,
-    Webhooks,
+    Webhooks, Writer,
     auth::ecr::EcrEndpoint,
     aws::fetch::Fetcher,
     config::canonical,
@@ -26,12 +29,16 @@ use crate::{
         origin::{UrlOrigin, authority},
         tls::TrustedRoots,
     },
-    session::{HostState, SharedState, UpstreamSession},
+    session::{HostState, Purpose, SharedState, UpstreamSession},
 };
 
 /// Maximum number of upstream accounts, and of upstream hosts, whose state is kept in memory. An entry that is dropped
 /// loses its tokens or its circuit breaker state, and starts afresh on its next use.
 const MAX_ACCOUNTS: usize = 1024;
+
+/// How long a request of a migration or a writer may wait for a slot. No client waits for it, and on a slow link large
+/// blobs hold their slots for hours.
+const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The metric label for all webhook receivers together. No host can have this name.
 const WEBHOOKS: &str = "(webhooks)";
@@ -58,6 +65,10 @@ struct Inner {
 struct Clients {
     sites: LruMap<String, Arc<HostState>>,
     accounts: LruMap<AccountKey, Arc<Upstream>>,
+    /// The hosts and clients of migrations and remotes. A node copies with all of a host's `concurrency`, and reports
+    /// none of this state as that of an upstream.
+    copying_sites: LruMap<(String, Purpose), Arc<HostState>>,
+    copying: LruMap<(AccountKey, Purpose), Arc<Upstream>>,
     /// For each account, how long to pause because its upstream answered 429. The key is an account id that is the same
     /// on all nodes.
     ///
@@ -139,6 +150,8 @@ impl Upstreams {
         let clients = Clients {
             sites: LruMap::new(MAX_ACCOUNTS),
             accounts: LruMap::new(MAX_ACCOUNTS),
+            copying_sites: LruMap::new(MAX_ACCOUNTS),
+            copying: LruMap::new(MAX_ACCOUNTS),
             pauses: LruMap::new(MAX_ACCOUNTS),
             nodes: 1,
         };
@@ -169,6 +182,33 @@ impl Upstreams {
             UpstreamSession::new(shared.clone(), site, shared.next_number(), account.credential.clone(), pauses);
         let upstream = Arc::new(Upstream::new(session));
         clients.accounts.insert(key, upstream.clone());
+        upstream
+    }
+
+    /// Returns the client with which migrations read from `account`.
+    pub fn source(&self, account: &Account) -> Arc<Upstream> {
+        self.copying_client(account, Purpose::Source)
+    }
+
+    /// Returns the client that writes to `account`. `sender` is this cluster's `ACCOUNT/REGION`.
+    pub fn writer(&self, account: &Account, sender: &str) -> Writer {
+        Writer::new(self.copying_client(account, Purpose::Remote(sender.into())))
+    }
+
+    fn copying_client(&self, account: &Account, purpose: Purpose) -> Arc<Upstream> {
+        let key = (AccountKey::of(account), purpose);
+        let mut clients = self.0.clients.lock();
+        if let Some(upstream) = clients.copying.get(&key) {
+            return upstream.clone();
+        }
+        let site_key = (key.0.host.clone(), key.1.clone());
+        let site = clients.copying_sites.get(&site_key).cloned();
+        let site = site.unwrap_or_else(|| self.new_site(&key.0.host, key.1.clone(), 1));
+        clients.copying_sites.insert(site_key, site.clone());
+        let (shared, credential) = (&self.0.shared, account.credential.clone());
+        let session = UpstreamSession::new(shared.clone(), site, shared.next_number(), credential, Arc::default());
+        let upstream = Arc::new(Upstream::new(session));
+        clients.copying.insert(key, upstream.clone());
         upstream
     }
 
@@ -232,8 +272,13 @@ impl Upstreams {
     /// that are already running continue.
     pub fn forget(&self, account: &Account) {
         let key = AccountKey::of(account);
-        let forgotten = self.0.clients.lock().accounts.remove(&key);
-        if let Some(upstream) = forgotten {
+        let mut clients = self.0.clients.lock();
+        let copying = clients.copying.iter().filter(|((account, _), _)| *account == key);
+        let mut forgotten: Vec<_> = copying.map(|(_, upstream)| upstream.clone()).collect();
+        clients.copying.retain(|(account, _)| *account != key);
+        forgotten.extend(clients.accounts.remove(&key));
+        drop(clients);
+        for upstream in forgotten {
             self.0.shared.tokens.drop_account(upstream.account());
         }
     }
@@ -298,15 +343,30 @@ impl Upstreams {
         if let Some(site) = clients.sites.get(host) {
             return site.clone();
         }
+        let site = self.new_site(host, Purpose::Cache, clients.nodes);
+        clients.sites.insert(host.to_owned(), site.clone());
+        site
+    }
+
+    fn new_site(&self, host: &str, purpose: Purpose, nodes: usize) -> Arc<HostState> {
         let Inner { shared, config, tls, system_tls, metrics, .. } = &*self.0;
         let host_config = config.hosts.get(host);
-        let name: Arc<str> = host.into();
-        let metrics = metrics.host(&name);
+        let (name, base): (Arc<str>, _) = (host.into(), base(host, host_config));
+        let mut metrics = metrics.host(&name);
         let concurrency = host_config.and_then(|host_config| host_config.concurrency).unwrap_or(config.concurrency);
-        let site = Arc::new(HostState {
-            base: base(host, host_config),
-            ecr: EcrEndpoint::of(host, host_config.and_then(|host_config| host_config.ecr_endpoint.as_ref())),
-            limiter: NodeShareLimiter::new(concurrency, config.head_timeout, config.queue_timeout, clients.nodes),
+        let mut ecr = EcrEndpoint::of(host, host_config.and_then(|host_config| host_config.ecr_endpoint.as_ref()));
+        let (mut request_timeout, mut blob_timeout) = (config.head_timeout, config.queue_timeout);
+        if purpose != Purpose::Cache {
+            // Another Flotilla serves ECR's API at its registry's address.
+            ecr = ecr.or_else(|| EcrEndpoint::of(host, base.as_ref().map(|(url, _)| url)));
+            (request_timeout, blob_timeout) = (COPY_QUEUE_TIMEOUT, COPY_QUEUE_TIMEOUT);
+            (metrics.circuit_open, metrics.total_bytes) = (Gauge::default(), Counter::default());
+        }
+        Arc::new(HostState {
+            base,
+            purpose,
+            ecr,
+            limiter: NodeShareLimiter::new(concurrency, request_timeout, blob_timeout, nodes),
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
             no_ranges_before: Mutex::default(),
             profile: ClientProfile {
@@ -315,9 +375,7 @@ impl Upstreams {
                 metrics,
             },
             name,
-        });
-        clients.sites.insert(host.to_owned(), site.clone());
-        site
+        })
     }
 }
 

@@ -1,11 +1,12 @@
-//! Turns a cache rule's secret or role into the credential for its upstream. A secret is decrypted once per revision,
-//! not once per request.
+//! Turns the secret or role of a cache rule, a migration or a remote into the credential for its host. A secret is
+//! decrypted once per revision, not once per request.
 
 use std::{collections::HashMap, sync::Arc};
 
 use flotilla_base::Secret as Bytes;
 use flotilla_registry::{
     cache_rule::CacheRule,
+    document::Login,
     secret::{self, Secret, SecretId, SecretValue},
     upstream,
 };
@@ -33,19 +34,17 @@ pub enum CredentialError {
     /// The secret is not tied to this upstream's host, so its value must not be sent there.
     #[error(
         "secret '{secret}' does not belong to upstream '{host}': it was recreated, or first used with \
-         another upstream; update the rule with a secret of its own"
+         another upstream or for another purpose; use a secret of its own"
     )]
     NotPinned { secret: String, host: String },
     #[error("the value of secret '{secret}' {why}")]
     Syntax { secret: String, why: &'static str },
     #[error(
-        "upstream '{0}' is an Amazon ECR registry, which does not allow anonymous access: give the rule a \
+        "upstream '{0}' is an Amazon ECR registry, which does not allow anonymous access: use a \
          secret with AWS keys, or a role"
     )]
     Required(String),
-    #[error(
-        "role '{0}' is not in this node's aws.allowed_roles: add it there, or give the rule a secret with AWS keys"
-    )]
+    #[error("role '{0}' is not in this node's aws.allowed_roles: add it there, or use a secret with AWS keys")]
     RoleNotAllowed(String),
     #[error("roles are assumed only once the cluster's upgrade to level 13 is finished")]
     RoleTooEarly,
@@ -79,19 +78,46 @@ impl CredentialCache {
         upstreams: &Upstreams,
     ) -> Result<Account, CredentialError> {
         let host = &rule.upstream_host;
-        if let Some(arn) = rule.role() {
+        self.pinned_account(view, (host, host), rule.role(), rule.credential_arn.as_deref(), upstreams)
+    }
+
+    /// Returns the account of a migration or a remote at `host`. A secret must be pinned to `pin`.
+    pub(crate) fn login_account(
+        &self,
+        view: &View,
+        (host, pin): (&str, &str),
+        login: &Login,
+        upstreams: &Upstreams,
+    ) -> Result<Account, CredentialError> {
+        let (role, secret) = match login {
+            Login::Anonymous => (None, None),
+            Login::Secret(arn) => (None, Some(arn.as_str())),
+            Login::Role(arn) => (Some(arn.as_str()), None),
+        };
+        self.pinned_account(view, (host, pin), role, secret, upstreams)
+    }
+
+    fn pinned_account(
+        &self,
+        view: &View,
+        (host, pin): (&str, &str),
+        role: Option<&str>,
+        secret_id: Option<&str>,
+        upstreams: &Upstreams,
+    ) -> Result<Account, CredentialError> {
+        if let Some(arn) = role {
             let role = upstreams.aws_role(arn).ok_or_else(|| CredentialError::RoleNotAllowed(arn.to_owned()))?;
             return match view.meta.knows_buckets() {
-                true => Ok(Account { host: host.clone(), credential: Some(Credential::Role(role)) }),
+                true => Ok(Account { host: host.to_owned(), credential: Some(Credential::Role(role)) }),
                 false => Err(CredentialError::RoleTooEarly),
             };
         }
-        let Some(id) = &rule.credential_arn else {
+        let Some(id) = secret_id else {
             // Do not contact ECR anonymously. It would only answer that it needs a password.
             return if upstream::known(host).is_some_and(|known| known.id == "ecr") {
-                Err(CredentialError::Required(host.clone()))
+                Err(CredentialError::Required(host.to_owned()))
             } else {
-                Ok(Account { host: host.clone(), credential: None })
+                Ok(Account { host: host.to_owned(), credential: None })
             };
         };
         let found = view.tables().secret_by_id(id).map_err(|error| {
@@ -102,10 +128,10 @@ impl CredentialCache {
         // anonymous clients different content than the operator intended.
         let Some(secret) = found else {
             self.forget(id, upstreams);
-            return Err(CredentialError::Missing(id.clone()));
+            return Err(CredentialError::Missing(id.to_owned()));
         };
-        if secret.pinned_host.as_ref() != Some(host) {
-            return Err(CredentialError::NotPinned { secret: secret.name, host: host.clone() });
+        if secret.pinned_host.as_deref() != Some(pin) {
+            return Err(CredentialError::NotPinned { secret: secret.name, host: host.to_owned() });
         }
         let mut opened = self.decrypted.lock();
         if let Some(opened) = opened.get(&secret.name)
@@ -115,7 +141,7 @@ impl CredentialCache {
             return opened.account.clone();
         }
         let account =
-            self.decrypt(&secret).map(|credential| Account { host: host.clone(), credential: Some(credential) });
+            self.decrypt(&secret).map(|credential| Account { host: host.to_owned(), credential: Some(credential) });
         if opened.len() >= MAX_CACHED_SECRETS {
             opened.clear();
         }

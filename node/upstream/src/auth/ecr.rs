@@ -2,6 +2,7 @@
 //! any token. Concurrent requests share one call. The password is used for 80 % of its lifetime, and dropped when it is
 //! rejected.
 
+use bytes::Bytes;
 use flotilla_aws::{
     ErrorBody, Operation,
     ecr::{GetAuthorizationToken, GetAuthorizationTokenInput, GetAuthorizationTokenOutput},
@@ -58,25 +59,48 @@ impl EcrEndpoint {
 impl UpstreamSession {
     /// Returns the registry's password as an `Authorization` header value, from the cache or from ECR.
     pub(crate) async fn ecr_password(&self, identity: &AwsIdentity) -> Result<(TokenKey, GrantedToken), UpstreamError> {
-        let refused = UpstreamError::Unauthorized { host: self.site.name.clone(), reason: AuthFailure::NotEcr };
-        let endpoint = self.site.ecr.as_ref().ok_or(refused)?;
+        let endpoint = self.ecr_endpoint()?;
         let service = Some(GetAuthorizationToken::SERVICE.signing_name().to_owned());
         let key =
             TokenKey { account: self.number(), anonymous: false, realm: endpoint.url.clone(), service, scope: None };
         let granted = self.with_token_timeout(
             &endpoint.origin,
-            self.shared.tokens.get(&key, || Box::pin(self.fetch_ecr_password(identity, endpoint))),
+            self.shared.tokens.get(&key, || Box::pin(self.fetch_ecr_password(identity))),
         );
         granted.await.map(|granted| (key.clone(), granted))
     }
 
-    async fn fetch_ecr_password(&self, identity: &AwsIdentity, endpoint: &EcrEndpoint) -> Result<Token, UpstreamError> {
+    async fn fetch_ecr_password(&self, identity: &AwsIdentity) -> Result<Token, UpstreamError> {
+        let (now, input) = (self.shared.clock.now(), json::encode(&GetAuthorizationTokenInput::default()));
+        let (status, headers, reply) =
+            self.send_to_ecr(identity, &GetAuthorizationToken::target(), input.into(), REPLY_LIMIT).await?;
+        if status == StatusCode::OK {
+            self.set_credential_accepted(true);
+            let (host, reason) = (self.site.name.clone(), "its GetAuthorizationToken reply has no password");
+            return password(&reply, now).ok_or(UpstreamError::Malformed { host, reason });
+        }
+        identity.renew_soon();
+        Err(self.ecr_error(&reply, &headers))
+    }
+
+    fn ecr_endpoint(&self) -> Result<&EcrEndpoint, UpstreamError> {
+        let refused = || UpstreamError::Unauthorized { host: self.site.name.clone(), reason: AuthFailure::NotEcr };
+        self.site.ecr.as_ref().ok_or_else(refused)
+    }
+
+    /// Sends one signed call to ECR's API, and returns the reply unless its status is 5xx.
+    pub(crate) async fn send_to_ecr(
+        &self,
+        identity: &AwsIdentity,
+        target: &str,
+        body: Bytes,
+        limit: ByteLen,
+    ) -> Result<(StatusCode, HeaderMap, Bytes), UpstreamError> {
+        let endpoint = self.ecr_endpoint()?;
         let keys = &identity.keys().await.map_err(|error| self.role_error(&error))?;
         let host = || self.site.name.clone();
-        let malformed = |reason| UpstreamError::Malformed { host: self.site.name.clone(), reason };
         let unusable = || self.failed(HttpError::Url { target: endpoint.origin.to_string().into() });
-        let body = json::encode(&GetAuthorizationTokenInput::default());
-        let target = HeaderValue::try_from(GetAuthorizationToken::target()).map_err(|_| unusable())?;
+        let target = HeaderValue::try_from(target).map_err(|_| unusable())?;
         let authority = HeaderValue::try_from(endpoint.origin.authority()).map_err(|_| unusable())?;
         let request = Request::post(endpoint.url.as_str())
             .header(header::CONTENT_TYPE, "application/x-amz-json-1.1")
@@ -97,19 +121,12 @@ impl UpstreamSession {
             named_by: NamedBy::Operator,
             headers: head.headers,
         };
-        let UpstreamResponse { status, headers, mut body, .. } = self.send_body(outgoing, body.into()).await?;
+        let UpstreamResponse { status, headers, mut body, .. } = self.send_body(outgoing, body).await?;
         if status.is_server_error() {
             let source = HttpError::Status { target: body.target().clone(), status: status.as_u16() };
             return Err(self.failed(source));
         }
-        let reply = self.read_body(&mut body, REPLY_LIMIT).await?;
-        if status == StatusCode::OK {
-            self.set_credential_accepted(true);
-            let token = password(&reply, now);
-            return token.ok_or(malformed("its GetAuthorizationToken reply has no password"));
-        }
-        identity.renew_soon();
-        Err(self.ecr_error(&reply, &headers))
+        Ok((status, headers, self.read_body(&mut body, limit).await?))
     }
 
     /// Converts a failure to assume the rule's role. Its text stays in the log, because it describes the node's own
@@ -124,11 +141,11 @@ impl UpstreamSession {
         UpstreamError::Unauthorized { host: self.site.name.clone(), reason }
     }
 
-    fn ecr_error(&self, reply: &[u8], headers: &HeaderMap) -> UpstreamError {
+    pub(crate) fn ecr_error(&self, reply: &[u8], headers: &HeaderMap) -> UpstreamError {
         let host = self.site.name.clone();
         let error: ErrorBody = serde_json::from_slice(reply).unwrap_or_default();
         let reason = match error.bare_code() {
-            "ThrottlingException" | "TooManyRequestsException" | "RequestLimitExceeded" => {
+            code if is_throttling(code) => {
                 let retry_after = headers::retry_after(headers, self.shared.clock.now());
                 return UpstreamError::Throttled { host, retry_after };
             }
@@ -143,6 +160,10 @@ impl UpstreamSession {
         self.set_credential_accepted(false);
         UpstreamError::Unauthorized { host, reason }
     }
+}
+
+pub(crate) fn is_throttling(code: &str) -> bool {
+    matches!(code, "ThrottlingException" | "TooManyRequestsException" | "RequestLimitExceeded")
 }
 
 /// Extracts the registry login from ECR's reply to `GetAuthorizationToken`. The token in the reply is already encoded

@@ -33,7 +33,7 @@ impl UpstreamSession {
     ) -> Result<AuthorizedResponse, UpstreamError> {
         let name = ask.name.as_ref();
         if let Some(learned) = self.learned(name) {
-            match self.authorize(name, &learned, hop).await {
+            match self.authorize(ask, &learned, hop).await {
                 Ok(granted) => return self.send_to_hop(ask, hop, Some(learned), Some(granted)).await,
                 Err(error) if is_outage(&error) => return Err(error),
                 // The cached challenge may be outdated or belong to another repository. Forget it, so that the upstream
@@ -42,7 +42,7 @@ impl UpstreamSession {
             }
         }
         let (answer, authorization) = self.send_to_hop(ask, hop, None, None).await?;
-        if authorization.is_some() || name.is_none() || !self.may_need_sign_in(&answer) {
+        if authorization.is_some() || (name.is_none() && ask.scope.is_none()) || !self.may_need_sign_in(&answer) {
             return Ok((answer, authorization));
         }
         let Some((learned, granted)) = Box::pin(self.sign_in_proactively(ask, hop, &answer)).await? else {
@@ -69,8 +69,8 @@ impl UpstreamSession {
         let name = ask.name.as_ref();
         let mut round = 1;
         loop {
-            let answer =
-                self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
+            let outgoing = OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()));
+            let answer = self.send_body(outgoing, ask.body()).await?;
             if !is_refusal(answer.status, authorization.as_ref()) {
                 // Remember the token scope for later requests. This is done only now, because the upstream's acceptance
                 // shows that the scope works.
@@ -88,7 +88,8 @@ impl UpstreamSession {
             };
             // A token's scope normally names this repository. But a proxy or a redirect target may know the repository
             // under another name, and ask for that name in its challenge. `named_scope` is set in that case.
-            let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
+            let negotiable = name.filter(|_| self.fixed_scope(ask).is_none());
+            let named_scope = negotiable.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
                 // The upstream rejected a cached token, probably because it has expired. Get a fresh token in the same
                 // way as before, whatever the challenge says. For an expired token, Harbor asks for Basic
@@ -105,10 +106,10 @@ impl UpstreamSession {
                 .filter(|new| new.challenge != next.challenge && new.challenge != Challenge::Basic);
             round += 1;
             answer.body.discard().await;
-            let mut granted = self.authorize(name, &next, hop).await;
+            let mut granted = self.authorize(ask, &next, hop).await;
             // The old token service gives no token, so it may really have moved.
             if let (Err(old_error), Some(other)) = (&granted, other_service) {
-                let moved = self.authorize(name, &other, hop).await;
+                let moved = self.authorize(ask, &other, hop).await;
                 // An outage of the old service must not turn into a denial by the other one.
                 if moved.is_ok() || !is_outage(old_error) {
                     (granted, next) = (moved, other);
@@ -120,11 +121,12 @@ impl UpstreamSession {
                     ..
                 }) if next.scope != named_scope => {
                     next.scope = named_scope;
-                    self.authorize(name, &next, hop).await?
+                    self.authorize(ask, &next, hop).await?
                 }
                 granted => granted?,
             });
-            if hop.redirects == 0 {
+            // Harbor wants the password for its catalogue, but tokens for repositories.
+            if hop.redirects == 0 && (name.is_some() || next.challenge != Challenge::Basic) {
                 self.learn(name, CachedChallenge { scope: None, ..next.clone() });
             }
             learned = Some(next);
@@ -172,7 +174,7 @@ impl UpstreamSession {
             }
         }
         if let Some(learned) = learned {
-            match self.authorize(ask.name.as_ref(), &learned, hop).await {
+            match self.authorize(ask, &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() || is_outage(&error) => return Err(error),
                 // Getting an anonymous token failed, and there is no credential to try. Ignore the error, because it

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::Name;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use url::{Position, Url, form_urlencoded};
 
@@ -20,8 +19,9 @@ use crate::{
         http_client::{OutgoingRequest, UpstreamResponse},
         origin::UrlOrigin,
     },
-    requests::{block_page::is_block_page, headers, redirect::Hop},
-    session::{Authorization, CachedChallenge, UpstreamSession},
+    requests::{block_page::is_block_page, exchange::RegistryRequest, headers, redirect::Hop},
+    session::{Authorization, CachedChallenge, Purpose, UpstreamSession},
+    writer::push_scope,
 };
 
 /// Maximum size of a token service's reply. The tokens of large organisations are tens of KiB.
@@ -30,11 +30,11 @@ const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 const REFRESH_TOKEN_USER: &str = "<token>";
 
 impl UpstreamSession {
-    /// Signs in as the `WWW-Authenticate` challenge `learned` demands. Returns the authorization for pulling from the
-    /// repository `name`. `hop` is the host that sent the challenge.
+    /// Signs in as the `WWW-Authenticate` challenge `learned` demands. Returns the authorization for `request`. `hop`
+    /// is the host that sent the challenge.
     pub(crate) async fn authorize(
         &self,
-        name: Option<&Name>,
+        request: &RegistryRequest,
         learned: &CachedChallenge,
         hop: &Hop,
     ) -> Result<Authorization, UpstreamError> {
@@ -44,16 +44,23 @@ impl UpstreamSession {
             return basic.ok_or(UpstreamError::Unauthorized { host, reason: AuthFailure::WantsPassword });
         };
         let service_hop = self.token_service(realm, learned.from_loopback, hop)?;
+        let scope = self.fixed_scope(request).or_else(|| learned.scope.clone());
         let key = TokenKey {
             account: self.number(),
             anonymous: !service_hop.gets_credential,
             realm: service_hop.url.clone(),
             service: service.clone(),
-            scope: learned.scope.clone().or_else(|| name.map(challenge::pull_scope)),
+            scope: scope.or_else(|| request.name.as_ref().map(challenge::pull_scope)),
         };
         let fetch = || Box::pin(self.fetch_token(&key, &service_hop));
         let granted = self.with_token_timeout(&service_hop.origin, self.shared.tokens.get(&key, fetch)).await?;
         Ok(Authorization::Token(key.clone(), granted))
+    }
+
+    /// Returns the scope for `request` if the registry's challenge has no say in it.
+    pub(crate) fn fixed_scope(&self, request: &RegistryRequest) -> Option<String> {
+        let written = request.name.as_ref().filter(|_| matches!(self.site.purpose, Purpose::Remote(_)));
+        request.scope.clone().or_else(|| written.map(push_scope))
     }
 
     /// Checks that the token service at `realm` may be contacted, and decides whether to send it the credential.

@@ -1,18 +1,22 @@
 //! Sends one HTTP request over one connection. Adds no upstream credentials, follows no redirects and does not retry
 //! failed responses.
 
+mod upload;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_runtime::{BoxFuture, Host, Tasks, Trail};
-use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header, request::Parts};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use prometheus_client::metrics::counter::Counter;
 use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::{Position, Url};
 
+use self::upload::OpenUpload;
+pub(crate) use self::upload::UploadError;
 use crate::{
     HttpError, UpstreamConfig, UpstreamConfigError,
     metrics::HostMetrics,
@@ -22,6 +26,7 @@ use crate::{
         origin::UrlOrigin,
         pool::{Connection, Pool, PoolKey, start},
         proxy::Proxies,
+        request_body::RequestBody,
     },
 };
 
@@ -62,6 +67,13 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) origin: &'a UrlOrigin,
     pub(crate) named_by: NamedBy,
     pub(crate) headers: HeaderMap,
+}
+
+/// The destination of a request.
+struct Route {
+    key: PoolKey,
+    named_by: NamedBy,
+    target: Arc<str>,
 }
 
 pub(crate) struct UpstreamResponse {
@@ -126,11 +138,7 @@ impl HttpClient {
         // Boxed, so that the HTTP client is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
             let result = self.send_uncounted(profile, outgoing, body).await;
-            match &result {
-                Ok(response) if response.status.as_u16() < 600 => profile.metrics.request(response.status.as_str()),
-                Ok(_) => profile.metrics.request("invalid"),
-                Err(error) => profile.metrics.request(error.code()),
-            }
+            count(profile, result.as_ref());
             result
         })
     }
@@ -141,9 +149,35 @@ impl HttpClient {
         outgoing: OutgoingRequest<'_>,
         content: Bytes,
     ) -> Result<UpstreamResponse, HttpError> {
+        let (route, head) = self.prepare(profile, outgoing)?;
+        let mut pooled = self.pooled(&route);
+        loop {
+            let reused = pooled.is_some();
+            let mut connection = match pooled.take() {
+                Some(connection) => connection,
+                None => self.connect(profile, &route).await?,
+            };
+            let sending = Duration::from_secs(content.len() as u64 / MIN_UPLOAD_RATE);
+            let sent = timeout(self.head_timeout + sending, async {
+                connection.sender.ready().await?;
+                let request = Request::from_parts(head.clone(), RequestBody::Whole(content.clone()));
+                connection.sender.send_request(request).await
+            });
+            match sent.await {
+                Ok(Ok(response)) => return Ok(self.response(profile, route, connection, response, None)),
+                // The server probably closed this pooled connection while it was idle. Retry on another connection. All
+                // requests of this client are safe to repeat.
+                Ok(Err(error)) if reused && !error.is_parse() => {}
+                Ok(Err(error)) => return Err(cut(&route.target, error)),
+                Err(_) => return Err(HttpError::HeadTimeout { target: route.target }),
+            }
+        }
+    }
+
+    /// Returns the destination of a request, and its head with the headers that every request has.
+    fn prepare(&self, profile: &ClientProfile, outgoing: OutgoingRequest<'_>) -> Result<(Route, Parts), HttpError> {
         let OutgoingRequest { method, url, origin, named_by, mut headers } = outgoing;
         let target: Arc<str> = origin.to_string().into();
-        let key = PoolKey { origin: origin.clone(), upstream: profile.number };
         let unusable = || HttpError::Url { target: target.clone() };
         headers.insert(header::HOST, HeaderValue::from_str(&origin.authority()).map_err(|_| unusable())?);
         headers.insert(header::USER_AGENT, self.user_agent.clone());
@@ -159,50 +193,50 @@ impl HttpClient {
         }
         let begin = if proxy.is_some() { Position::BeforeScheme } else { Position::BeforePath };
         let uri: Uri = url[begin..Position::AfterQuery].parse().map_err(|_| unusable())?;
-        let request = || {
-            let mut request = Request::new(Full::new(content.clone()));
-            *request.method_mut() = method.clone();
-            *request.uri_mut() = uri.clone();
-            *request.headers_mut() = headers.clone();
-            request
-        };
-        let mut pooled = self.pool.take(&key, |peer| self.connector.permits(named_by, origin, peer));
-        let (connection, response) = loop {
-            let reused = pooled.is_some();
-            let mut connection = match pooled.take() {
-                Some(connection) => connection,
-                None => {
-                    let (stream, peer) = self.connector.connect(origin, &profile.tls, named_by).await?;
-                    start(stream, peer, &self.tasks, &self.pool).await.map_err(|source| cut(&target, source))?
-                }
-            };
-            let sending = Duration::from_secs(content.len() as u64 / MIN_UPLOAD_RATE);
-            let sent = timeout(self.head_timeout + sending, async {
-                connection.sender.ready().await?;
-                connection.sender.send_request(request()).await
-            });
-            match sent.await {
-                Ok(Ok(response)) => break (connection, response),
-                // The server probably closed this pooled connection while it was idle. Retry on another connection. All
-                // requests of this client are safe to repeat.
-                Ok(Err(error)) if reused && !error.is_parse() => {}
-                Ok(Err(error)) => return Err(cut(&target, error)),
-                Err(_) => return Err(HttpError::HeadTimeout { target }),
-            }
-        };
+        let (mut head, ()) = Request::new(()).into_parts();
+        (head.method, head.uri, head.headers) = (method, uri, headers);
+        Ok((Route { key: PoolKey { origin: origin.clone(), upstream: profile.number }, named_by, target }, head))
+    }
+
+    fn pooled(&self, route: &Route) -> Option<Connection> {
+        self.pool.take(&route.key, |peer| self.connector.permits(route.named_by, &route.key.origin, peer))
+    }
+
+    async fn connect(&self, profile: &ClientProfile, route: &Route) -> Result<Connection, HttpError> {
+        let (stream, peer) = self.connector.connect(&route.key.origin, &profile.tls, route.named_by).await?;
+        start(stream, peer, &self.tasks, &self.pool).await.map_err(|source| cut(&route.target, source))
+    }
+
+    fn response(
+        &self,
+        profile: &ClientProfile,
+        route: Route,
+        connection: Connection,
+        response: Response<Incoming>,
+        upload: Option<OpenUpload>,
+    ) -> UpstreamResponse {
         let from_loopback = connection.peer.is_loopback();
         let (head, incoming) = response.into_parts();
         let mut body = Body {
             incoming,
-            lease: Some((self.pool.clone(), key, connection)),
+            lease: Some((self.pool.clone(), route.key, connection)),
+            upload,
             received: [profile.metrics.bytes.clone(), profile.metrics.total_bytes.clone()],
-            target,
+            target: route.target,
             progress_timeout: self.progress_timeout,
         };
         if body.incoming.is_end_stream() {
             body.release_connection();
         }
-        Ok(UpstreamResponse { status: head.status, headers: head.headers, body, from_loopback })
+        UpstreamResponse { status: head.status, headers: head.headers, body, from_loopback }
+    }
+}
+
+fn count(profile: &ClientProfile, result: Result<&UpstreamResponse, &HttpError>) {
+    match result {
+        Ok(response) if response.status.as_u16() < 600 => profile.metrics.request(response.status.as_str()),
+        Ok(_) => profile.metrics.request("invalid"),
+        Err(error) => profile.metrics.request(error.code()),
     }
 }
 
@@ -215,6 +249,8 @@ fn cut(target: &Arc<str>, source: hyper::Error) -> HttpError {
 pub(crate) struct Body {
     incoming: Incoming,
     lease: Option<(Arc<Pool>, PoolKey, Connection)>,
+    /// The upload that this response has refused or cut short. Its connection cannot be reused.
+    upload: Option<OpenUpload>,
     received: [Counter; 2],
     target: Arc<str>,
     progress_timeout: Duration,
@@ -278,7 +314,7 @@ impl Body {
     }
 
     fn release_connection(&mut self) {
-        if let Some((pool, key, connection)) = self.lease.take() {
+        if let Some((pool, key, connection)) = self.lease.take().filter(|_| self.upload.is_none()) {
             pool.put(key, connection);
         }
     }

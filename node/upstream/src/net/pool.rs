@@ -9,20 +9,20 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use flotilla_runtime::Tasks;
-use http_body_util::Full;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
+    sync::Notify,
     time::{Instant, sleep},
 };
 
 use crate::net::{
     connector::{RemoteEnd, Stream},
     origin::UrlOrigin,
+    request_body::RequestBody,
 };
 
 /// How long an idle connection is kept. Registries and their CDNs close idle connections after 60 s or more. Closing
@@ -45,8 +45,10 @@ pub(crate) struct PoolKey {
 }
 
 pub(crate) struct Connection {
-    pub(crate) sender: SendRequest<Full<Bytes>>,
+    pub(crate) sender: SendRequest<RequestBody>,
     pub(crate) peer: RemoteEnd,
+    /// Closes the connection at once. hyper would first try to write what it has buffered.
+    pub(crate) abort: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -128,9 +130,11 @@ async fn start_on(
     let (sender, connection) = http1::Builder::new()
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(READ_BUFFER_BYTES)
-        .handshake::<_, Full<Bytes>>(TokioIo::new(io))
+        .handshake::<_, RequestBody>(TokioIo::new(io))
         .await?;
     let (drain, pool) = (tasks.drain(), Arc::downgrade(pool));
+    let abort = Arc::new(Notify::new());
+    let aborted = abort.clone();
     tasks.spawn("upstream-connection", async move {
         let mut connection = std::pin::pin!(connection);
         let mut draining = false;
@@ -143,6 +147,7 @@ async fn start_on(
                     }
                     return;
                 }
+                () = aborted.notified() => return,
                 () = drain.begun(), if !draining => {
                     draining = true;
                     with_pool(Pool::close);
@@ -151,5 +156,5 @@ async fn start_on(
             }
         }
     });
-    Ok(Connection { sender, peer })
+    Ok(Connection { sender, peer, abort })
 }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use flotilla_base::ByteRange;
 use flotilla_oci::Name;
 use flotilla_runtime::Backoff;
@@ -24,21 +25,25 @@ use crate::{
         http_client::{Body, OutgoingRequest, UpstreamResponse},
     },
     requests::{block_page::is_block_page, headers, redirect::Hop},
-    session::{Authorization, UpstreamSession},
+    session::{Authorization, Purpose, UpstreamSession},
 };
 
 /// Maximum attempts for a call that keeps failing with transient errors.
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// A request to an upstream. Always a GET or HEAD, so it is safe to repeat.
+/// A request to a registry that is safe to repeat. Only a writer sends other methods than GET and HEAD.
 pub(crate) struct RegistryRequest {
     pub(crate) method: Method,
     /// The path after the base URL: `/v2/…`, with any query. Built from validated names and digests.
     pub(crate) path: String,
     /// The repository that a token must cover.
     pub(crate) name: Option<Name>,
+    /// The scope that a token must have, whatever the registry asks for. `None` means the usual one for `name`.
+    pub(crate) scope: Option<String>,
     pub(crate) accept: Option<&'static str>,
+    /// The body, with its content type.
+    pub(crate) content: Option<(HeaderValue, Bytes)>,
     /// For a blob, the offset of the first byte wanted.
     pub(crate) from: u64,
     /// For a blob, the offset of the last byte wanted. `None` means the end of the blob.
@@ -60,13 +65,31 @@ pub(crate) struct FinalResponse {
 
 /// The address that gave a final response, and the authorization that it was sent.
 pub(crate) struct FinalAddress {
-    hop: Hop,
+    pub(crate) hop: Hop,
+    pub(crate) from_loopback: bool,
     authorization: Option<Authorization>,
+}
+
+impl FinalResponse {
+    /// Wraps the `answer` that `hop` gave to a request with `authorization`.
+    pub(crate) fn at(hop: Hop, answer: UpstreamResponse, authorization: Option<Authorization>) -> Self {
+        let UpstreamResponse { status, headers, body, from_loopback } = answer;
+        let (redirected, authorized) = (hop.redirects > 0, authorization.is_some());
+        let address = Arc::new(FinalAddress { hop, from_loopback, authorization });
+        Self { status, headers, body, redirected, authorized, address }
+    }
+
+    /// Returns whether the registry itself has answered 401 to the account's password.
+    pub(crate) fn refuses_password(&self) -> bool {
+        let sent_password = matches!(self.address.authorization, Some(Authorization::Basic(_)));
+        self.status == StatusCode::UNAUTHORIZED && sent_password && !self.redirected
+    }
 }
 
 impl RegistryRequest {
     pub(crate) fn new(method: Method, path: String) -> Self {
-        Self { method, path, name: None, accept: None, from: 0, last: None, failed: AtomicBool::new(false) }
+        let failed = AtomicBool::new(false);
+        Self { method, path, name: None, scope: None, accept: None, content: None, from: 0, last: None, failed }
     }
 
     /// Returns the request for a non-empty range of the same blob.
@@ -85,6 +108,14 @@ impl RegistryRequest {
         }
     }
 
+    fn is_write(&self) -> bool {
+        !matches!(self.method, Method::GET | Method::HEAD)
+    }
+
+    pub(crate) fn body(&self) -> Bytes {
+        self.content.as_ref().map(|(_, bytes)| bytes.clone()).unwrap_or_default()
+    }
+
     fn count_failure(&self, pass: &mut BreakerPermit) {
         if !self.failed.swap(true, Ordering::Relaxed) {
             pass.failure();
@@ -95,6 +126,13 @@ impl RegistryRequest {
         let mut headers = HeaderMap::new();
         if let Some(accept) = self.accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
+        }
+        if let Some((content_type, _)) = &self.content {
+            headers.insert(header::CONTENT_TYPE, content_type.clone());
+        }
+        // Some servers refuse a POST without a length, and hyper sends none for an empty body.
+        if self.method == Method::POST {
+            headers.insert(header::CONTENT_LENGTH, self.body().len().into());
         }
         let range = match self.last {
             Some(last) => Some(format!("bytes={}-{last}", self.from)),
@@ -124,7 +162,7 @@ impl UpstreamSession {
         request: &RegistryRequest,
         address: &Arc<FinalAddress>,
     ) -> Result<FinalResponse, UpstreamError> {
-        let FinalAddress { hop, authorization } = &**address;
+        let FinalAddress { hop, authorization, .. } = &**address;
         let send = async {
             let outgoing = OutgoingRequest::to(hop, request.method.clone(), request.headers(authorization.as_ref()));
             let UpstreamResponse { status, headers, body, .. } = self.send(outgoing).await?;
@@ -139,11 +177,21 @@ impl UpstreamSession {
         request: &RegistryRequest,
         send: impl Future<Output = Result<FinalResponse, UpstreamError>>,
     ) -> Result<FinalResponse, UpstreamError> {
-        let throttled = |wait| UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(wait) };
         if let Some(left) = self.pauses.left(request.kind()) {
-            return Err(throttled(left));
+            return Err(UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(left) });
         }
-        match send.await {
+        let answered = send.await;
+        self.note_throttling(request, answered).await
+    }
+
+    /// Turns a 429 into an error, and pauses requests of this kind.
+    pub(crate) async fn note_throttling(
+        &self,
+        request: &RegistryRequest,
+        answered: Result<FinalResponse, UpstreamError>,
+    ) -> Result<FinalResponse, UpstreamError> {
+        let throttled = |wait| UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(wait) };
+        match answered {
             Ok(answer) if answer.status == StatusCode::TOO_MANY_REQUESTS => {
                 let requested = headers::throttled_for(&answer.headers, self.shared.clock.now());
                 let wait = self.pauses.note_throttled(request.kind(), requested);
@@ -157,11 +205,20 @@ impl UpstreamSession {
         }
     }
 
+    /// Returns the address of `request` at the upstream itself.
+    pub(crate) fn first_hop(&self, request: &RegistryRequest) -> Result<Hop, UpstreamError> {
+        let (url, origin) = (self.url(&request.path)?, self.base()?.1.clone());
+        Ok(Hop { url, origin, named_by: NamedBy::Operator, redirects: 0, gets_credential: true })
+    }
+
     async fn send_and_follow(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
         let open = |retry_after| UpstreamError::CircuitOpen { host: self.site.name.clone(), retry_after };
         let mut pass = self.site.breaker.admit().map_err(open)?;
-        let (url, origin) = (self.url(&request.path)?, self.base()?.1.clone());
-        let hop = Hop { url, origin, named_by: NamedBy::Operator, redirects: 0, gets_credential: true };
+        // A writer's breaker never opens. Its caller pauses after a failure, and probes for the registry's return.
+        if matches!(self.site.purpose, Purpose::Remote(_)) {
+            request.failed.store(true, Ordering::Relaxed);
+        }
+        let hop = self.first_hop(request)?;
         let answered = Box::pin(self.send_to_upstream(request, &hop)).await;
         self.site.breaker.set_reachability(reachability(&answered));
         let (answer, authorization) = answered.inspect_err(|error| {
@@ -204,15 +261,17 @@ impl UpstreamSession {
         let (mut answer, mut authorization) = answered;
         let mut authorized = authorization.is_some();
         while let Some(next) = self.redirect(&hop, &answer)? {
+            // These redirects allow a change to GET. They often lead to a login page, whose 200 would pass for success.
+            if request.is_write() && matches!(answer.status, StatusCode::FOUND | StatusCode::SEE_OTHER) {
+                break;
+            }
             answer.body.discard().await;
             let carried = authorization.filter(|_| next.origin == hop.origin);
             hop = next;
             (answer, authorization) = self.send_to_hop(request, &hop, None, carried).await?;
             authorized |= authorization.is_some();
         }
-        let UpstreamResponse { status, headers, body, .. } = answer;
-        let (redirected, address) = (hop.redirects > 0, Arc::new(FinalAddress { hop, authorization }));
-        Ok(FinalResponse { status, headers, body, redirected, authorized, address })
+        Ok(FinalResponse { authorized, ..FinalResponse::at(hop, answer, authorization) })
     }
 
     /// Returns the response if its status is 200 or 206, and otherwise the matching error.
@@ -223,10 +282,10 @@ impl UpstreamSession {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(answer),
             StatusCode::NOT_FOUND | StatusCode::GONE => UpstreamError::NotFound { host: host() },
             StatusCode::UNAUTHORIZED => {
-                let reason = match &answer.address.authorization {
-                    Some(Authorization::Basic(_)) if !answer.redirected => AuthFailure::Credential,
-                    _ if answer.authorized => AuthFailure::NotAccepted,
-                    _ => AuthFailure::NoChallenge,
+                let reason = match answer.authorized {
+                    _ if answer.refuses_password() => AuthFailure::Credential,
+                    true => AuthFailure::NotAccepted,
+                    false => AuthFailure::NoChallenge,
                 };
                 UpstreamError::Unauthorized { host: host(), reason }
             }

@@ -1,4 +1,5 @@
-//! Lists that an upstream may send in pages: the tags of a repository and the referrers of a manifest.
+//! Lists that an upstream may send in pages: the tags of a repository and the referrers of a manifest. The catalogue
+//! uses the same cursor.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -15,7 +16,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use url::Url;
 
-use crate::{Upstream, UpstreamError, net::origin::UrlOrigin, requests::exchange::RegistryRequest};
+use crate::{
+    Upstream, UpstreamError,
+    net::origin::UrlOrigin,
+    requests::{catalog, exchange::RegistryRequest},
+};
 
 /// Maximum number of pages in one list. It is high because some registries send only 50 or 100 tags per page.
 const MAX_PAGES: usize = 2_000;
@@ -38,9 +43,10 @@ struct TagPage {
 }
 
 /// A cursor over a paged list.
-struct Pages<'a> {
+pub(super) struct Pages<'a> {
     upstream: &'a Upstream,
-    name: &'a Name,
+    /// The repository, or `None` for the catalogue.
+    name: Option<&'a Name>,
     /// The part of the URL path after the repository's name, such as `/tags/list`. It is the same for every page.
     endpoint: String,
     accept: &'static str,
@@ -133,10 +139,24 @@ fn may_pass(error: &UpstreamError) -> bool {
 impl<'a> Pages<'a> {
     fn new(upstream: &'a Upstream, name: &'a Name, endpoint: String, accept: &'static str, limit: ByteLen) -> Self {
         let next = Some(format!("/v2/{name}{endpoint}"));
-        Self { upstream, name, endpoint, accept, limit, received: 0, next, visited: HashSet::new() }
+        Self { upstream, name: Some(name), endpoint, accept, limit, received: 0, next, visited: HashSet::new() }
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
+    /// Returns a cursor over the catalogue, whose first page has the path and query `first`.
+    pub(super) fn catalog(upstream: &'a Upstream, first: String) -> Self {
+        let (endpoint, accept, next) = ("/_catalog".to_owned(), "application/json", Some(first));
+        Self { upstream, name: None, endpoint, accept, limit: TAGS_LIMIT, received: 0, next, visited: HashSet::new() }
+    }
+
+    pub(super) fn has_next(&self) -> bool {
+        self.next.is_some()
+    }
+
+    pub(super) fn continue_at(&mut self, path: String) {
+        self.next = Some(path);
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
         let Some(path) = self.next.take() else { return Ok(None) };
         if !self.visited.insert(path.clone()) {
             return Err(self.malformed("the pages of its list form a loop"));
@@ -146,7 +166,8 @@ impl<'a> Pages<'a> {
         }
         let (upstream, limit) = (self.upstream, self.limit);
         let request = RegistryRequest {
-            name: Some(self.name.clone()),
+            name: self.name.cloned(),
+            scope: self.name.is_none().then(|| catalog::SCOPE.to_owned()),
             accept: Some(self.accept),
             ..RegistryRequest::new(Method::GET, path)
         };
@@ -195,7 +216,8 @@ impl<'a> Pages<'a> {
         // Use only the link's query string, which says where the next page starts. Do not use its host or repository
         // name. A registry behind a proxy or a redirect may put names there that do not work from this node.
         if url.path().ends_with(&self.endpoint) {
-            return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
+            let name = self.name.map(|name| format!("/{name}")).unwrap_or_default();
+            return Ok(format!("/v2{name}{}{query}", self.endpoint));
         }
         let path = url.path().strip_prefix(base.path().trim_end_matches('/'));
         match path.filter(|path| path.starts_with('/') && UrlOrigin::of(&url).as_ref() == Some(origin)) {
@@ -204,7 +226,7 @@ impl<'a> Pages<'a> {
         }
     }
 
-    fn malformed(&self, reason: &'static str) -> UpstreamError {
+    pub(super) fn malformed(&self, reason: &'static str) -> UpstreamError {
         UpstreamError::Malformed { host: self.upstream.session().site.name.clone(), reason }
     }
 }

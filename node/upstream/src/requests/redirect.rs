@@ -1,12 +1,13 @@
-//! Decides where a redirect may lead, for requests to registries and to token services.
+//! Decides where a redirect or an upload's location may lead, for requests to registries and to token services.
 
-use http::{StatusCode, header};
-use url::Url;
+use http::{HeaderMap, StatusCode, header};
+use url::{Position, Url};
 
 use crate::{
     BlockReason, UpstreamError,
     auth::realm,
     net::{destinations::NamedBy, http_client::UpstreamResponse, origin::UrlOrigin},
+    requests::exchange::FinalResponse,
     session::UpstreamSession,
 };
 
@@ -14,6 +15,7 @@ use crate::{
 const MAX_REDIRECTS: usize = 10;
 
 /// One address in a chain of redirects.
+#[derive(Clone)]
 pub(crate) struct Hop {
     pub(crate) url: Url,
     pub(crate) origin: UrlOrigin,
@@ -33,11 +35,41 @@ impl UpstreamSession {
         if !is_redirect(answer.status) {
             return Ok(None);
         }
-        let malformed = |reason| UpstreamError::Malformed { host: self.site.name.clone(), reason };
-        let location = answer.headers.get(header::LOCATION).ok_or(malformed("a redirect without a Location"))?;
+        self.next_hop(from, self.location(from, &answer.headers)?, answer.from_loopback).map(Some)
+    }
+
+    /// Returns the address of the upload that `answer` has opened. It is checked like the target of a redirect.
+    pub(crate) fn upload_location(&self, answer: &FinalResponse) -> Result<Hop, UpstreamError> {
+        let from = &answer.address.hop;
+        if !answer.headers.contains_key(header::LOCATION) {
+            return Err(self.malformed("it opened an upload without a Location"));
+        }
+        let mut url = self.location(from, &answer.headers)?;
+        // A registry behind a TLS-terminating proxy often gives an `http://` URL of its own host.
+        if let Some(to) = UrlOrigin::of(&url)
+            && from.origin.https
+            && !to.https
+            && to.host == from.origin.host
+            && [80, from.origin.port].contains(&to.port)
+        {
+            url = Url::parse(&format!("https://{}{}", from.origin, &url[Position::BeforePath..])).unwrap_or(url);
+        }
+        self.next_hop(from, url, answer.address.from_loopback)
+    }
+
+    fn location(&self, from: &Hop, headers: &HeaderMap) -> Result<Url, UpstreamError> {
+        let location = headers.get(header::LOCATION).ok_or_else(|| self.malformed("a redirect without a Location"))?;
         let location = std::str::from_utf8(location.as_bytes()).ok().and_then(|location| from.url.join(location).ok());
-        let url = location.ok_or(malformed("a redirect whose Location is not a URL"))?;
-        let origin = UrlOrigin::of(&url).ok_or(malformed("a redirect to a scheme other than http or https"))?;
+        location.ok_or_else(|| self.malformed("a redirect whose Location is not a URL"))
+    }
+
+    fn malformed(&self, reason: &'static str) -> UpstreamError {
+        UpstreamError::Malformed { host: self.site.name.clone(), reason }
+    }
+
+    fn next_hop(&self, from: &Hop, url: Url, from_loopback: bool) -> Result<Hop, UpstreamError> {
+        let origin = UrlOrigin::of(&url);
+        let origin = origin.ok_or_else(|| self.malformed("a redirect to a scheme other than http or https"))?;
         let blocked = |reason| self.blocked(origin.to_string().into(), reason);
         if from.origin.https && !origin.https {
             return Err(blocked(BlockReason::Downgrade));
@@ -57,12 +89,12 @@ impl UpstreamSession {
         } else if origin == from.origin {
             from.named_by
         } else {
-            NamedBy::Upstream { from_loopback: answer.from_loopback }
+            NamedBy::Upstream { from_loopback }
         };
         let gets_credential = from.gets_credential
             && (origin == from.origin
                 || realm::gets_credential_after_redirect(host, base, &origin, &self.shared.realm_allow));
-        Ok(Some(Hop { url, origin, named_by, redirects: from.redirects + 1, gets_credential }))
+        Ok(Hop { url, origin, named_by, redirects: from.redirects + 1, gets_credential })
     }
 }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use flotilla_aws::ecr::{DescribeRepositories, DescribeRepositoriesInput};
 
 use super::{
     HOST, Node, name,
     server::{Reply, Request, Server},
     tag,
 };
-use crate::{Account, AuthFailure, AwsKeys, Credential, Upstream, UpstreamError};
+use crate::{Account, AuthFailure, AwsKeys, Credential, EcrCallError, REPLICA_HEADER, Upstream, UpstreamError};
 
 /// Answers `GetAuthorizationToken` with a password that is valid for an hour: `p0` for the first call, `p1` for the
 /// second, and so on.
@@ -43,12 +44,16 @@ async fn registry(
 }
 
 fn upstream(node: &Node) -> Arc<Upstream> {
+    node.upstreams.client(&account())
+}
+
+fn account() -> Account {
     let keys = AwsKeys {
         access_key_id: "AKID".to_owned(),
         secret_access_key: "secret-access-key".to_owned().into(),
         session_token: Some("session".to_owned().into()),
     };
-    node.upstreams.client(&Account { host: HOST.to_owned(), credential: Some(Credential::Aws(keys)) })
+    Account { host: HOST.to_owned(), credential: Some(Credential::Aws(keys)) }
 }
 
 fn node(server: &Server) -> Node {
@@ -146,4 +151,65 @@ async fn a_forgotten_account_signs_in_again() {
         assert_eq!(logins(&server).len(), times);
         node.upstreams.forget(&account("a"));
     }
+}
+
+/// Lists the repositories of a migration's source that has no `ecr_endpoint`, and returns their number.
+async fn describe(server: &Server) -> Result<usize, EcrCallError> {
+    let source = Node::new(server).upstreams.source(&account());
+    Ok(source.ecr::<DescribeRepositories>(&DescribeRepositoriesInput::default()).await?.repositories.len())
+}
+
+fn fail(code: &str) -> Reply {
+    Reply::new(400).body(format!(r#"{{"__type":"com.amazonaws#{code}","message":"not\n now"}}"#))
+}
+
+#[tokio::test]
+async fn an_api_call_is_signed_and_outlasts_throttling() {
+    let server = Server::start(|request| match request.nth {
+        0 => Reply::new(500),
+        1 => fail("ThrottlingException"),
+        _ => Reply::ok(r#"{"repositories":[{"repositoryName":"app"}]}"#),
+    })
+    .await;
+    assert_eq!(describe(&server).await.unwrap(), 1);
+    let call = server.log().pop().unwrap();
+    assert!(call.headers["x-amz-target"].ends_with(".DescribeRepositories"));
+    assert!(call.headers["authorization"].starts_with("AWS4-HMAC-SHA256 Credential=AKID/"));
+}
+
+#[tokio::test]
+async fn a_failed_api_call_names_its_cause() {
+    type Script = fn(&Request) -> Reply;
+    let servers: [(Script, &str); 4] = [
+        (|_| fail("AccessDeniedException"), "AccessDeniedException: not now"),
+        (|_| fail("UnrecognizedClientException"), "does not accept the AWS keys"),
+        (|_| Reply::new(200), "does not answer like ECR's API"),
+        (|_| Reply::new(404), "does not answer like ECR's API"),
+    ];
+    for (script, cause) in servers {
+        let error = describe(&Server::start(script).await).await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_writer_with_aws_keys_makes_an_ordinary_push() {
+    let server = registry(password, |password| password == "p0").await;
+    let writer = Node::new(&server).upstreams.writer(&account(), "111111111111/us-east-1");
+    assert!(writer.has_ecr_api() && writer.head(&name(), &tag()).await.unwrap().is_some());
+    assert!(server.log().iter().all(|request| request.header(REPLICA_HEADER).is_none()));
+}
+
+#[tokio::test]
+async fn an_api_call_names_the_account_of_the_host() {
+    let server = Server::start(|_| Reply::ok(r#"{"repositories":[]}"#)).await;
+    let host = "222222222222.dkr.ecr.eu-west-1.amazonaws.com".to_owned();
+    let node = Node::with(&server, |config| {
+        let mut own = config.hosts[HOST].clone();
+        own.ecr_endpoint = own.base_url.clone();
+        config.hosts.insert(host.clone(), own);
+    });
+    let source = node.upstreams.source(&Account { host, ..account() });
+    source.ecr::<DescribeRepositories>(&DescribeRepositoriesInput::default()).await.unwrap();
+    assert_eq!(server.log()[0].body, r#"{"registryId":"222222222222"}"#);
 }

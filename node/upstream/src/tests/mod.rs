@@ -5,6 +5,7 @@ mod aws;
 mod blob_checks;
 mod brief_faults;
 mod buckets;
+mod catalog;
 mod destinations;
 mod downloads;
 mod ecr;
@@ -16,7 +17,9 @@ mod redirects;
 mod server;
 mod sign_in;
 mod tls;
+mod uploads;
 mod webhooks;
+mod writing;
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,8 +69,7 @@ impl Node {
     }
 
     fn user(&self, secret: &str) -> Arc<Upstream> {
-        let credential = Credential::Password { username: "user".to_owned(), secret: Secret::from(secret.to_owned()) };
-        self.upstreams.client(&Account { host: HOST.to_owned(), credential: Some(credential) })
+        self.upstreams.client(&account(secret))
     }
 
     /// Returns the value of the metric line that starts with `line`, or zero if there is none.
@@ -85,6 +87,11 @@ impl Node {
     fn requests(&self, code: &str) -> u64 {
         self.metric(&format!(r#"flotilla_upstream_requests_total{{upstream="registry.example",code="{code}"}}"#))
     }
+}
+
+fn account(secret: &str) -> Account {
+    let credential = Credential::Password { username: "user".to_owned(), secret: Secret::from(secret.to_owned()) };
+    Account { host: HOST.to_owned(), credential: Some(credential) }
 }
 
 fn name() -> Name {

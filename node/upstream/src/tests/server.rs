@@ -19,6 +19,9 @@ use tokio_rustls::TlsAcceptor;
 
 use super::TEST_TIMEOUT;
 
+/// Maximum size of a request's body that is read. A request with a larger one is answered at once.
+const MAX_BODY_BYTES: usize = 1 << 30;
+
 /// A host name that only a test's scripted resolver can resolve.
 pub(super) const NAME: &str = "registry.test";
 
@@ -255,8 +258,14 @@ impl ConnectionHandler {
             let reply = (self.script)(&request);
             let Some(end) = self.reply(&request, reply, &mut writer).await? else { continue };
             if matches!(end, End::Stall | End::NoResponse) {
+                // Let the upload of a huge body stall.
+                if request.header("content-length").is_some_and(|len| len.parse::<usize>().unwrap() > MAX_BODY_BYTES)
+                    && matches!(end, End::NoResponse)
+                {
+                    std::future::pending::<()>().await;
+                }
                 // Keep the connection open until the client closes it.
-                let _ = reader.read_u8().await;
+                let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
             }
             return Ok(());
         }
@@ -283,7 +292,7 @@ impl ConnectionHandler {
         });
         let headers: HashMap<String, String> = headers.collect();
         let len = headers.get("content-length").map_or(0, |len| len.parse().unwrap());
-        let mut body = vec![0; len];
+        let mut body = vec![0; if len > MAX_BODY_BYTES { 0 } else { len }];
         reader.read_exact(&mut body).await?;
         let body = String::from_utf8_lossy(&body).into_owned();
         let nth = self.log.borrow().iter().filter(|before| before.target == target).count();

@@ -1,0 +1,205 @@
+//! Writes to another registry. This module alone asks for tokens with write actions, and its sessions share no token
+//! with a reading client.
+
+pub(crate) mod error;
+mod upload;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_aws::Operation;
+use flotilla_oci::{Digest, MediaType, Name, Reference};
+use http::{HeaderValue, Method, StatusCode};
+
+pub use self::upload::BlobPut;
+use crate::{
+    EcrCallError, FetchedManifest, ManifestHead, Probe, Upstream, UpstreamError, WriteError, WriteRefusal,
+    requests::{
+        exchange::{FinalResponse, RegistryRequest},
+        headers,
+    },
+    session::UpstreamSession,
+    upstream::{hash, manifest},
+};
+
+/// The header by which a cluster tells a registry that it replicates. Its value is `ACCOUNT/REGION`.
+pub const REPLICA_HEADER: &str = "flotilla-replica-of";
+
+/// A client that pushes to one registry with one account. It limits its own concurrency, and repeats a request after a
+/// brief fault. All calls are cancel safe.
+#[derive(Clone)]
+pub struct Writer(Arc<Upstream>);
+
+/// A registry's answer to a manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// Whether the registry has added the manifest to its subject's referrers. If not, the sender must keep the
+    /// referrers tag.
+    pub knows_subject: bool,
+}
+
+/// Returns the scope of a writer's tokens. Reads use it too, so that a repository needs only one token.
+pub(crate) fn push_scope(name: &Name) -> String {
+    format!("repository:{name}:pull,push")
+}
+
+impl Writer {
+    pub(crate) fn new(upstream: Arc<Upstream>) -> Self {
+        Self(upstream)
+    }
+
+    /// Returns whether the registry confirms that the repository has the blob. A refusal counts as no, because the
+    /// answer to a HEAD has no message, whereas the upload that follows reports the cause.
+    ///
+    /// # Errors
+    /// Fails if the registry is unavailable or does not accept the credential.
+    pub async fn has_blob(&self, name: &Name, digest: &Digest) -> Result<bool, WriteError> {
+        let _permit = self.0.acquire_slot().await?;
+        match self.call(&request(Method::HEAD, name, &format!("blobs/{digest}"))).await {
+            Ok(answer) => Ok(answer.status == StatusCode::OK && !headers::is_html(&answer.headers)),
+            Err(WriteError::Refused { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Looks up a manifest. Returns `None` if it or its repository does not exist.
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn head(&self, name: &Name, reference: &Reference) -> Result<Option<ManifestHead>, WriteError> {
+        match self.0.head(name, reference).await {
+            Ok(head) => Ok(Some(head)),
+            Err(UpstreamError::NotFound { .. }) => Ok(None),
+            Err(error) if may_have_message(&error) => Ok(self.manifest(name, reference).await?.map(|found| {
+                let len = Some(flotilla_base::ByteLen(found.bytes.len() as u64));
+                ManifestHead { digest: Some(found.digest), media_type: found.media_type, len }
+            })),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Fetches a manifest like [`Upstream::manifest`]. Returns `None` if it or its repository does not exist.
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<Option<FetchedManifest>, WriteError> {
+        match self.0.manifest(name, reference).await {
+            Ok(found) => Ok(Some(found)),
+            Err(UpstreamError::NotFound { .. }) => Ok(None),
+            // A reading client drops the registry's message, so ask once more for it.
+            Err(error) if may_have_message(&error) => {
+                let _permit = self.0.acquire_slot().await?;
+                Err(self.call(&manifest(Method::GET, name, reference)).await.err().unwrap_or_else(|| error.into()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Lists referrers like [`Upstream::referrers`].
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn referrers(&self, name: &Name, subject: &Digest) -> Result<Option<Bytes>, WriteError> {
+        Ok(self.0.referrers(name, subject, || {}).await?)
+    }
+
+    /// Stores a manifest under a tag or its digest.
+    ///
+    /// # Errors
+    /// Also fails if the registry reports another digest than that of `bytes`.
+    pub async fn put_manifest(
+        &self,
+        name: &Name,
+        reference: &Reference,
+        media_type: &MediaType,
+        bytes: Bytes,
+    ) -> Result<Stored, WriteError> {
+        let Ok(media_type) = HeaderValue::try_from(media_type.0.as_str()) else {
+            return Err(self.refusal(WriteRefusal::Rejected, "the manifest's media type cannot be sent in a header"));
+        };
+        let _permit = self.0.acquire_slot().await?;
+        let content = Some((media_type, bytes.clone()));
+        let put = RegistryRequest { content, ..request(Method::PUT, name, &format!("manifests/{reference}")) };
+        let answer = self.call(&put).await?;
+        let knows_subject = answer.headers.contains_key("oci-subject");
+        self.confirm(answer, |stored| hash(stored.algorithm(), &bytes).as_ref() == Some(stored)).await?;
+        Ok(Stored { knows_subject })
+    }
+
+    /// Deletes a tag, or a manifest with its tags. It is no error if it or its repository does not exist.
+    ///
+    /// # Errors
+    /// [`WriteRefusal::Unsupported`] if the registry deletes nothing, or no single tags.
+    pub async fn delete_manifest(&self, name: &Name, reference: &Reference) -> Result<(), WriteError> {
+        let _permit = self.0.acquire_slot().await?;
+        let scope = Some(format!("{},delete", push_scope(name)));
+        let delete = RegistryRequest { scope, ..request(Method::DELETE, name, &format!("manifests/{reference}")) };
+        match self.call(&delete).await {
+            Ok(answer) => self.confirm(answer, |_| true).await,
+            Err(WriteError::Refused { kind: WriteRefusal::NoRepository | WriteRefusal::MissingContent, .. }) => Ok(()),
+            // Registries that cannot delete a tag take it for an invalid digest.
+            Err(WriteError::Refused { host, kind: WriteRefusal::Rejected, message })
+                if matches!(reference, Reference::Tag(_)) =>
+            {
+                Err(WriteError::Refused { host, kind: WriteRefusal::Unsupported, message })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Checks the registry and the credential like [`Upstream::probe`]. It does not show that the account may push.
+    ///
+    /// # Errors
+    /// As [`Upstream::probe`].
+    pub async fn probe(&self) -> Result<Probe, UpstreamError> {
+        self.0.probe().await
+    }
+
+    /// Calls ECR's API like [`Upstream::ecr`].
+    ///
+    /// # Errors
+    /// [`EcrCallError`].
+    pub async fn ecr<O: Operation>(&self, input: &O::Input) -> Result<O::Output, EcrCallError> {
+        self.0.ecr::<O>(input).await
+    }
+
+    /// Returns whether the credential is AWS keys or a role.
+    pub fn has_ecr_api(&self) -> bool {
+        self.0.has_ecr_api()
+    }
+
+    fn session(&self) -> &UpstreamSession {
+        self.0.session()
+    }
+
+    /// Sends a request, again after a brief fault, and returns a response with a 2xx status.
+    async fn call(&self, request: &RegistryRequest) -> Result<FinalResponse, WriteError> {
+        let session = self.session();
+        let attempt = || async { self.check(session.exchange(request).await?).await };
+        session.with_retries(attempt).await?
+    }
+
+    /// Checks that a 2xx response comes from a registry, and that the digest that it reports is the right one.
+    async fn confirm(&self, answer: FinalResponse, is_right: impl Fn(&Digest) -> bool) -> Result<(), WriteError> {
+        let (is_page, digest) = (headers::is_html(&answer.headers), headers::content_digest(&answer.headers));
+        let is_page = is_page && answer.status == StatusCode::OK && digest.is_none();
+        answer.body.discard().await;
+        match digest {
+            _ if is_page => Err(self.0.web_page_error().into()),
+            Some(digest) if !is_right(&digest) => {
+                Err(self.refusal(WriteRefusal::Rejected, &format!("it changed the content, and stored it as {digest}")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn request(method: Method, name: &Name, path: &str) -> RegistryRequest {
+    RegistryRequest { name: Some(name.clone()), ..RegistryRequest::new(method, format!("/v2/{name}/{path}")) }
+}
+
+/// Returns whether the registry refused a request with a response that may explain why.
+fn may_have_message(error: &UpstreamError) -> bool {
+    use UpstreamError::{Denied, Status, Unauthorized};
+    matches!(error, Denied { .. } | Status { .. } | Unauthorized { reason: crate::AuthFailure::NotAccepted, .. })
+}
