@@ -221,7 +221,7 @@ async fn key_table(cx: &Context<'_>, keys: &[AccessKey], shows_owners: bool) -> 
         let whose = match owner {
             _ if !shows_owners => Html::default(),
             Owner::Root => text("root"),
-            Owner::Account(id) => text(id) + detail("another account, which replicates here"),
+            Owner::Account(id) => text(id) + detail("another account"),
             _ => link(owner.name(), &owner.url()) + detail(owner.kind()),
         };
         let actions = Html::default()

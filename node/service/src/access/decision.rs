@@ -150,7 +150,7 @@ pub(crate) enum Denial {
     PushRepository,
     #[error("another account may only replicate images into repositories")]
     NotReplication,
-    #[error("the registry policy does not grant the account {}", .0.join(" and "))]
+    #[error("the account needs {} from the registry policy", .0.join(" and "))]
     NotGranted(&'static [&'static str]),
     #[error("anonymous access is not allowed from this address")]
     AnonymousDisabled,
