@@ -270,6 +270,18 @@ groups:
           summary: "An image has waited over 15 minutes for {{ $labels.instance }} to replicate it."
           runbook_url: docs/troubleshooting.md#flotillareplicationlagging
 
+      # Every node reports the cluster's values.
+      - alert: FlotillaRemoteBehind
+        expr: >-
+          max without (instance, pod) (flotilla_remote_max_lag_seconds) > 3600
+          or min without (instance, pod) (flotilla_replication_unserved_destinations) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Another registry is over an hour behind its replication rule, or has no remote."
+          runbook_url: docs/troubleshooting.md#flotillaremotebehind
+
       - alert: FlotillaRecoveryRegionBlocksChanges
         expr: flotilla_dr_lease_lapsed == 1 or increase(flotilla_dr_unacknowledged_total[5m]) > 0
         for: 1m

@@ -6,6 +6,7 @@ pub(crate) mod env;
 pub(crate) mod holder;
 pub(crate) mod key;
 pub(crate) mod login;
+pub(crate) mod login_options;
 pub(crate) mod policy;
 mod policy_name;
 mod robot;

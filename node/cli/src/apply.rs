@@ -26,10 +26,14 @@ mod template;
 mod tests;
 mod validate;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use clap::Args;
 use flotilla_aws::{
+    flotilla::{DescribeRemotes, DescribeRemotesInput},
     other_accounts,
     sts::{GetCallerIdentity, GetCallerIdentityInput},
 };
@@ -103,7 +107,8 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
         region: session.client.region().to_owned(),
     };
     let mut plan = plan::plan(stacks, &context, options, session).await?;
-    let warnings = account_warnings(&plan, &context.account);
+    let mut warnings = account_warnings(&plan, &context.account);
+    warnings.extend(remote_warnings(&plan, &context.account, session).await);
     let mut report = if options.drift {
         plan.keep_only_known();
         preview(&plan, options, session, "the cluster differs from the templates")
@@ -130,6 +135,30 @@ fn account_warnings(plan: &Plan, own: &str) -> Vec<String> {
         warnings.extend(found.map(|text| format!("{WARNING}{}: {text}", step.resource.logical_id)));
     }
     warnings
+}
+
+/// Returns a warning for each replication destination in the templates that has another account than `own`, and no
+/// remote.
+async fn remote_warnings(plan: &Plan, own: &str, session: &Session) -> Vec<String> {
+    let steps = plan.stacks.iter().flat_map(|stack| stack.groups.iter().flatten());
+    let rules = steps.filter_map(|step| step.wanted.get("ReplicationConfiguration")?["Rules"].as_array()).flatten();
+    let destinations = rules.filter_map(|rule| rule["Destinations"].as_array()).flatten();
+    let named = destinations.filter_map(|to| Some((to["RegistryId"].as_str()?, to["Region"].as_str()?)));
+    let others: BTreeSet<_> = named.filter(|(account, _)| *account != own).collect();
+    if others.is_empty() {
+        return Vec::new();
+    }
+    let Ok(found) = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await else {
+        return vec!["the remotes for the replication rules' other accounts could not be checked".to_owned()];
+    };
+    let is_served = |to: &(&str, &str)| found.remotes.iter().any(|it| (&*it.registry_id, &*it.region) == *to);
+    let warning = |(account, region)| {
+        format!(
+            "{WARNING}nothing is replicated to account {account} in {region} until a remote stands for it: \
+             `flotilla remote add NAME HOST --account {account} --region {region}`"
+        )
+    };
+    others.into_iter().filter(|to| !is_served(to)).map(warning).collect()
 }
 
 fn preview(plan: &Plan, options: &ApplyOptions, session: &Session, changes_message: &str) -> Report {

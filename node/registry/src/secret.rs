@@ -32,6 +32,30 @@ pub const MAX_TAGS: usize = 50;
 /// Length of the suffix that AWS appends to a secret's name in its ARN, so that a recreated secret has a different ARN.
 pub const SUFFIX_LEN: usize = 6;
 
+/// The end of a remote's pin. It has a space, which no host has.
+const FOR_WRITING: &str = " for writing";
+
+/// Returns the pin of a secret with which a remote writes to `host`. It equals no host, so that no cache rule or
+/// migration can use the secret.
+pub fn pin_for_writing(host: &str) -> String {
+    format!("{host}{FOR_WRITING}")
+}
+
+/// Returns the host of a pin that [`pin_for_writing`] made.
+pub fn written_host(pin: &str) -> Option<&str> {
+    pin.strip_suffix(FOR_WRITING)
+}
+
+/// Describes the use to which `pin` limits a secret.
+pub(crate) fn describe_pin(pin: &str) -> String {
+    match written_host(pin) {
+        Some(host) => format!(
+            "a remote that writes to '{host}', and serves no other host, cache rule or migration: store another secret"
+        ),
+        None => format!("upstream '{pin}'"),
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub name: String,
@@ -46,8 +70,8 @@ pub struct Secret {
     pub changed_at: Timestamp,
     /// Set while the secret is scheduled for deletion.
     pub deletion: Option<Deletion>,
-    /// The upstream host of the first rule that used the secret. The value is only sent to this host and its token
-    /// service.
+    /// The host for which the secret was first used. The value is only sent to this host and its token service. If a
+    /// remote used it, the host has the form of [`pin_for_writing`].
     pub pinned_host: Option<String>,
     /// A counter that rises with each change, to detect concurrent updates. An update must state which revision it
     /// read.

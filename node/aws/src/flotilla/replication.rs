@@ -1,9 +1,9 @@
-//! The operation that summarizes pending replication to other regions.
+//! The operation that summarizes pending replication to other regions and to remotes.
 
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// Reports the pending images of each destination region, as far as the answering node knows them.
+    /// Reports the pending images of each destination, as far as the answering node knows them.
     Flotilla::DescribeReplication(DescribeReplicationInput) -> DescribeReplicationOutput
 );
 
@@ -11,7 +11,35 @@ shapes! {
     DescribeReplicationInput {}
 
     DescribeReplicationOutput {
+        /// The destinations that are regions of this cluster.
         regions: Vec<ReplicatedRegion>,
+        remotes: Vec<ReplicatedRemote>,
+        /// The destinations of other accounts that have no remote. Nothing is queued for them.
+        unserved: Vec<UnservedDestination>,
+    }
+
+    /// The lag of one remote. Members mean the same as in [`ReplicatedRegion`].
+    ReplicatedRemote {
+        name: String,
+        host: String,
+        registry_id: String,
+        region: String,
+        waiting_images: u64,
+        waiting_bytes: u64,
+        failures: Vec<ReplicationFailures>,
+        has_more: bool,
+        /// The number of deletions that the remote has not followed yet.
+        waiting_deletions: u64,
+        /// The number of deletions that were given up. The remote may still have those images or tags.
+        dropped_deletions: u64,
+        + oldest_at: f64,
+    }
+
+    UnservedDestination {
+        registry_id: String,
+        region: String,
+        /// One sentence that names the problem and its remedy.
+        advice: String,
     }
 
     ReplicatedRegion {

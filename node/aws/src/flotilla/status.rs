@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentsStatus, BlobAmount, ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
+use super::{AgentsStatus, BlobAmount, ClusterNode, EncryptionStatus, NodeIntegrity, ReplicatedRemote, ScanningStatus};
 use crate::{operation::operation, shape::shapes};
 
 operation!(
@@ -50,6 +50,8 @@ shapes! {
         backups: BackupStatus,
         + /// Absent if the cluster has no bucket.
         bucket: BucketStatus,
+        /// The lag of each remote to which images are replicated.
+        remotes: Vec<ReplicatedRemote>,
         /// Warnings for the operator, one sentence each.
         warnings: Vec<String>,
         /// The repositories with the most content, largest first; empty unless `largest` was set.

@@ -1,11 +1,12 @@
 //! `flotilla secret`: manages the credentials of upstream registries. These commands send secret values to the node,
 //! but never print them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::{Args, Subcommand};
 use flotilla_aws::{
-    ErrorCode,
+    ErrorCode, Operation,
+    flotilla::{DescribeRemotes, DescribeRemotesInput, RemoteDescription},
     secretsmanager::{
         CreateSecret, CreateSecretInput, DeleteSecret, DeleteSecretInput, DescribeSecret, DescribeSecretInput,
         DescribeSecretOutput, ListSecrets, ListSecretsInput, ListSecretsOutput, NAME_PREFIX, PutSecretValue,
@@ -13,8 +14,8 @@ use flotilla_aws::{
     },
 };
 use flotilla_base::{ByteLen, Timestamp};
-use serde_json::json;
 
+use super::login_options::PasswordArgs;
 use crate::{
     client::CallError,
     error::CliError,
@@ -45,7 +46,7 @@ pub enum SecretCommand {
         /// Name of the credential
         name: String,
     },
-    /// Remove a credential after 30 days; the cache rules that use it stop contacting their upstream at once
+    /// Remove a credential after 30 days; the cache rules, migrations and remotes that use it stop at once
     #[command(after_long_help = "Stored images are still served. During the 30 days, \
         `aws secretsmanager restore-secret` cancels the removal.")]
     Remove {
@@ -63,52 +64,28 @@ pub enum SecretCommand {
 pub struct PutSecret {
     /// Name of the credential; AWS calls it ecr-pullthroughcache/NAME
     name: String,
-    /// User name at the upstream registry
-    #[arg(long, group = "who", value_name = "USER")]
-    username: Option<String>,
-    /// Access key id for an Amazon ECR upstream; give its secret access key as the password
-    #[arg(long, group = "who", value_name = "ID")]
-    aws_access_key_id: Option<String>,
-    /// File with the session token that belongs to the access key
-    #[arg(long, requires = "aws_access_key_id", value_name = "FILE")]
-    aws_session_token_file: Option<PathBuf>,
-    /// Read the password or token from standard input
-    #[arg(long, group = "password")]
-    password_stdin: bool,
-    /// Read the password or token from a file
-    #[arg(long, group = "password", value_name = "FILE")]
-    password_file: Option<PathBuf>,
+    #[command(flatten)]
+    given: PasswordArgs,
 }
 
 paged!(ListSecrets, secret_list);
 
 pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        SecretCommand::Put(put) => {
-            let password = read_file(put.password_file.as_deref().unwrap_or(Path::new(input::STDIN)))?;
-            let value = Some(Sensitive(value(&put, &password)?));
-            let name = full_name(&put.name);
-            let input = PutSecretValueInput {
-                secret_id: name.clone(),
-                secret_string: value.clone(),
-                ..PutSecretValueInput::default()
+        SecretCommand::Put(PutSecret { name, given }) => {
+            let (value, note) = given.read()?;
+            let mut report = match put(&name, value, session).await? {
+                Stored::Replaced(put) => session.report(&put, || format!("{} has a new value\n", plain(&put.name))),
+                Stored::Created(made) => session.report(&made, || {
+                    let name = short(&made.name);
+                    format!(
+                        "{} is stored\nuse it with `flotilla rule add … --secret {name}`, or \
+                         `flotilla rule set-secret PREFIX {name}`\n",
+                        plain(&made.name)
+                    )
+                }),
             };
-            let used = |name: &str| {
-                let name = short(name);
-                format!(
-                    "use it with `flotilla rule add … --secret {name}`, or `flotilla rule set-secret PREFIX {name}`"
-                )
-            };
-            let mut report = match session.call::<PutSecretValue>(&input).await {
-                Ok(put) => Ok(session.report(&put, || format!("{} has a new value\n", plain(&put.name)))),
-                Err(error) if is_missing(&error) => {
-                    let input = CreateSecretInput { name, secret_string: value, ..CreateSecretInput::default() };
-                    let made = session.call::<CreateSecret>(&input).await?;
-                    Ok(session.report(&made, || format!("{} is stored\n{}\n", plain(&made.name), used(&made.name))))
-                }
-                Err(error) => Err(error),
-            }?;
-            report.notes.extend(note_on_spaces(&password));
+            report.notes.extend(note);
             Ok(report)
         }
         SecretCommand::List => {
@@ -118,19 +95,54 @@ pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Rep
         }
         SecretCommand::Show { name } => {
             let secret = session.call::<DescribeSecret>(&DescribeSecretInput { secret_id: full_name(&name) }).await?;
-            Ok(session.report(&secret, || show(&secret, session.now)))
+            // The remotes are a detail, for which the caller may lack the permission.
+            let remotes = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await.unwrap_or_default().remotes;
+            Ok(session.report(&secret, || show(&secret, &remotes, session.now)))
         }
         SecretCommand::Remove { name, now } => {
-            let input = DeleteSecretInput {
-                secret_id: full_name(&name),
-                force_delete_without_recovery: now.then_some(true),
-                ..DeleteSecretInput::default()
-            };
-            let deleted = session.call::<DeleteSecret>(&input).await?;
+            let deleted = delete(&name, now, session).await?;
             let when = if now { "now" } else { "in 30 days; its rules do not use it any more" };
             Ok(session.report(&deleted, || format!("{} is deleted {when}\n", plain(&deleted.name))))
         }
     }
+}
+
+pub(super) enum Stored {
+    Created(<CreateSecret as Operation>::Output),
+    Replaced(<PutSecretValue as Operation>::Output),
+}
+
+/// Gives the secret `name` a new value, and creates the secret if necessary.
+pub(super) async fn put(name: &str, value: String, session: &Session) -> Result<Stored, CliError> {
+    let (name, secret_string) = (full_name(name), Some(Sensitive(value)));
+    let input =
+        PutSecretValueInput { secret_id: name.clone(), secret_string: secret_string.clone(), ..Default::default() };
+    match session.call::<PutSecretValue>(&input).await {
+        Err(error) if is_missing(&error) => {
+            let input = CreateSecretInput { name, secret_string, ..CreateSecretInput::default() };
+            session.call::<CreateSecret>(&input).await.map(Stored::Created)
+        }
+        put => put.map(Stored::Replaced),
+    }
+}
+
+pub(super) async fn delete(
+    name: &str,
+    now: bool,
+    session: &Session,
+) -> Result<<DeleteSecret as Operation>::Output, CliError> {
+    let input = DeleteSecretInput {
+        secret_id: full_name(name),
+        force_delete_without_recovery: now.then_some(true),
+        ..DeleteSecretInput::default()
+    };
+    session.call::<DeleteSecret>(&input).await
+}
+
+/// Returns the short name in a secret's full ARN.
+pub(crate) fn name_in(arn: &str) -> &str {
+    let name = arn.split_once(NAME_PREFIX).map_or(arn, |(_, name)| name);
+    name.rsplit_once('-').map_or(name, |(name, _suffix)| name)
 }
 
 /// Looks up the ARN of the secret `name`. Cache rules refer to secrets by ARN.
@@ -159,22 +171,6 @@ fn full_name(name: &str) -> String {
 
 fn short(name: &str) -> String {
     plain(name.strip_prefix(NAME_PREFIX).unwrap_or(name))
-}
-
-/// Builds the secret's JSON value: either a user name and token, or AWS access keys.
-fn value(put: &PutSecret, password: &str) -> Result<String, CliError> {
-    let value = match &put.aws_access_key_id {
-        Some(id) => {
-            let token = put.aws_session_token_file.as_deref().map(read_file).transpose()?;
-            let mut value = json!({"accessKeyId": id, "secretAccessKey": password});
-            if let (Some(token), Some(members)) = (token, value.as_object_mut()) {
-                members.insert("sessionToken".to_owned(), token.into());
-            }
-            value
-        }
-        None => json!({"username": put.username, "accessToken": password}),
-    };
-    Ok(value.to_string())
 }
 
 /// Returns a note for the user if the secret begins or ends with a space. The space is kept because it may be intended,
@@ -215,7 +211,11 @@ fn list(secrets: &ListSecretsOutput, now: Timestamp) -> String {
     )
 }
 
-fn show(secret: &DescribeSecretOutput, now: Timestamp) -> String {
+fn show(secret: &DescribeSecretOutput, remotes: &[RemoteDescription], now: Timestamp) -> String {
+    // The region in an ARN depends on the call that returned it.
+    let is_this = |arn: &String| arn.rsplit(':').next() == secret.arn.rsplit(':').next();
+    let remotes = remotes.iter().filter(|remote| remote.credential_arn.as_ref().is_some_and(is_this));
+    let remotes: Vec<_> = remotes.map(|remote| format!("{} (remote {})", remote.host, remote.name)).collect();
     let ago = |then: f64| format!("{} ago", age(then, now));
     let stages = secret.version_ids_to_stages.iter().map(|(id, stages)| format!("{id} ({})", stages.join(", ")));
     let tags: Vec<_> = secret.tags.iter().map(|tag| format!("{}={}", tag.key, tag.value)).collect();
@@ -223,6 +223,7 @@ fn show(secret: &DescribeSecretOutput, now: Timestamp) -> String {
         ("name", Some(secret.name.clone())),
         ("arn", Some(secret.arn.clone())),
         ("description", secret.description.clone()),
+        ("writes to", (!remotes.is_empty()).then(|| remotes.join(", "))),
         ("versions", Some(stages.collect::<Vec<_>>().join("; "))),
         ("tags", (!tags.is_empty()).then(|| tags.join(", "))),
         ("created", Some(ago(secret.created_date))),
@@ -313,7 +314,8 @@ mod tests {
             r#"{{"SecretList": [{entry}, "SecretVersionsToStages": {{"v": ["AWSCURRENT"]}}}}, {entry}, "DeletedDate": 9e12}}]}}"#
         );
         let shown = format!(r#"{entry}, "VersionIdsToStages": {{"v": ["AWSCURRENT"]}}}}"#);
-        let node = FakeNode::start(&[(200, &listed), (200, &shown)]).await;
+        let remotes = r#"{"remotes": [{"name": "dr", "host": "h", "credentialArn": "arn:x"}, {"name": "other"}]}"#;
+        let node = FakeNode::start(&[(200, &listed), (200, &shown), (200, remotes)]).await;
         let report = execute_line(&node, &["secret", "list"]).await.unwrap();
         assert_eq!(
             report.text,
@@ -322,6 +324,6 @@ mod tests {
              hub   none    scheduled for deletion  0s\n"
         );
         let report = execute_line(&node, &["secret", "show", "hub"]).await.unwrap();
-        assert!(report.text.contains("versions  v (AWSCURRENT)\n"), "{}", report.text);
+        assert!(report.text.contains("writes to  h (remote dr)\nversions   v (AWSCURRENT)\n"), "{}", report.text);
     }
 }

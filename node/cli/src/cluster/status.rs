@@ -194,6 +194,10 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
             }),
         );
     }
+    if !status.remotes.is_empty() {
+        text.push('\n');
+        text += &crate::registry::replication::remotes_table(&status.remotes, session.now);
+    }
     if !status.warnings.is_empty() {
         text.push('\n');
     }

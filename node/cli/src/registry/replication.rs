@@ -1,4 +1,5 @@
-//! `flotilla replication`: shows which images are waiting to be copied to other regions, and starts backfills.
+//! `flotilla replication`: shows which images are waiting to be copied to other regions and to remotes,
+//! and starts backfills.
 //!
 //! A new replication rule applies only to new images. A backfill also copies the images that already existed.
 
@@ -9,7 +10,10 @@ use flotilla_aws::{
         ReplicationBackfillSummary, ReplicationDestination, StartReplicationBackfill, StartReplicationBackfillInput,
         StopReplicationBackfill, StopReplicationBackfillInput,
     },
-    flotilla::{DescribeReplication, DescribeReplicationInput, ReplicatedRegion},
+    flotilla::{
+        DescribeRemotes, DescribeRemotesInput, DescribeReplication, DescribeReplicationInput,
+        DescribeReplicationOutput, RemoteDescription, ReplicatedRegion, ReplicatedRemote, ReplicationFailures,
+    },
 };
 use flotilla_base::{ByteLen, Timestamp};
 
@@ -21,20 +25,21 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ReplicationCommand {
-    /// Show the pending and failed images of each region
+    /// Show the pending and failed images of each region and remote
     #[command(after_long_help = "How far one image is: \
         aws ecr describe-image-replication-status --repository-name NAME --image-id imageTag=TAG")]
     Status,
-    /// Copy older images to a region: those that existed before its replication rule was added
+    /// Copy older images to a region or a remote: those that existed before its replication rule was added
     #[command(subcommand)]
     Backfill(BackfillCommand),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum BackfillCommand {
-    /// Start copying existing images to a region; the copying continues in the background
+    /// Start copying existing images to a region or a remote; the copying continues in the background
     Start {
-        /// Destination region; a replication rule must name it
+        /// Region of this cluster, or name of a remote; a replication rule must name it
+        #[arg(value_name = "DESTINATION")]
         region: String,
     },
     /// Stop a backfill; images that were copied stay
@@ -52,11 +57,10 @@ pub(crate) async fn run(command: ReplicationCommand, session: &Session) -> Resul
     match command {
         ReplicationCommand::Status => {
             let described = session.call::<DescribeReplication>(&DescribeReplicationInput {}).await?;
-            Ok(session.report(&described, || status(&described.regions, session.now)))
+            Ok(session.report(&described, || status(&described, session.now)))
         }
         ReplicationCommand::Backfill(BackfillCommand::Start { region }) => {
-            let registry_id = session.call::<DescribeRegistry>(&NoInput {}).await?.registry_id;
-            let destination = Some(ReplicationDestination { region, registry_id });
+            let destination = Some(destination(region, session).await?);
             let input = StartReplicationBackfillInput { destination, registry_id: None };
             let started = session.call::<StartReplicationBackfill>(&input).await?;
             Ok(session.report(&started, || changed(&started)))
@@ -68,14 +72,38 @@ pub(crate) async fn run(command: ReplicationCommand, session: &Session) -> Resul
         }
         ReplicationCommand::Backfill(BackfillCommand::List) => {
             let listed = session.call_all::<ListReplicationBackfills>(ListReplicationBackfillsInput::default()).await?;
-            Ok(session.report(&listed, || list(&listed.backfills, session.now)))
+            Ok(session.report(&listed, || list(&listed.backfills, &listed.registry_id, session.now)))
         }
     }
 }
 
+/// Finds the destination that `name` means. A region that a rule names comes before a remote of the same name.
+async fn destination(name: String, session: &Session) -> Result<ReplicationDestination, CliError> {
+    let registry = session.call::<DescribeRegistry>(&NoInput {}).await?;
+    let own = ReplicationDestination { region: name, registry_id: registry.registry_id };
+    let named = || registry.replication_configuration.rules.iter().flat_map(|rule| &rule.destinations);
+    if named().any(|to| *to == own) || named().all(|to| to.registry_id == own.registry_id) {
+        return Ok(own);
+    }
+    let remotes = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await?.remotes;
+    match remotes.into_iter().find(|remote| remote.name == own.region) {
+        Some(RemoteDescription { region, registry_id, .. }) => Ok(ReplicationDestination { region, registry_id }),
+        None => Err(CliError::Outcome(format!(
+            "{} is neither a remote nor a region of this cluster that a rule names: see `flotilla replication status`",
+            plain(&own.region)
+        ))),
+    }
+}
+
+/// Names a destination by its region, and by its account if that is not `own`.
+fn destination_text(to: &ReplicationDestination, own: &str) -> String {
+    plain(&if to.registry_id == own { to.region.clone() } else { format!("{}/{}", to.registry_id, to.region) })
+}
+
 fn changed(backfill: &ReplicationBackfillOutput) -> String {
-    let (id, region) = (plain(&backfill.replication_backfill_id), plain(&backfill.destination.region));
-    format!("backfill {id} to {region}: {}\n", status_text(&backfill.status))
+    let id = plain(&backfill.replication_backfill_id);
+    let to = destination_text(&backfill.destination, &backfill.registry_id);
+    format!("backfill {id} to {to}: {}\n", status_text(&backfill.status))
 }
 
 /// Converts an API status such as `IN_PROGRESS` to `in progress`, the style of the other commands.
@@ -83,42 +111,66 @@ fn status_text(status: &str) -> String {
     plain(status).to_lowercase().replace('_', " ")
 }
 
-fn status(regions: &[ReplicatedRegion], now: Timestamp) -> String {
-    if regions.is_empty() {
-        return "no rule replicates images to another region\n".to_owned();
-    }
-    let rows = regions.iter().map(|region| {
-        let failed: u64 = region.failures.iter().map(|failures| failures.images).sum();
-        let more = if region.has_more { "+" } else { "" };
-        [
-            region.region.clone(),
-            format!("{}{more}", region.waiting_images),
-            ByteLen(region.waiting_bytes).to_string(),
-            region.oldest_at.map_or_else(|| "-".to_owned(), |at| age(at, now)),
-            format!("{failed}{more}"),
-        ]
-    });
-    let mut text = table(["REGION", "WAITING", "SIZE", "OLDEST", "FAILED"], rows);
-    for region in regions {
-        for failures in &region.failures {
-            let (name, why) = (plain(&region.region), plain(&failures.failure_reason));
-            text += &format!("\n{name}: {} failed: {why}", failures.images);
-        }
-    }
-    if !text.ends_with('\n') {
-        text += "\n";
-    }
-    text
+fn status(described: &DescribeReplicationOutput, now: Timestamp) -> String {
+    let DescribeReplicationOutput { regions, remotes, unserved } = described;
+    let failures = (regions.iter().map(|region| (&region.region, &region.failures)))
+        .chain(remotes.iter().map(|remote| (&remote.name, &remote.failures)))
+        .flat_map(|(name, failures)| {
+            failures.iter().map(move |it| format!("{name}: {} failed: {}", it.images, it.failure_reason))
+        });
+    let problems = failures.chain(unserved.iter().map(|to| to.advice.clone()));
+    let parts = [
+        (!regions.is_empty()).then(|| regions_table(regions, now)),
+        (!remotes.is_empty()).then(|| remotes_table(remotes, now)),
+        Some(problems.map(|line| plain(&line) + "\n").collect::<String>()).filter(|text| !text.is_empty()),
+    ];
+    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    if parts.is_empty() { "no rule replicates images to another region\n".to_owned() } else { parts.join("\n") }
 }
 
-fn list(backfills: &[ReplicationBackfillSummary], now: Timestamp) -> String {
+/// Returns the cells below WAITING, SIZE, OLDEST and FAILED.
+fn lag_cells(
+    (images, bytes, has_more): (u64, u64, bool),
+    oldest_at: Option<f64>,
+    failures: &[ReplicationFailures],
+    now: Timestamp,
+) -> [String; 4] {
+    let failed: u64 = failures.iter().map(|failures| failures.images).sum();
+    let more = if has_more { "+" } else { "" };
+    let oldest = oldest_at.map_or_else(|| "-".to_owned(), |at| age(at, now));
+    [format!("{images}{more}"), ByteLen(bytes).to_string(), oldest, format!("{failed}{more}")]
+}
+
+fn regions_table(regions: &[ReplicatedRegion], now: Timestamp) -> String {
+    let rows = regions.iter().map(|it| {
+        let [waiting, size, oldest, failed] =
+            lag_cells((it.waiting_images, it.waiting_bytes, it.has_more), it.oldest_at, &it.failures, now);
+        [it.region.clone(), waiting, size, oldest, failed]
+    });
+    table(["REGION", "WAITING", "SIZE", "OLDEST", "FAILED"], rows)
+}
+
+pub(crate) fn remotes_table(remotes: &[ReplicatedRemote], now: Timestamp) -> String {
+    let rows = remotes.iter().map(|it| {
+        let [waiting, size, oldest, failed] =
+            lag_cells((it.waiting_images, it.waiting_bytes, it.has_more), it.oldest_at, &it.failures, now);
+        let deletions = match it.dropped_deletions {
+            0 => format!("{} waiting", it.waiting_deletions),
+            dropped => format!("{} waiting, {dropped} dropped", it.waiting_deletions),
+        };
+        [it.name.clone(), it.host.clone(), waiting, size, oldest, failed, deletions]
+    });
+    table(["REMOTE", "HOST", "WAITING", "SIZE", "OLDEST", "FAILED", "DELETIONS"], rows)
+}
+
+fn list(backfills: &[ReplicationBackfillSummary], own: &str, now: Timestamp) -> String {
     table(
         ["ID", "REGION", "STATUS", "AGE", "IMAGES", "DONE", "FAILED"],
         backfills.iter().map(|backfill| {
             let progress = backfill.progress.clone().unwrap_or_default();
             [
                 backfill.replication_backfill_id.clone(),
-                backfill.destination.region.clone(),
+                destination_text(&backfill.destination, own),
                 status_text(&backfill.status),
                 age(backfill.started_at, now),
                 progress.total_replication_count.to_string(),
@@ -163,6 +215,17 @@ mod tests {
         assert_eq!(text, "backfill 7 to eu-west-1: preparing\n");
         let sent = r#"{"destination":{"region":"eu-west-1","registryId":"123456789012"}}"#;
         assert_eq!(calls(&node)[1], ("StartReplicationBackfill".into(), sent.into()));
+    }
+
+    #[tokio::test]
+    async fn status_shows_remotes_and_destinations_without_one() {
+        let described = r#"{"remotes": [{"name": "dr", "host": "h", "waitingImages": 3, "waitingBytes": 1024,
+            "waitingDeletions": 4, "droppedDeletions": 5, "failures": [{"failureReason": "it is down", "images": 2}]}],
+            "unserved": [{"advice": "add a remote"}]}"#;
+        let node = FakeNode::start(&[(200, described)]).await;
+        let text = execute_line(&node, &["replication", "status"]).await.unwrap().text;
+        assert!(text.starts_with("REMOTE  HOST  WAITING") && text.contains("4 waiting, 5 dropped\n"), "{text}");
+        assert!(text.ends_with("\n\ndr: 2 failed: it is down\nadd a remote\n"), "{text}");
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! The fields that take an upstream's credential, and the part of a cache rule's form that chooses one.
+//! The fields that take an upstream's credential, and the part of a form that chooses one.
 
 use flotilla_aws::secretsmanager::{
     CreateSecret, CreateSecretInput, DeleteSecret, DeleteSecretInput, ListSecrets, ListSecretsInput, NAME_PREFIX,
@@ -103,6 +103,22 @@ async fn usable_secrets(cx: &Context<'_>) -> Result<Vec<SecretListEntry>, ApiErr
 
 /// Returns the fields of a rule's form. `current` is the ARN of the rule's credential.
 pub(super) async fn fields(cx: &Context<'_>, current: Option<&str>) -> Result<Vec<Field>, ApiError> {
+    let help = match current {
+        Some(_) => {
+            "Choose a new token here if the upstream refuses the old one. All rules with this credential use it."
+        }
+        None => "With a credential the rule reaches private images, so it is closed to anonymous pulls by default.",
+    };
+    choice_fields(cx, current, help, "the rule's prefix").await
+}
+
+/// Returns the fields that choose a credential or create one. By default a new secret is named after `namesake`.
+pub(super) async fn choice_fields(
+    cx: &Context<'_>,
+    current: Option<&str>,
+    help: &str,
+    namesake: &str,
+) -> Result<Vec<Field>, ApiError> {
     let is_current = |secret: &SecretListEntry| current.is_some_and(|arn| names(arn, secret));
     let (own, others): (Vec<_>, Vec<_>) = usable_secrets(cx).await?.into_iter().partition(is_current);
     // The API cannot take a credential away from a rule.
@@ -119,15 +135,9 @@ pub(super) async fn fields(cx: &Context<'_>, current: Option<&str>) -> Result<Ve
     choices.extend(others.into_iter().map(|secret| Choice::new(secret.arn, short_name(&secret.name))));
     choices.push(Choice::new(NEW, "New credential"));
     let errors = &["SecretNotFoundException", "UnableToAccessSecretException", "UnableToDecryptSecretValueException"];
-    let help = match current {
-        Some(_) => {
-            "Choose a new token here if the upstream refuses the old one. All rules with this credential use it."
-        }
-        None => "With a credential the rule reaches private images, so it is closed to anonymous pulls by default.",
-    };
     let choice = Field::new(FIELD, "Credential", Control::Select(choices)).value(current.unwrap_or_default());
     let name = Field::text("secretName", "Name of the secret")
-        .help("The secret is stored encrypted. If this is empty, it is named after the rule's prefix.")
+        .help(format!("The secret is stored encrypted. If this is empty, it is named after {namesake}."))
         .blamed_for(&["Name"])
         .shown_if("if-new-credential");
     Ok([choice.help(help).blamed_for(errors)].into_iter().chain(value_fields()).chain([name]).collect())

@@ -6,7 +6,7 @@ use flotilla_aws::secretsmanager::{
 };
 use flotilla_registry::secret::CURRENT;
 
-use super::{cache_rules, credential_fields as credential, prelude::*};
+use super::{cache_rules, credential_fields as credential, prelude::*, remotes};
 
 const PATH: &str = "/registry/secrets";
 const TITLE: &str = "Secrets";
@@ -20,24 +20,30 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     };
     let found = cx.call::<ListSecrets>(&input).await?;
     let rules = cache_rules::visible_rules(cx).await?;
+    let remotes = remotes::visible(cx).await?;
     let sees_rules = cx.allows::<DescribePullThroughCacheRules>(Scope::Registry);
     let rows = found.secret_list.iter().map(|secret| {
         let uses = |rule: &&PullThroughCacheRule| {
             rule.credential_arn.as_ref().is_some_and(|arn| credential::names(arn, secret))
         };
-        let users: Html =
-            rules.iter().filter(uses).map(|rule| badge(Tone::Plain, &rule.ecr_repository_prefix)).collect();
+        let writes = |remote: &&RemoteDescription| {
+            remote.credential_arn.as_ref().is_some_and(|arn| credential::names(arn, secret))
+        };
+        let readers = rules.iter().filter(uses).map(|rule| badge(Tone::Plain, &rule.ecr_repository_prefix));
+        let writers =
+            remotes.iter().filter(writes).map(|remote| badge(Tone::Warning, format!("remote {}", remote.name)));
+        let users: Html = readers.chain(writers).collect();
         [
             text(credential::short_name(&secret.name)) + state(secret) + secret.description.as_ref().map(detail),
-            if sees_rules { users.or("None") } else { Html::default() },
+            if sees_rules { users.or("None") } else { users },
             ago(cx, secret.last_changed_date),
             actions(cx, secret),
         ]
     });
-    let table = table(["Name", "Cache rules", "Changed", "Actions"], rows, "There are no secrets yet.");
+    let table = table(["Name", "Cache rules and remotes", "Changed", "Actions"], rows, "There are no secrets yet.");
     // Whether the user may create a secret depends on its name, which is not known yet.
     Ok(Page::new(TITLE)
-        .intro("Cache rules sign in to their upstreams with these credentials. The console never shows a value.")
+        .intro("Cache rules, migrations and remotes sign in with these credentials. The console never shows a value.")
         .action(button(Tone::Accent, "Create secret", &url("/registry/secrets/create", &[])))
         .add(card("", None, table))
         .add(pager(cx, found.next_token.as_deref()))
@@ -101,7 +107,8 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
     let warning = format!(
         "Cache rules with the credential `{name}` stop contacting their upstream at once, and serve only the images \
-         that they have. The secret can be restored for 30 days, and its name stays taken."
+         that they have. Migrations and remotes with it stop too. The secret can be restored for 30 days, and its \
+         name stays taken."
     );
     let now = Field::checkbox("now", "Delete it now and for good", false);
     let form = Form::confirm(cx, "Delete secret", &warning, vec![now]);

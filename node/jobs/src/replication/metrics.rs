@@ -6,7 +6,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, RemoteBacklog};
 
 #[derive(Clone, Default)]
 pub(super) struct Metrics {
@@ -15,6 +15,24 @@ pub(super) struct Metrics {
     waiting_images: Gauge,
     waiting_bytes: Gauge,
     lag: Gauge,
+    /// The gauges of [`REMOTE_GAUGES`].
+    remotes: [Family<RemoteLabels, Gauge>; REMOTE_GAUGES.len()],
+    max_remote_lag: Gauge,
+    unserved: Gauge,
+}
+
+/// The name and the description of each gauge that a remote has.
+const REMOTE_GAUGES: [(&str, &str); 5] = [
+    ("flotilla_remote_waiting_images", "Images that the cluster still has to send to a remote"),
+    ("flotilla_remote_waiting_bytes", "Bytes of the images that the cluster still has to send to a remote"),
+    ("flotilla_remote_waiting_deletions", "Deletions that a remote has not followed yet"),
+    ("flotilla_remote_dropped_deletions", "Deletions that were given up before a remote followed them"),
+    ("flotilla_remote_lag_seconds", "How long the oldest image or deletion has been waiting for a remote"),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RemoteLabels {
+    remote: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -53,6 +71,19 @@ impl Metrics {
             "How long the oldest image that this node has to replicate has been waiting",
             metrics.lag.clone(),
         );
+        for ((name, help), family) in REMOTE_GAUGES.into_iter().zip(&metrics.remotes) {
+            registry.register(name, help, family.clone());
+        }
+        registry.register(
+            "flotilla_remote_max_lag_seconds",
+            "The greatest lag of any remote",
+            metrics.max_remote_lag.clone(),
+        );
+        registry.register(
+            "flotilla_replication_unserved_destinations",
+            "Destinations of other accounts that replication rules name and that have no remote",
+            metrics.unserved.clone(),
+        );
         metrics
     }
 
@@ -71,9 +102,63 @@ impl Metrics {
     }
 
     pub(super) fn set_backlog(&self, backlog: &Backlog, now: Timestamp) {
-        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.waiting_images.set(gauge(backlog.images));
         self.waiting_bytes.set(gauge(backlog.bytes));
-        self.lag.set(gauge(backlog.oldest.map_or(0, |oldest| now.since(oldest).as_secs())));
+        self.lag.set(gauge(lag_seconds(backlog, now)));
+    }
+
+    /// Replaces the gauges of all remotes, so that a removed remote leaves none.
+    pub(super) fn set_remotes(&self, remotes: &[RemoteBacklog], unserved: u64, now: Timestamp) {
+        self.remotes.iter().for_each(Family::clear);
+        for RemoteBacklog { name, backlog, waiting_deletions, dropped_deletions } in remotes {
+            let values =
+                [backlog.images, backlog.bytes, *waiting_deletions, *dropped_deletions, lag_seconds(backlog, now)];
+            for (family, value) in self.remotes.iter().zip(values) {
+                family.get_or_create(&RemoteLabels { remote: name.clone() }).set(gauge(value));
+            }
+        }
+        let max_lag = remotes.iter().map(|remote| lag_seconds(&remote.backlog, now)).max();
+        self.max_remote_lag.set(gauge(max_lag.unwrap_or_default()));
+        self.unserved.set(gauge(unserved));
+    }
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+fn lag_seconds(backlog: &Backlog, now: Timestamp) -> u64 {
+    backlog.oldest.map_or(0, |oldest| now.since(oldest).as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_remote_has_its_gauges_until_it_is_removed() {
+        let mut registry = Registry::default();
+        let metrics = Metrics::register(&mut registry);
+        let exposed = || {
+            let mut text = String::new();
+            prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+            text
+        };
+        let backlog = Backlog { images: 1, bytes: 2, oldest: Some(Timestamp(1_000)) };
+        let remote = RemoteBacklog { name: "dr".into(), backlog, waiting_deletions: 3, dropped_deletions: 4 };
+        metrics.set_remotes(&[remote], 6, Timestamp(6_000));
+        for line in [
+            "flotilla_remote_waiting_images{remote=\"dr\"} 1\n",
+            "flotilla_remote_waiting_bytes{remote=\"dr\"} 2\n",
+            "flotilla_remote_waiting_deletions{remote=\"dr\"} 3\n",
+            "flotilla_remote_dropped_deletions{remote=\"dr\"} 4\n",
+            "flotilla_remote_lag_seconds{remote=\"dr\"} 5\n",
+            "flotilla_remote_max_lag_seconds 5\n",
+            "flotilla_replication_unserved_destinations 6\n",
+        ] {
+            assert!(exposed().contains(line), "{line} is missing in {}", exposed());
+        }
+        metrics.set_remotes(&[], 0, Timestamp(6_000));
+        assert!(!exposed().contains("\"dr\"") && exposed().contains("flotilla_remote_max_lag_seconds 0\n"));
     }
 }

@@ -2,7 +2,8 @@
 
 pub(crate) mod budget;
 pub(crate) mod content;
-mod probe;
+mod login;
+pub(super) mod probe;
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,6 +14,7 @@ use flotilla_registry::{
     access::{Action, Resource},
     cache_rule::{CacheRule, CacheRuleOptions, Origin},
     mapping::Namespace,
+    secret::Secret,
     template::Scenario,
     upstream,
 };
@@ -22,7 +24,7 @@ use flotilla_transfer::{CredentialError, Origins};
 use serde::Deserialize;
 
 pub use self::content::CacheRuleContentUpdate;
-use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
+use crate::{Access, Caller, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
 
 /// The permission needed to attach a secret to a cache rule. It is the same as for reading the secret, because pulling
 /// through the rule gives access to the private images that the secret protects.
@@ -116,7 +118,7 @@ impl Rules {
         let options = new.options.clone();
         let rule = self.build_rule(new)?;
         self.check_secret(permit, rule.credential_arn.as_deref()).await?;
-        self.check_role(permit, rule.role()).await?;
+        self.check_role(permit.caller(), rule.role()).await?;
         let options = options.apply_to(&self.inherited_options(&rule));
         let op = match options == CacheRuleOptions::default() {
             true => Op::CreateCacheRule(Box::new(rule)),
@@ -186,7 +188,8 @@ impl Rules {
         let updated = CacheRule { credential_arn, custom_role_arn, ..stored };
         // An allowed role is checked whatever the rule's host is, because the rule can be replaced meanwhile.
         let allowed = updated.custom_role_arn.as_deref().filter(|arn| self.origins.allows_role(arn));
-        self.check_role(permit, updated.role().or(allowed.filter(|_| updated.credential_arn.is_none()))).await?;
+        let role = updated.role().or(allowed.filter(|_| updated.credential_arn.is_none()));
+        self.check_role(permit.caller(), role).await?;
         let CacheRule { credential_arn, custom_role_arn, .. } = updated;
         let update =
             CacheRuleUpdate { prefix: prefix.clone(), credential_arn, custom_role_arn, revalidate_after: None };
@@ -331,7 +334,12 @@ impl Rules {
         Ok(view.rules.get(prefix).cloned().ok_or_else(|| Refusal::NoRule(prefix.clone()))?)
     }
 
-    /// Checks that a cache rule may use the secret `id`:
+    async fn check_secret(&self, permit: Permit<'_>, id: Option<&str>) -> Result<(), ServiceError> {
+        let Some(id) = id else { return Ok(()) };
+        self.usable_secret(permit.caller(), id).await.map(drop)
+    }
+
+    /// Returns the secret `id` if a cache rule may use it:
     /// - The secret exists in this account.
     /// - The caller may read it.
     /// - Its value is a valid credential. It may also have no value yet, because infrastructure tools set the value
@@ -339,8 +347,7 @@ impl Rules {
     ///
     /// Two more checks follow when the rule is applied to the replicated state. The secret must not be deleted, and
     /// must not be tied to another upstream host.
-    async fn check_secret(&self, permit: Permit<'_>, id: Option<&str>) -> Result<(), ServiceError> {
-        let Some(id) = id else { return Ok(()) };
+    async fn usable_secret(&self, caller: &Caller, id: &str) -> Result<Secret, ServiceError> {
         let invalid = |why: String| ServiceError::Invalid { member: "credentialArn", why };
         if let Some(account) = secrets::foreign_account(&self.view.load(), id) {
             let own = self.view.load().settings.account_id.clone();
@@ -353,19 +360,20 @@ impl Rules {
             Ok(secret) => secret.name.clone(),
             Err(_) => id.to_owned(),
         };
-        self.access.allow(permit.caller(), READ_SECRET, &Resource::Secret(name)).await?;
-        match self.origins.check_secret(&found?) {
+        self.access.allow(caller, READ_SECRET, &Resource::Secret(name)).await?;
+        let secret = found?;
+        match self.origins.check_secret(&secret) {
             Err(error @ CredentialError::Syntax { .. }) => Err(invalid(error.to_string())),
             Err(CredentialError::Undecryptable(name)) => Err(ServiceError::Decrypt(name)),
-            _ => Ok(()),
+            _ => Ok(secret),
         }
     }
 
     /// Checks that the caller may pass the role `arn`. That includes a role that the operator has not allowed,
     /// because allowing it later would enable the rule.
-    async fn check_role(&self, permit: Permit<'_>, arn: Option<&str>) -> Result<(), ServiceError> {
+    async fn check_role(&self, caller: &Caller, arn: Option<&str>) -> Result<(), ServiceError> {
         let Some(arn) = arn else { return Ok(()) };
-        self.access.allow(permit.caller(), PASS_ROLE, &Resource::Role(arn.to_owned())).await.map(drop)
+        self.access.allow(caller, PASS_ROLE, &Resource::Role(arn.to_owned())).await.map(drop)
     }
 
     fn build_rule(&self, new: NewCacheRule) -> Result<CacheRule, ServiceError> {

@@ -2,6 +2,7 @@
 
 pub(super) mod documents;
 pub(super) mod quotas;
+mod remotes;
 pub(super) mod robots;
 pub(super) mod rules;
 pub(super) mod secrets;

@@ -4,6 +4,7 @@ use flotilla_registry::{
     Glob, Refusal,
     access::{AccessKey, PrincipalArn, Robot},
     cache_rule::{CacheRule, CacheRuleOptions},
+    document::{Destination, Login, Remote, Requester},
     secret::{Deletion, Secret},
 };
 
@@ -56,6 +57,52 @@ fn a_secret_is_pinned_to_the_upstream_of_its_first_rule() {
     let stored = world.tables().secret(NAME).unwrap().unwrap();
     world.ok(put(stored.revision, Secret { pinned_host: None, ..stored }));
     assert_eq!(world.run(with_secret("c", "evil.example")), pinned);
+}
+
+fn put_remote(name: &str, host: &str, account_id: &str, login: Login) -> Op {
+    let principal = PrincipalArn::user("000000000000", "admin");
+    let remote = Remote {
+        name: name.into(),
+        host: host.into(),
+        destination: Destination { region: "eu-west-1".into(), account_id: account_id.into() },
+        prefix: None,
+        login,
+        by: Requester { principal, session_policy: None, source_ip: None, private: false, region: None },
+    };
+    Op::PutDocument { expect_revision: 0, document: Box::new(remote.into()) }
+}
+
+#[test]
+fn the_secret_of_a_remote_serves_neither_a_cache_rule_nor_another_host() {
+    let mut world = World::new();
+    let remote = |name, host, account_id| put_remote(name, host, account_id, Login::Secret(NAME.into()));
+    assert_eq!(world.run(remote("a", "quay.io", "1")), Err(Refusal::NoSecret(NAME.into())));
+    world.ok(put(0, secret(NAME)));
+    world.ok(remote("a", "quay.io", "1"));
+    world.ok(remote("b", "quay.io", "2"));
+    for op in [with_secret("a", "quay.io"), remote("c", "ghcr.io", "3")] {
+        let refusal = world.run(op).unwrap_err().to_string();
+        assert!(refusal.contains("belongs to a remote that writes to 'quay.io'"), "{refusal}");
+    }
+}
+
+#[test]
+fn the_secret_of_a_cache_rule_serves_no_remote() {
+    let mut world = World::new();
+    world.ok(put(0, secret(NAME)));
+    world.ok(with_secret("a", "quay.io"));
+    let refused = world.run(put_remote("a", "quay.io", "1", Login::Secret(NAME.into())));
+    assert_eq!(refused, Err(Refusal::SecretPinned { secret: NAME.into(), host: "quay.io".into() }));
+}
+
+#[test]
+fn a_second_remote_for_a_destination_is_refused_and_pins_nothing() {
+    let mut world = World::new();
+    world.ok(put(0, secret(NAME)));
+    world.ok(put_remote("a", "quay.io", "1", Login::Anonymous));
+    let refusal = world.run(put_remote("b", "ghcr.io", "1", Login::Secret(NAME.into()))).unwrap_err();
+    assert_eq!(refusal.to_string(), "remote 'a' is in use: it already stands for account 1 in region eu-west-1");
+    assert_eq!(world.tables().secret(NAME).unwrap().unwrap().pinned_host, None);
 }
 
 #[test]

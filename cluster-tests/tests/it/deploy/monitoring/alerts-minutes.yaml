@@ -309,6 +309,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaReplicationLagging", instance="bad"}', value: 1}
 
+  - name: a remote is over an hour behind, or is missing
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_remote_max_lag_seconds{job="behind", instance="a"}', values: '3601x10'}
+      - {series: 'flotilla_remote_max_lag_seconds{job="behind", instance="b"}', values: '3601x10'}
+      - {series: 'flotilla_remote_max_lag_seconds{job="fine", instance="c"}', values: '3600x10'}
+      - {series: 'flotilla_replication_unserved_destinations{job="fine", instance="c"}', values: '1x3 0x6'}
+      - {series: 'flotilla_replication_unserved_destinations{job="missing", instance="d"}', values: '1x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname="FlotillaRemoteBehind"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRemoteBehind", job="behind"}', value: 1}
+          - {labels: '{alertname="FlotillaRemoteBehind", job="missing"}', value: 1}
+
   - name: changes wait for a recovery region
     interval: 1m
     input_series:

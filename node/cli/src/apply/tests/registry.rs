@@ -45,6 +45,7 @@ impl Registry {
                 self.settings.remove("Signing").unwrap();
                 json!({})
             }
+            "DescribeRemotes" => json!({"remotes": [{"registryId": "222222222222", "region": "eu-west-1"}]}),
             "ListPullTimeUpdateExclusions" => json!({"pullTimeUpdateExclusions": self.exclusions}),
             "RegisterPullTimeUpdateExclusion" => {
                 self.exclusions.push(input["principalArn"].as_str().unwrap().to_owned());
@@ -103,6 +104,27 @@ async fn registry_settings_are_applied_and_reset_by_pruning() {
     assert_eq!(cluster.registry.settings["Replication"], json!({"rules": []}));
     assert_eq!(cluster.registry.settings["Scanning"], json!({"scanType": "BASIC", "rules": []}));
     assert!(!cluster.registry.settings.contains_key("Signing"));
+}
+
+#[tokio::test]
+async fn another_account_is_applied_with_a_warning_if_it_has_no_remote() {
+    const OTHERS: &str = "
+Resources:
+  Replication:
+    Type: AWS::ECR::ReplicationConfiguration
+    Properties:
+      ReplicationConfiguration:
+        Rules:
+          - Destinations: [{Region: eu-west-1, RegistryId: '222222222222'}, {Region: eu-west-2, RegistryId: 222222222222}]
+            RepositoryFilters: [{Filter: 'v*', FilterType: TAG_MATCH}]
+            DeleteReplication: {Enabled: true}
+";
+    let context = World::new().await;
+    let notes = context.apply(OTHERS, "").await.unwrap().notes;
+    assert!(notes.len() == 1 && notes[0].contains("--account 222222222222 --region eu-west-2"), "{notes:?}");
+    assert_eq!(context.apply_ok(OTHERS, "").await, "stack cache\n1 unchanged\n");
+    let rule = &context.cluster.lock().unwrap().registry.settings["Replication"]["rules"][0].clone();
+    assert_eq!(rule["repositoryFilters"], json!([{"filter": "v*", "filterType": "TAG_MATCH"}]));
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! Probes a rule's upstream for `ValidatePullThroughCacheRule`. A failure message names the failed step and then the
-//! cause.
+//! Probes a rule's upstream for `ValidatePullThroughCacheRule`, and words the failures of that probe and of a remote's.
+//! A message names the failed step and then the cause.
 
 use flotilla_base::causes;
 use flotilla_transfer::{CredentialError, OriginError, ResolvedOrigin};
@@ -8,17 +8,21 @@ use flotilla_upstream::{AuthFailure, BlockReason, HttpError, UpstreamError};
 /// Tests the connection to the upstream. It signs in with the rule's credential instead of reusing a cached token.
 pub(super) async fn probe_upstream(resolved: Result<ResolvedOrigin, OriginError>) -> Result<(), String> {
     let resolved = resolved.map_err(|error| match error {
-        OriginError::Credential {
-            source: source @ (CredentialError::RoleNotAllowed(_) | CredentialError::RoleTooEarly),
-            ..
-        } => format!("role: {source}"),
-        OriginError::Credential { source, .. } => format!("secret: {source}"),
+        OriginError::Credential { source, .. } => describe_credential(&source),
         error @ OriginError::NoRule(_) => format!("rule: {error}"),
     })?;
-    match resolved.upstream.probe().await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(format!("{}: {}", failed_step(&error), causes(&error))),
+    resolved.upstream.probe().await.map(drop).map_err(|error| describe(&error))
+}
+
+pub(crate) fn describe_credential(error: &CredentialError) -> String {
+    match error {
+        CredentialError::RoleNotAllowed(_) | CredentialError::RoleTooEarly => format!("role: {error}"),
+        _ => format!("secret: {error}"),
     }
+}
+
+pub(crate) fn describe(error: &UpstreamError) -> String {
+    format!("{}: {}", failed_step(error), causes(error))
 }
 
 fn failed_step(error: &UpstreamError) -> &'static str {

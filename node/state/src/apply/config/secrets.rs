@@ -25,8 +25,8 @@ impl Applier<'_, '_> {
                 Err(Refusal::Moved.into())
             }
             Some(existing) => {
-                // Keep `pinned_host`, the only upstream host to which the secret may be sent. It is set when a cache
-                // rule first uses the secret, and must never change afterwards.
+                // Keep `pinned_host`, the only upstream host to which the secret may be sent. It is set when the
+                // secret is first used, and must never change afterwards.
                 let pinned_host = existing.pinned_host.clone();
                 let (created_at, changed_at) = (existing.created_at, self.meta.time);
                 if existing.current() != secret.current() || existing.is_deleted() != secret.is_deleted() {
@@ -56,7 +56,7 @@ impl Applier<'_, '_> {
     }
 
     /// Ties a secret to the upstream `host`, so that the secret can never be sent to another upstream. This happens
-    /// when a cache rule uses the secret.
+    /// when a cache rule, a migration or a remote uses the secret.
     ///
     /// Refused if the secret is missing, deleted, or already tied to another host.
     pub(in crate::apply) fn pin_secret(&mut self, id: &str, host: &str) -> Result<(), OpError> {

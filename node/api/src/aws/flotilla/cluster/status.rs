@@ -21,7 +21,10 @@ use super::{
     nodes::node_shape,
     scrub::integrity_shapes,
 };
-use crate::aws::{Call, Failure, Handle, flotilla::scans};
+use crate::aws::{
+    Call, Failure, Handle,
+    flotilla::{replication, scans},
+};
 
 impl Handle for GetStatus {
     const ACTION: Action = Action("flotilla:GetStatus");
@@ -56,6 +59,8 @@ impl Handle for GetStatus {
             [overview.warnings, std::mem::take(&mut scanning.warnings), keys.warnings, silent_nodes].concat();
         warnings
             .extend(call.services().image_uses.reporters(call.permit)?.into_iter().filter_map(|(problem, _)| problem));
+        let (remotes, problems) = replication::remote_status(call).await?;
+        warnings.extend(problems);
         let conversions = conversions.into_iter().map(conversion_shape).collect();
         Ok(GetStatusOutput {
             version: status.node.version.to_owned(),
@@ -111,6 +116,7 @@ impl Handle for GetStatus {
             agents: Some(agents_shape(agents)),
             backups: overview.backups.map(backups_shape),
             bucket: overview.bucket.map(bucket_shape),
+            remotes,
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),

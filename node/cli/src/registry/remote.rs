@@ -1,0 +1,173 @@
+//! `flotilla remote`: manages the other registries to which replication rules send images.
+
+use clap::{Args, Subcommand};
+use flotilla_aws::{
+    Operation,
+    flotilla::{
+        CheckRemote, CheckRemoteOutput, DeleteRemote, DescribeRemotes, DescribeRemotesInput, PutRemote, PutRemoteInput,
+        RemoteDescription, RemoteNameInput,
+    },
+};
+use flotilla_base::shell_quote;
+use serde_json::json;
+
+use crate::{
+    access::{login_options::LoginArgs, secret},
+    error::CliError,
+    options::ClientOptions,
+    output::{plain, table},
+    session::{Report, Session},
+    settings::Environment,
+};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum RemoteCommand {
+    /// Add a registry that replication rules can name, or give it a new credential; then check the sign-in
+    #[command(after_long_help = "Examples:\n  \
+        flotilla remote add standby standby.example.com --account 222222222222 --username KEY_ID --password-stdin\n  \
+        flotilla remote add harbor harbor.example.com --account 333333333333 --prefix backup --secret harbor-push\n  \
+        flotilla remote add aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --role arn:aws:iam::444444444444:role/push\n\n\
+        Exits with 1 if the sign-in fails. The remote is stored all the same.")]
+    Add(Box<AddRemote>),
+    /// List the remotes
+    List,
+    /// Sign in to a remote; exits with 1 if that fails
+    Check {
+        /// Name of the remote
+        name: String,
+    },
+    /// Remove a remote and its queue; the images that it has received stay there
+    Remove {
+        /// Name of the remote
+        name: String,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct AddRemote {
+    /// Name of the remote
+    name: String,
+    /// Host of the registry, with an optional port; ECR's, or one in rules.allowed_upstreams
+    host: String,
+    /// Account by which rules name the registry: its own, or any 12 digits if it has none; an ECR host implies it
+    #[arg(long, value_name = "ID")]
+    account: Option<String>,
+    /// Region by which rules name the registry [default: that of an ECR host, of a rule for the account, or of this
+    /// cluster]
+    #[arg(long)]
+    region: Option<String>,
+    /// Path below which the repositories are stored there, such as a Harbor project
+    #[arg(long)]
+    prefix: Option<String>,
+    #[command(flatten)]
+    login: LoginArgs,
+}
+
+pub(crate) async fn run(
+    command: RemoteCommand,
+    options: &ClientOptions,
+    environment: &Environment,
+) -> Result<Report, CliError> {
+    // The `--region` of `add` is the remote's, although clap also passes it to the global option of that name.
+    let region = options.region.clone().filter(|_| !matches!(command, RemoteCommand::Add(_)));
+    let session = &Session::new(&ClientOptions { region, ..options.clone() }, environment)?;
+    match command {
+        RemoteCommand::Add(options) => add(*options, session).await,
+        RemoteCommand::List => {
+            let listed = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await?;
+            Ok(session.report(&listed, || list(&listed.remotes)))
+        }
+        RemoteCommand::Check { name } => {
+            let checked = session.call::<CheckRemote>(&RemoteNameInput { name }).await?;
+            let text = || if checked.is_valid { signed_in(&checked.remote) } else { String::new() };
+            Ok(Report { outcome: outcome(&checked), ..session.report(&checked, text) })
+        }
+        RemoteCommand::Remove { name } => {
+            let removed = session.call::<DeleteRemote>(&RemoteNameInput { name }).await?;
+            let mut report =
+                session.report(&removed, || format!("remote {} is removed\n", plain(&removed.remote.name)));
+            report.notes.extend(leftovers(&removed.remote));
+            Ok(report)
+        }
+    }
+}
+
+async fn add(options: AddRemote, session: &Session) -> Result<Report, CliError> {
+    let AddRemote { name, host, account, region, prefix, login } = options;
+    let input = PutRemoteInput { name, host, registry_id: account, region, prefix, ..PutRemoteInput::default() };
+    PutRemote::check(&input)?;
+    let login = login.store(&format!("remote/{}", input.name), &input.host, session).await?;
+    let (credential_arn, custom_role_arn) = (login.credential_arn.clone(), login.custom_role_arn.clone());
+    let put = session.call::<PutRemote>(&PutRemoteInput { credential_arn, custom_role_arn, ..input }).await;
+    let remote = login.undo_if_refused(put, session).await?.remote;
+    let checked = match session.call::<CheckRemote>(&RemoteNameInput { name: remote.name.clone() }).await {
+        Ok(checked) => checked,
+        Err(error) => CheckRemoteOutput { remote, is_valid: false, failure: Some(format!("not checked: {error}")) },
+    };
+    let mut report = session.report(&checked, || {
+        let RemoteDescription { name, registry_id, region, .. } = &checked.remote;
+        let stored = plain(&format!("remote {name} is stored, and stands for account {registry_id} in {region}"));
+        match checked.is_valid {
+            true => format!("{stored}\n{}{}", signed_in(&checked.remote), next_step(&checked.remote)),
+            false => format!("{stored}\n"),
+        }
+    });
+    report.notes.extend(login.notes);
+    Ok(Report { outcome: outcome(&checked), ..report })
+}
+
+fn signed_in(remote: &RemoteDescription) -> String {
+    let host = plain(&remote.host);
+    match remote.credential_arn.is_some() || remote.custom_role_arn.is_some() {
+        true => format!("the sign-in to {host} works; the first image will show whether it may write\n"),
+        false => format!("{host} answers; the first image will show whether it accepts pushes without a sign-in\n"),
+    }
+}
+
+fn outcome(checked: &CheckRemoteOutput) -> Result<(), CliError> {
+    let (host, failure) = (&checked.remote.host, checked.failure.as_deref().unwrap_or("no reason was given"));
+    match checked.is_valid {
+        true => Ok(()),
+        false => Err(CliError::Outcome(plain(&format!("cannot sign in to {host}: {failure}")))),
+    }
+}
+
+fn next_step(remote: &RemoteDescription) -> String {
+    let backfill = format!("flotilla replication backfill start {}", shell_quote(&plain(&remote.name)));
+    if remote.rules > 0 {
+        return format!("a rule sends new images there. To send the existing ones:\n  {backfill}\n");
+    }
+    let rules = json!({"rules": [{"destinations": [{"region": remote.region, "registryId": remote.registry_id}]}]});
+    format!(
+        "next, name it in a rule (this command replaces all rules), and send the existing images:\n  \
+         aws ecr put-replication-configuration --replication-configuration {}\n  {backfill}\n",
+        shell_quote(&rules.to_string())
+    )
+}
+
+/// Returns notes on the things that outlive a removed remote.
+fn leftovers(remote: &RemoteDescription) -> Vec<String> {
+    let RemoteDescription { registry_id, region, .. } = remote;
+    let rules = (remote.rules > 0).then(|| format!("a replication rule still names account {registry_id} in {region}"));
+    let secret = remote.credential_arn.as_deref().map(|arn| {
+        format!("its secret stays: `flotilla secret remove {} --now` deletes it", shell_quote(secret::name_in(arn)))
+    });
+    rules.into_iter().chain(secret).collect()
+}
+
+fn list(remotes: &[RemoteDescription]) -> String {
+    table(
+        ["NAME", "REGISTRY", "ACCOUNT", "REGION", "SIGN-IN", "RULES"],
+        remotes.iter().map(|remote| {
+            let login = remote.credential_arn.as_deref().map(secret::name_in).or(remote.custom_role_arn.as_deref());
+            [
+                remote.name.clone(),
+                remote.prefix.iter().fold(remote.host.clone(), |host, prefix| format!("{host}/{prefix}")),
+                remote.registry_id.clone(),
+                remote.region.clone(),
+                login.unwrap_or("-").to_owned(),
+                remote.rules.to_string(),
+            ]
+        }),
+    )
+}

@@ -1,0 +1,101 @@
+//! Migrations, with their progress and their notes. These pages change nothing.
+
+use super::prelude::*;
+use crate::format::{duration, principal_name};
+
+const PATH: &str = "/registry/migrations";
+const TITLE: &str = "Migrations";
+
+pub(crate) async fn list(cx: &Context<'_>) -> Reply {
+    let migrations = cx.call::<DescribeMigrations>(&DescribeMigrationsInput::default()).await?.migrations;
+    let rows = migrations.iter().map(|migration| {
+        [
+            link(&migration.host, &url("/registry/migrations/show", &[("id", &migration.migration_id)]))
+                + migration.prefix.as_ref().map(|prefix| detail(format!("to {prefix}"))),
+            text(mode(migration)),
+            state(migration),
+            progress(&migration.counts),
+            text(copied(migration)),
+            ago(cx, migration.started_at),
+        ]
+    });
+    let headings = ["Source", "Mode", "State", "Repositories", "Images", "Started"];
+    Ok(Page::new(TITLE)
+        .intro("A migration copies another registry into this one. `flotilla migrate HOST` starts one.")
+        .live()
+        .add(card("", None, table(headings, rows, "There are no migrations.")))
+        .into())
+}
+
+pub(crate) async fn show(cx: &Context<'_>) -> Reply {
+    let migration_id = cx.query.get("id").to_owned();
+    let input = DescribeMigrationsInput { migration_id: Some(migration_id.clone()) };
+    let gone = || ApiError::new(ErrorCode::RESOURCE_NOT_FOUND, "There is no such migration.");
+    let migration = cx.call::<DescribeMigrations>(&input).await?.migrations.pop().ok_or_else(gone)?;
+    let counts = &migration.counts;
+    let summary = facts(vec![
+        ("State", state(&migration)),
+        ("Mode", text(mode(&migration))),
+        ("Prefix", text(migration.prefix.as_deref().unwrap_or_default()).or("None")),
+        ("Repositories", progress(counts)),
+        ("Images", text(copied(&migration))),
+        ("Settings", text(number(counts.copied_settings))),
+        ("Failures", text(number(counts.failures))),
+        ("Differences", text(number(counts.differences))),
+        ("Not brought", text(number(counts.not_brought))),
+        ("Run", text(number(migration.run))),
+        ("Started", ago(cx, migration.started_at)),
+        ("Ended", migration.ended_at.map(|at| ago(cx, at)).unwrap_or_default()),
+        ("Started by", text(principal_name(&migration.started_by))),
+    ]);
+    let page = Page::new(format!("Migration from {}", migration.host)).below(TITLE, url(PATH, &[]));
+    let page = page.live().add(card("Latest run", None, summary));
+    let input =
+        ListMigrationNotesInput { migration_id, max_results: Some(PAGE_SIZE), next_token: cx.query.optional("after") };
+    let Some(found) = cx.call_if_allowed::<ListMigrationNotes>(Scope::Registry, &input).await? else {
+        return Ok(page.into());
+    };
+    let rows = found.notes.iter().map(|note| {
+        let kind = match note.kind {
+            MigrationNoteKind::Failure => badge(Tone::Bad, "Failure"),
+            MigrationNoteKind::Difference => badge(Tone::Warning, "Difference"),
+            MigrationNoteKind::NotBrought => badge(Tone::Plain, "Not brought"),
+        };
+        [kind, text(&note.subject), text(&note.reason)]
+    });
+    let notes = card("Notes", None, table(["Kind", "Subject", "Reason"], rows, "The run has no notes."));
+    Ok(page.add(notes).add(pager(cx, found.next_token.as_deref())).into())
+}
+
+fn mode(migration: &MigrationDescription) -> String {
+    match (migration.mode, migration.interval_seconds) {
+        (MigrationMode::Copy, Some(seconds)) => format!("Copy, every {}", duration(seconds)),
+        (MigrationMode::Copy, None) => "Copy".to_owned(),
+        (MigrationMode::DryRun, _) => "Dry run".to_owned(),
+        (MigrationMode::Compare, _) => "Comparison".to_owned(),
+    }
+}
+
+fn state(migration: &MigrationDescription) -> Html {
+    let state = match migration.status {
+        MigrationStatus::InProgress => badge(Tone::Accent, "In progress"),
+        MigrationStatus::Complete => badge(Tone::Good, "Complete"),
+        MigrationStatus::Incomplete => badge(Tone::Warning, "Incomplete"),
+        MigrationStatus::Failed => badge(Tone::Bad, "Failed"),
+    };
+    state + migration.reason.as_ref().map(detail)
+}
+
+fn progress(counts: &MigrationCounts) -> Html {
+    text(format!("{} of {}", number(counts.finished_repositories), number(counts.repositories)))
+}
+
+fn copied(migration: &MigrationDescription) -> String {
+    let MigrationCounts { images, copied_images, copied_bytes, .. } = migration.counts;
+    let share = format!("{} of {}", number(copied_images), number(images));
+    match migration.mode {
+        MigrationMode::Copy => format!("{share} copied, {}", bytes(copied_bytes)),
+        MigrationMode::DryRun => format!("{share} to copy, {}", bytes(copied_bytes)),
+        MigrationMode::Compare => format!("{} compared", number(images)),
+    }
+}
