@@ -68,3 +68,21 @@ pub(crate) struct RequestContext {
     pub(crate) ecr_hosts: public_url::EcrHosts,
     pub(crate) log: observe::RequestLog,
 }
+
+impl RequestContext {
+    /// Creates the context for the calls of a background job. Policies apply to them, and no client sees the URLs in
+    /// their replies.
+    pub(crate) fn in_process(client: IpAddr, private: bool, request_id: RequestId) -> Self {
+        Self {
+            listener_kind: ListenerKind::Registry,
+            has_mirror_hosts: false,
+            ns: Ns::Absent,
+            client,
+            private,
+            request_id,
+            public_url: PublicUrl { scheme: "http", authority: "localhost".to_owned() },
+            ecr_hosts: public_url::EcrHosts::default(),
+            log: observe::RequestLog::default(),
+        }
+    }
+}

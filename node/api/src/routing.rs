@@ -22,7 +22,9 @@ impl BoundListeners {
         Box::pin(async move {
             let (host, observer) = (app.host.clone(), app.observer.clone());
             let certified = self.with_internal_certificate(&app.admin.authorities, &host).await;
-            Server::start(certified, Arc::new(app), host, observer)
+            let app = Arc::new(app);
+            aws::lend_to_migrations(&app);
+            Server::start(certified, app, host, observer)
         })
     }
 }

@@ -76,7 +76,7 @@ pub(crate) struct HostPolicy {
 
 /// The Amazon ECR host names under which clients can reach this cluster (`http.ecr_hosts`). They also appear in the
 /// image URIs that the API returns.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct EcrHosts(Arc<[Authority]>);
 
 impl EcrHosts {

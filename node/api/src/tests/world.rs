@@ -31,9 +31,11 @@ pub(super) const SECRET: &str = "a secret of any length";
 /// A built-in upstream host, which need not be listed in `rules.allowed_upstreams`.
 pub(super) const UPSTREAM: &str = "quay.io";
 pub(super) const DOCKER_HUB: &str = "registry-1.docker.io";
+/// The built-in upstream host under which [`World::beside`] reaches another node.
+pub(super) const SOURCE: &str = "ghcr.io";
 /// The network that tests use for remote clients.
 const REMOTE_NETWORK: &str = "192.0.2.0/24";
-const NODE: NodeId = NodeId(7);
+pub(super) const NODE: NodeId = NodeId(7);
 
 /// The test fixture: one running node and its mock upstream.
 pub(super) struct World {
@@ -92,6 +94,21 @@ impl World {
         access: AccessConfig,
         listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
     ) -> Self {
+        Self::start(level, host, access, listeners, None).await
+    }
+
+    /// Starts a node that reaches `source` as the host [`SOURCE`].
+    pub(super) async fn beside(source: &Self) -> Self {
+        Self::start(MAX_LEVEL, Host::system(), AccessConfig::default(), |listeners| listeners, Some(source.to)).await
+    }
+
+    async fn start(
+        level: u16,
+        host: Host,
+        access: AccessConfig,
+        listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
+        source: Option<SocketAddr>,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let upstream = Upstream::start().await;
         let mut registry = Registry::default();
@@ -118,7 +135,11 @@ impl World {
         let blobs = BlobStore::open(host.clone(), blobs, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let base_url = Some(format!("http://127.0.0.1:{}", upstream.port).parse().unwrap());
         let local = HostConfig { base_url, ..HostConfig::default() };
-        let hosts = BTreeMap::from([UPSTREAM, DOCKER_HUB].map(|host| (host.to_owned(), local.clone())));
+        let mut hosts = BTreeMap::from([UPSTREAM, DOCKER_HUB].map(|host| (host.to_owned(), local.clone())));
+        if let Some(source) = source {
+            let base_url = Some(format!("http://{source}").parse().unwrap());
+            hosts.insert(SOURCE.to_owned(), HostConfig { base_url, ..HostConfig::default() });
+        }
         let upstreams = UpstreamConfig { hosts, head_timeout: Duration::from_secs(60), ..UpstreamConfig::default() };
         let upstreams = Upstreams::new(host.clone(), upstreams, &mut registry).unwrap();
         let view = consensus.view();

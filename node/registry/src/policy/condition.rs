@@ -75,6 +75,10 @@ impl Condition {
         Some(Self { key: Key::parse(key), test: Test::parse(rest, values, variables)?, quantifier, if_exists })
     }
 
+    pub(super) fn is_unknown(&self) -> bool {
+        matches!(self.key, Key::Other(_)) || self.test == Test::Unknown
+    }
+
     pub(super) fn is_cacheable(&self) -> bool {
         let patterns = match &self.test {
             Test::Text { patterns, .. } | Test::Arn { patterns, .. } => patterns.as_slice(),

@@ -106,6 +106,11 @@ impl Policy {
         policy
     }
 
+    /// Returns whether a condition has an operator or a key that no request to a repository can decide.
+    pub fn has_unknown_conditions(&self) -> bool {
+        self.statements.iter().flat_map(|statement| &statement.conditions).any(Condition::is_unknown)
+    }
+
     /// Returns whether every action in the policy is literally one of `names`, and no statement uses `NotAction`.
     pub fn uses_only_actions(&self, names: &[&str]) -> bool {
         let known: Vec<_> = names.iter().filter_map(|name| Actions::pattern(name)).collect();
