@@ -99,7 +99,7 @@ impl Sender {
 impl Attempt<'_> {
     async fn delete_image(&self, digest: &Digest) -> Result<(), Fault> {
         let (item, reference) = (Item::Manifest(self.there.clone(), *digest), Reference::Digest(*digest));
-        let _lock = self.sender.lock(&item).await;
+        let _lock = self.sender.lock(&item).await?;
         let Some(found) = self.writer.manifest(&self.there, &reference).await? else { return Ok(()) };
         self.sender.job.confirm_leadership().await?;
         if self.sender.job.view.load().tables().image(self.here, digest)?.is_some() {
@@ -120,7 +120,7 @@ impl Attempt<'_> {
     /// Deletes a tag if it still names `digest`. A registry that can only delete by digest keeps the tag, because that
     /// would remove the image's other tags too.
     async fn delete_tag(&self, digest: &Digest, tag: &Tag) -> Result<(), Fault> {
-        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await;
+        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         if self.digest_there(tag).await? != Some(*digest) {
             return Ok(());
         }
@@ -137,15 +137,16 @@ impl Attempt<'_> {
     }
 
     /// Sends an image again if the remote has deleted it with its last tag, as ECR does, and this cluster has not.
-    async fn keep_image(&self, digest: &Digest) -> Result<(), Fault> {
-        let queue = self.sender.remote.destination.queue_name();
-        let record = self.sender.job.view.load().tables().replication(self.here, digest, &queue)?;
+    async fn keep_image(self, digest: &Digest) -> Result<(), Fault> {
+        let (view, destination) = (self.sender.job.view.load(), &self.sender.remote.destination);
+        let record = view.tables().replication(self.here, digest, &destination.queue_name())?;
         if record.is_none_or(|record| record.is_waiting())
+            || !view.tables().is_wanted_by(destination, self.here, digest)?
             || self.writer.head(&self.there, &Reference::Digest(*digest)).await?.is_some()
         {
             return Ok(());
         }
-        self.sender.send(self.here, digest).await
+        self.restore(*digest).await
     }
 
     async fn delete(&self, reference: &Reference) -> Result<(), Fault> {

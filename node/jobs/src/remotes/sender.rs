@@ -38,7 +38,7 @@ pub(super) enum Item {
 pub(super) struct Sender {
     pub(super) job: Arc<Remotes>,
     pub(super) remote: Remote,
-    locks: SingleFlight<Item, ()>,
+    locks: SingleFlight<Item, Fault>,
     pub(super) present: TtlCache<Item, ()>,
     mount_sources: TtlCache<Digest, Name>,
 }
@@ -90,19 +90,28 @@ impl Sender {
         Ok(Attempt { sender: self, writer: self.job.outbound.writer(&self.remote)?, here, there, trusts_memory: true })
     }
 
-    /// Waits until no other task has locked `item`. Dropping the result unlocks it.
-    pub(super) async fn lock(&self, item: &Item) -> Lead<Item, ()> {
+    /// Waits until no other task has locked `item`. Dropping the result unlocks it. Fails with the fault
+    /// that the holder publishes, if any.
+    pub(super) async fn lock(&self, item: &Item) -> Result<Lead<Item, Fault>, Fault> {
         loop {
             match self.locks.claim(item.clone()) {
-                Flight::Lead(lead) => return lead,
-                // Nothing is published, so this ends when the channel closes.
-                Flight::Follow(mut holder) => drop(holder.changed().await),
+                Flight::Lead(lead) => return Ok(lead),
+                Flight::Follow(mut holder) => {
+                    if let Some(fault) = holder.wait_for(Option::is_some).await.ok().and_then(|fault| fault.clone()) {
+                        return Err(fault);
+                    }
+                }
             }
         }
     }
 }
 
 impl Attempt<'_> {
+    /// Sends an image that the remote has lost, without touching a tag.
+    pub(super) async fn restore(self, digest: Digest) -> Result<(), Fault> {
+        Self { trusts_memory: false, ..self }.image(digest, 1).await
+    }
+
     /// Sends an image with all its parts. Only the image at `depth` 0 gets tags.
     fn image(&self, digest: Digest, depth: usize) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
@@ -112,7 +121,7 @@ impl Attempt<'_> {
                 return Err(Fault::new(Some(ReplicationFailure::Rejected), text));
             }
             let item = Item::Manifest(self.there.clone(), digest);
-            let _lock = self.sender.lock(&item).await;
+            let _lock = self.sender.lock(&item).await?;
             // Reading a deleted image of a cache rule would import it again.
             if depth == 0 && job.view.load().tables().image(self.here, &digest)?.is_none() {
                 return Ok(());
@@ -152,14 +161,20 @@ impl Attempt<'_> {
     }
 
     async fn blob(&self, blob: OutboundBlob) -> Result<(), Fault> {
-        let Sender { job, remote, present, mount_sources, .. } = self.sender;
-        let OutboundBlob { digest, len, is_linked } = blob;
-        let item = Item::Blob(self.there.clone(), digest);
-        let _lock = self.sender.lock(&item).await;
-        if self.remembers(&item) {
-            return Ok(());
+        let item = Item::Blob(self.there.clone(), blob.digest);
+        let lock = self.sender.lock(&item).await?;
+        if !self.remembers(&item) {
+            // Share a failure. Otherwise all images with this blob would try it in turn, each in its slot.
+            self.bring_blob(blob).await.inspect_err(|fault| lock.publish(fault.clone()))?;
+            self.sender.present.put(item, (), PRESENCE_TTL);
         }
-        let first_copy = self.sender.lock(&Item::FirstCopy(digest)).await;
+        Ok(())
+    }
+
+    async fn bring_blob(&self, blob: OutboundBlob) -> Result<(), Fault> {
+        let Sender { job, remote, mount_sources, .. } = self.sender;
+        let OutboundBlob { digest, len, is_linked } = blob;
+        let first_copy = self.sender.lock(&Item::FirstCopy(digest)).await?;
         let source = mount_sources.get(&digest);
         let _first_copy = source.is_none().then_some(first_copy);
         if !self.writer.has_blob(&self.there, &digest).await? {
@@ -174,7 +189,6 @@ impl Attempt<'_> {
                 job.metrics.uploaded(&remote.name, len);
             }
         }
-        present.put(item, (), PRESENCE_TTL);
         mount_sources.put(digest, self.there.clone(), MOUNT_SOURCE_TTL);
         Ok(())
     }

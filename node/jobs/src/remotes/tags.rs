@@ -24,7 +24,7 @@ impl Attempt<'_> {
         let may_be_set = tags.len() > 1 && image.manifest.subject.is_none();
         let (mut stored, mut is_there) = (None, false);
         for tag in tags {
-            let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await;
+            let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
             if may_be_set && self.digest_there(&tag).await.is_ok_and(|found| found == Some(*digest)) {
                 is_there = true;
                 continue;
@@ -69,14 +69,14 @@ impl Attempt<'_> {
         image: &OutboundImage,
     ) -> Result<(), Fault> {
         let Some(tag) = Outbound::fallback_tag(subject) else { return Ok(()) };
-        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await;
+        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         self.add_entries(&tag, vec![entry_of(digest, image)]).await
     }
 
     /// Removes a referrer from the fallback tag of its subject.
     pub(super) async fn unlist_referrer(&self, subject: &Digest, digest: &Digest) -> Result<(), Fault> {
         let Some(tag) = Outbound::fallback_tag(subject) else { return Ok(()) };
-        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await;
+        let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         let mut entries = self.entries(&tag).await?.unwrap_or_default();
         let before = entries.len();
         entries.retain(|entry| digest_of(entry) != Some(*digest));

@@ -83,7 +83,7 @@ impl Worker {
 
     pub(super) fn stay_down(&mut self, fault: &Fault) {
         if !std::mem::replace(&mut self.outage.is_down, true) {
-            tracing::warn!(remote = self.sender.remote.name, error = %fault, "a remote is unavailable; its images wait");
+            tracing::warn!(remote = self.sender.remote.name, error = %fault, "a remote is unavailable");
         }
         self.release_suspects();
         if let Err(error) = self.show_cause(fault) {
