@@ -18,7 +18,7 @@ pub(super) async fn prepare(step: &mut Step<'_>, source: &Name, name: &Name) -> 
     cache_rules::check_not_cached(step, source).await?;
     if !step.app.services.push.rule_allows(name) {
         let text = format!("{name} is below a cache rule that does not accept pushes; choose another prefix");
-        return Err(step.differs(text));
+        return Err(Problem::failure(text));
     }
     let own = step.here::<DescribeRepositories>(&named(name)).await.map_err(Problem::into_failure)?;
     let own = own.and_then(first);
