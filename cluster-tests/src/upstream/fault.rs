@@ -100,6 +100,10 @@ impl On {
         Self { method: None, needs_range: false, path: Path::Ends(format!("/blobs/{digest}")) }
     }
 
+    pub fn referrers() -> Self {
+        Self { method: None, needs_range: false, path: Path::Contains("/referrers/".into()) }
+    }
+
     pub fn token() -> Self {
         Self { method: None, needs_range: false, path: Path::Ends("/token".into()) }
     }

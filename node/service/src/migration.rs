@@ -246,7 +246,7 @@ fn id_of(settings: &MigrationSettings) -> String {
 /// Adds the one reason for waiting that a run cannot record itself.
 fn with_outage(mut migration: Migration, is_current: bool) -> Migration {
     if !is_current && migration.run.ended_at.is_none() {
-        migration.run.reason = Some("waiting: this node cannot reach a majority of the cluster".to_owned());
+        migration.run.reason = Some("this node cannot reach a majority of the cluster".to_owned());
     }
     migration
 }

@@ -158,8 +158,12 @@ impl<'a> Run<'a> {
                 other.into_reason()
             )),
         })?;
+        let count = listed.len();
         let selected = listed.into_iter().filter(|name| self.settings.selects(name));
         let cut: BTreeSet<_> = selected.map(|name| name[..name.floor_char_boundary(MAX_NAME_BYTES)].into()).collect();
+        if cut.is_empty() && count > 0 {
+            return Err(Trouble::Run(format!("none of the source's {count} repositories passes the filters")));
+        }
         Ok(cut.into_iter().collect())
     }
 
@@ -169,8 +173,8 @@ impl<'a> Run<'a> {
         let scope = Scope { listed: Some(&listed), here: here.as_ref() };
         let walked = match (listed.parse::<Name>(), &here) {
             (Ok(name), Some(here)) => Walk::all(self, &name, here, settings).boxed().await,
-            (Ok(_), None) => Err(Trouble::Unsupported("the name is too long with the prefix".to_owned())),
-            (Err(_), _) => Err(Trouble::Unsupported("the name is not a valid repository name here".to_owned())),
+            (Ok(_), None) => Err(Trouble::Repository("the name is too long with the prefix".to_owned())),
+            (Err(_), _) => Err(Trouble::Repository("the name is not a valid repository name here".to_owned())),
         };
         match walked {
             Ok(()) => {}

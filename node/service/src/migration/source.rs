@@ -70,7 +70,7 @@ impl Patience {
                     return Err(Trouble::Run(format!("gave up after waiting for a day: {reason}")));
                 }
                 let pause = RETRY.delay(retries).max(retry_after.unwrap_or_default()).min(MAX_PAUSE);
-                *self.0.lock() = Some((format!("waiting: {reason}"), Instant::now() + pause + REASON_TTL));
+                *self.0.lock() = Some((reason.clone(), Instant::now() + pause + REASON_TTL));
                 sleep(pause).await;
                 retries += 1;
                 if cause == Cause::Other {
@@ -201,7 +201,7 @@ impl Source {
         struct Entry {
             digest: String,
         }
-        let list = || async move { self.client()?.referrers(name, subject, || {}).await.map_err(Trouble::from) };
+        let list = || async move { self.client()?.referrers_to_copy(name, subject).await.map_err(Trouble::from) };
         let Some(bytes) = self.patiently(Content::Manifest, list).await? else { return Ok(None) };
         let index: Option<Index> = serde_json::from_slice(&bytes).ok();
         let digests = index.and_then(|index| index.manifests.iter().map(|entry| entry.digest.parse().ok()).collect());
@@ -220,7 +220,7 @@ mod tests {
         let outage = || Err(Trouble::Outage { reason: "broken".into(), cause, retry_after: None });
         let attempt = || std::future::ready(if is_over() { Ok(()) } else { outage() });
         let health = || {
-            assert_eq!(patience.reason().as_deref(), Some("waiting: broken"));
+            assert_eq!(patience.reason().as_deref(), Some("broken"));
             std::future::ready(if is_over() { Health::Serves } else { meanwhile })
         };
         (patience.repeat(attempt, health).await, began.elapsed())

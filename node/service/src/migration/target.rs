@@ -33,7 +33,7 @@ impl Run<'_> {
         }
         if checks_rule && !services.push.rule_allows(name) {
             let reason = format!("'{name}' is below a cache rule that does not accept pushes; choose another prefix");
-            return Err(Trouble::Unsupported(reason));
+            return Err(Trouble::Repository(reason));
         }
         Ok(())
     }
