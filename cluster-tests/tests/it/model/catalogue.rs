@@ -22,7 +22,7 @@ pub struct Repository {
     pub upstream_name: Option<&'static str>,
     /// Whether the cache rule has a credential, which closes the repository to anonymous callers and to pushes.
     pub is_private: bool,
-    /// Whether the replication rule covers the repository, once that rule exists.
+    /// Whether the rule for the remote covers the repository, and that for the other region once it exists.
     pub is_replicated: bool,
 }
 

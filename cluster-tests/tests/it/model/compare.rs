@@ -36,10 +36,10 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
         .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))
 }
 
-/// Checks that every replicated image still waits for the remote, which is down.
+/// Checks that every image that its rule covers still waits for the remote, which is down.
 fn remote_queue(node: &Node, model: &Model<'_>) -> Attempt {
     for (repository, contents) in REPOSITORIES.iter().zip(&model.state.repositories) {
-        for item in &contents.replicated {
+        for item in &contents.unsent {
             let id = json!({"imageDigest": model.catalogue.items[*item].image.digest()});
             let input = json!({"repositoryName": repository.name, "imageId": id});
             let found = node.ecr("DescribeImageReplicationStatus", &input)?;

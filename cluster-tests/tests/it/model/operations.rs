@@ -43,6 +43,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
     site.remote.fault(On::any(), Times::Always, Fault::status(503));
     let remote = json!({"name": "down", "host": REMOTE_HOST, "registryId": REMOTE_ACCOUNT, "region": FAR_REGION});
     eventually(|| node.flotilla("PutRemote", &remote));
+    eventually(|| put_rules(&node, false));
     for (id, repository) in REPOSITORIES.iter().enumerate() {
         if !repository.is_private {
             eventually(|| create_repository(site, &node, id));
@@ -161,17 +162,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             let value = if is_on { "ENABLED" } else { "DISABLED" };
             node.ecr("PutAccountSetting", &json!({"name": "AES256_ENCRYPTION", "value": value})).map(drop)
         }
-        O::Replicate => {
-            let covered = REPOSITORIES.iter().filter(|repository| repository.is_replicated);
-            let filters: Vec<_> = covered.map(|it| json!({"filter": it.name, "filterType": "PREFIX_MATCH"})).collect();
-            let destinations = json!([{"region": FAR_REGION, "registryId": "000000000000"}]);
-            let remote = json!([{"region": FAR_REGION, "registryId": REMOTE_ACCOUNT}]);
-            let rules = json!([
-                {"destinations": destinations, "repositoryFilters": filters},
-                {"destinations": remote, "repositoryFilters": filters, "deleteReplication": {"enabled": true}},
-            ]);
-            node.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}})).map(drop)
-        }
+        O::Replicate => put_rules(node, true),
         O::Export { repository, item, to, ref tag } => {
             let file = site.path("export.tar");
             run(format!("image export {}@{} -o {}", name(repository), image(item).digest(), file.display()))?;
@@ -197,6 +188,18 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             Ok(())
         }
     }
+}
+
+/// Stores the rule for the remote, which always exists, and perhaps that for the other region.
+fn put_rules(node: &Node, has_region: bool) -> Attempt {
+    let covered = REPOSITORIES.iter().filter(|repository| repository.is_replicated);
+    let filters: Vec<_> = covered.map(|it| json!({"filter": it.name, "filterType": "PREFIX_MATCH"})).collect();
+    let to = |account: &str| json!([{"region": FAR_REGION, "registryId": account}]);
+    let deletes = json!({"enabled": true});
+    let mut rules =
+        vec![json!({"destinations": to(REMOTE_ACCOUNT), "repositoryFilters": filters, "deleteReplication": deletes})];
+    rules.extend(has_region.then(|| json!({"destinations": to("000000000000"), "repositoryFilters": filters})));
+    node.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}})).map(drop)
 }
 
 fn create_repository(site: &Site<'_>, node: &Node, repository: RepositoryId) -> Attempt {

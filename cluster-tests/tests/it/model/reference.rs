@@ -24,7 +24,9 @@ pub struct Contents {
     pub leftovers: BTreeSet<ItemId>,
     pub has_gate: bool,
     /// The images that the replication rule has covered.
-    pub replicated: BTreeSet<ItemId>,
+    replicated: BTreeSet<ItemId>,
+    /// The images that wait for the remote, which is down.
+    pub unsent: BTreeSet<ItemId>,
     /// Deleted or refused images whose blobs the repository may keep until the next collection.
     uncollected: BTreeSet<ItemId>,
     /// Deleted images that can be restored for days, and so keep their blobs.
@@ -332,7 +334,10 @@ impl<'a> Model<'a> {
                 // A restore cancels the deletion of keys, and leaves replication to a backfill.
                 self.state.keys =
                     self.state.keys.map(|key| if key == KeyState::Enabled { key } else { KeyState::Disabled });
-                self.state.repositories.iter_mut().for_each(|contents| contents.replicated.clear());
+                for contents in &mut self.state.repositories {
+                    contents.replicated.clear();
+                    contents.unsent.clear();
+                }
             }
             O::SetBucket { is_on } => {
                 self.is_bucket_on = is_on;
@@ -352,20 +357,22 @@ impl<'a> Model<'a> {
             if !contents.images.contains(&part) {
                 contents.images.push(part);
             }
-            if is_covered && (is_new || is_newly_tagged) && self.catalogue.items[part].subject().is_none() {
-                contents.replicated.insert(part);
+            if (is_new || is_newly_tagged) && self.catalogue.items[part].subject().is_none() {
+                contents.replicated.extend(is_covered.then_some(part));
+                contents.unsent.extend(REPOSITORIES[repository].is_replicated.then_some(part));
             }
         }
     }
 
     /// Deletes an image. Whatever is attached to it becomes a leftover.
     fn delete(&mut self, repository: RepositoryId, item: ItemId) {
-        let is_covered = self.state.has_replication_rule && REPOSITORIES[repository].is_replicated;
+        let is_covered = REPOSITORIES[repository].is_replicated;
         let contents = &mut self.state.repositories[repository];
         let gone = self.catalogue.with_attached(vec![item], |attached| contents.images.contains(&attached));
         contents.images.retain(|held| !gone.contains(held));
         contents.tags.retain(|_, tagged| !gone.contains(tagged));
         contents.replicated.remove(&item);
+        contents.unsent.remove(&item);
         contents.leftovers.extend(&gone[1..]);
         if is_covered { &mut contents.restorable } else { &mut contents.uncollected }.insert(item);
     }

@@ -53,7 +53,8 @@ pub fn run(tools: &Tools, plan: &Plan) -> Outcome {
         let catalogue = Catalogue::new(plan.seed);
         let (model, mut site) = (Model::new(&catalogue, plan.layout, plan.has_bucket()), Site::start(tools, plan));
         operations::prepare(&mut site, &model);
-        let mut run = Run { trouble: None, site, model, rng: Rng::new(plan.seed), done: &mut done.steps };
+        let seed = plan.seed;
+        let mut run = Run { trouble: None, site, model, rng: Rng::new(seed), seed, done: &mut done.steps };
         plan.steps.iter().for_each(|step| run.step(step));
         // At the end, everything must survive a collection and an eviction, and then the loss of all nodes.
         run.step(&Step::Mend);
@@ -75,6 +76,7 @@ struct Run<'a> {
     model: Model<'a>,
     /// Chooses the node for each request.
     rng: Rng,
+    seed: u64,
     done: &'a mut Vec<Step>,
 }
 
@@ -103,7 +105,7 @@ impl Run<'_> {
     #[expect(clippy::print_stdout, reason = "the test harness shows it if the test fails")]
     fn log(&self, step: &Step) {
         let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
-        println!("{} step {}: {step:?}", now.to_rfc3339(), self.done.len());
+        println!("{} seed {} step {}: {step:?}", now.to_rfc3339(), self.seed, self.done.len());
     }
 
     /// Returns false if the operation was left out, because the model cannot predict it.
