@@ -143,7 +143,7 @@ impl UpstreamSession {
 
     pub(crate) fn ecr_error(&self, reply: &[u8], headers: &HeaderMap) -> UpstreamError {
         let host = self.site.name.clone();
-        let error: ErrorBody = serde_json::from_slice(reply).unwrap_or_default();
+        let error = error_body(reply);
         let reason = match error.bare_code() {
             code if is_throttling(code) => {
                 let retry_after = headers::retry_after(headers, self.shared.clock.now());
@@ -160,6 +160,14 @@ impl UpstreamSession {
         self.set_credential_accepted(false);
         UpstreamError::Unauthorized { host, reason }
     }
+}
+
+/// Reads an error of ECR's API. Some emulators send both spellings of the message, which `ErrorBody` cannot decode.
+pub(crate) fn error_body(reply: &[u8]) -> ErrorBody {
+    let body: serde_json::Value = serde_json::from_slice(reply).unwrap_or_default();
+    let text = |member: &str| body[member].as_str().map(str::to_owned);
+    let message = text("message").or_else(|| text("Message"));
+    ErrorBody { code: text("__type").unwrap_or_default(), message: message.unwrap_or_default() }
 }
 
 pub(crate) fn is_throttling(code: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Calls ECR's API with the account's AWS keys or role.
 
 use bytes::Bytes;
-use flotilla_aws::{ErrorBody, Operation, json};
+use flotilla_aws::{Operation, json};
 use flotilla_base::ByteLen;
 use flotilla_registry::upstream::EcrHost;
 use flotilla_runtime::BoxFuture;
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{
     AwsIdentity, Upstream, UpstreamError,
-    auth::ecr::is_throttling,
+    auth::ecr::{error_body, is_throttling},
     aws::{quote, rejects_keys},
 };
 
@@ -94,8 +94,7 @@ impl Upstream {
         if status == StatusCode::OK {
             return Ok(Ok(reply));
         }
-        let (host, error) =
-            (session.site.name.clone(), serde_json::from_slice::<ErrorBody>(&reply).unwrap_or_default());
+        let (host, error) = (session.site.name.clone(), error_body(&reply));
         Ok(Err(match error.bare_code() {
             code if is_throttling(code) || status == StatusCode::TOO_MANY_REQUESTS => {
                 UpstreamError::Throttled { host, retry_after: None }.into()

@@ -90,6 +90,29 @@ impl Upstream {
         subject: &Digest,
         on_page: impl Fn(),
     ) -> Result<Option<Bytes>, UpstreamError> {
+        self.list_referrers(name, subject, on_page, is_unsupported).await
+    }
+
+    /// Like [`Upstream::referrers`], but fails for a status that no registry is known to send for a missing API. A copy
+    /// would otherwise leave signatures behind without saying so.
+    ///
+    /// # Errors
+    /// As [`Upstream::tags`].
+    pub async fn referrers_to_copy(&self, name: &Name, subject: &Digest) -> Result<Option<Bytes>, UpstreamError> {
+        let lacks_api = |error: &UpstreamError| match error {
+            UpstreamError::Status { status, .. } => matches!(status, 400 | 405 | 406 | 501),
+            error => is_unsupported(error),
+        };
+        self.list_referrers(name, subject, || {}, lacks_api).await
+    }
+
+    async fn list_referrers(
+        &self,
+        name: &Name,
+        subject: &Digest,
+        on_page: impl Fn(),
+        lacks_api: fn(&UpstreamError) -> bool,
+    ) -> Result<Option<Bytes>, UpstreamError> {
         let mut pages = Pages::new(self, name, format!("/referrers/{subject}"), MediaType::OCI_INDEX, MANIFEST_LIMIT);
         let mut first_page: Option<Value> = None;
         let (mut manifests, mut earlier) = (Vec::new(), HashSet::new());
@@ -97,7 +120,7 @@ impl Upstream {
             let bytes = match pages.next().await {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => break,
-                Err(error) if first_page.is_none() && is_unsupported(&error) => return Ok(None),
+                Err(error) if first_page.is_none() && lacks_api(&error) => return Ok(None),
                 Err(error) => return Err(error),
             };
             let mut page: Value = serde_json::from_slice(&bytes).unwrap_or_default();

@@ -160,7 +160,7 @@ async fn describe(server: &Server) -> Result<usize, EcrCallError> {
 }
 
 fn fail(code: &str) -> Reply {
-    Reply::new(400).body(format!(r#"{{"__type":"com.amazonaws#{code}","message":"not\n now"}}"#))
+    Reply::new(400).body(format!(r#"{{"__type":"com.amazonaws#{code}","message":"not\n now","Message":""}}"#))
 }
 
 #[tokio::test]

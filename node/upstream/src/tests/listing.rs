@@ -97,3 +97,12 @@ async fn a_missing_referrers_api_is_distinguished_from_a_failure() {
         assert_eq!(index.ok(), is_missing.then_some(None), "{status}");
     }
 }
+
+#[tokio::test]
+async fn a_copy_takes_only_known_statuses_for_a_missing_referrers_api() {
+    for (status, is_missing) in [(404, true), (405, true), (501, true), (408, false), (412, false)] {
+        let server = Server::start(move |_| Reply::new(status)).await;
+        let listed = Node::new(&server).anonymous().referrers_to_copy(&name(), &digest(b"subject")).await;
+        assert_eq!(listed.ok(), is_missing.then_some(None), "{status}");
+    }
+}
