@@ -148,17 +148,17 @@ mod tests {
         let remote = RemoteBacklog { name: "dr".into(), backlog, waiting_deletions: 3, dropped_deletions: 4 };
         metrics.set_remotes(&[remote], 6, Timestamp(6_000));
         for line in [
-            "flotilla_remote_waiting_images{remote=\"dr\"} 1\n",
-            "flotilla_remote_waiting_bytes{remote=\"dr\"} 2\n",
-            "flotilla_remote_waiting_deletions{remote=\"dr\"} 3\n",
-            "flotilla_remote_dropped_deletions{remote=\"dr\"} 4\n",
-            "flotilla_remote_lag_seconds{remote=\"dr\"} 5\n",
-            "flotilla_remote_max_lag_seconds 5\n",
-            "flotilla_replication_unserved_destinations 6\n",
+            "remote_waiting_images{remote=\"dr\"} 1\n",
+            "remote_waiting_bytes{remote=\"dr\"} 2\n",
+            "remote_waiting_deletions{remote=\"dr\"} 3\n",
+            "remote_dropped_deletions{remote=\"dr\"} 4\n",
+            "remote_lag_seconds{remote=\"dr\"} 5\n",
+            "remote_max_lag_seconds 5\n",
+            "replication_unserved_destinations 6\n",
         ] {
             assert!(exposed().contains(line), "{line} is missing in {}", exposed());
         }
         metrics.set_remotes(&[], 0, Timestamp(6_000));
-        assert!(!exposed().contains("\"dr\"") && exposed().contains("flotilla_remote_max_lag_seconds 0\n"));
+        assert!(!exposed().contains("\"dr\"") && exposed().contains("remote_max_lag_seconds 0\n"));
     }
 }
