@@ -125,6 +125,6 @@ fn shape(migration: Migration) -> MigrationDescription {
         interval_seconds: settings.interval.map(|interval| interval.as_secs()),
         ended_at: run.ended_at.map(Timestamp::seconds),
         next_run_at,
-        reason: run.reason,
+        reason: if run.ended_at.is_some() { run.reason } else { run.reason.map(|it| format!("waiting: {it}")) },
     }
 }
