@@ -124,7 +124,23 @@ impl Drop for DockerHost {
 
 /// Builds [`IMAGE`] around the binary `flotilla`, and writes it to `file` in the format of `docker save`. Returns
 /// `None` if [`DockerHost::start`] does.
+///
+/// The tests of one `cluster-tests/run` share the build: the first makes it, and the others wait for it.
 pub fn image_archive(flotilla: &Path, file: &Path) -> Option<()> {
+    let Some(folder) = env::var_os("FLOTILLA_TEST_SHARED") else { return build_archive(flotilla, file) };
+    let shared = Path::new(&folder).join(flotilla.file_name().expect("a file")).with_extension("tar");
+    let lock = fs::File::create(shared.with_extension("lock")).expect("a lock file");
+    lock.lock().expect("a lock");
+    if !shared.exists() {
+        let partial = shared.with_extension("partial");
+        build_archive(flotilla, &partial)?;
+        fs::rename(partial, &shared).expect("a finished archive");
+    }
+    symlink(shared, file).expect("a link to the archive");
+    Some(())
+}
+
+fn build_archive(flotilla: &Path, file: &Path) -> Option<()> {
     let host = DockerHost::start(flotilla)?;
     run(host.command(&format!(r#"{BUILD} -t {IMAGE}; docker save -o "$1" {IMAGE}"#)).arg(file));
     Some(())

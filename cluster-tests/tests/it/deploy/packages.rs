@@ -62,6 +62,8 @@ impl Machine {
         let (user, start) = (value("User="), value("ExecStart="));
         let mut service =
             self.shell(&format!("cd /; exec setpriv --reuid {user} --regid {user} --init-groups {start}"));
+        // No load balancer has to notice that this node stops.
+        service.env("FLOTILLA_HTTP_DRAIN_DELAY_SECONDS", "0");
         let is_ready = || self.shell("flotilla admin ready").output().unwrap().status.success();
         Daemon::start(&mut service, self.home.path(), is_ready)
     }
@@ -149,8 +151,8 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     let machine = Machine::new();
     let mut release = Command::new(source("deploy/release"));
     release.arg("--program").arg(program()).arg("--output").arg(machine.home.path());
-    // Compressing a debug build with xz would take a minute.
-    run(release.env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
+    // Compressing a debug build with xz would take a minute, and with gzip's default level many seconds.
+    run(release.env("DPKG_DEB_COMPRESSOR_TYPE", "none").env("GZIP", "-1"));
     assert_eq!(machine.run("sha256sum --check SHA256SUMS").matches(": OK").count(), 3);
     assert!(machine.run(&format!("tar -tf flotilla-{VERSION}.tgz")).contains("flotilla/Chart.yaml\n"));
 

@@ -8,6 +8,7 @@ use flotilla_registry::{
     document::{Block, Document},
 };
 use flotilla_state::Op;
+use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{
@@ -59,7 +60,9 @@ async fn propose(world: &World, op: Op) {
 
 #[tokio::test]
 async fn either_name_is_served_from_the_other_in_an_outage_and_offline() {
-    for (held, asked, is_offline) in [(LONG, SHORT, false), (SHORT, LONG, false), (LONG, SHORT, true)] {
+    // The cases run together, because each mostly waits for its upstream's retries.
+    let cases = [(LONG, SHORT, false), (SHORT, LONG, false), (LONG, SHORT, true)];
+    join_all(cases.map(async |(held, asked, is_offline)| {
         let (world, image) = node_with_cached_image(held).await;
         world.upstream.fail();
         if is_offline {
@@ -73,7 +76,8 @@ async fn either_name_is_served_from_the_other_in_an_outage_and_offline() {
             assert_eq!(send(world.to, "HEAD", &path, &[], b"").await.status, 200, "{path}");
         }
         assert_ne!(world.get(&format!("/v2/{asked}/manifests/v2"), &[]).await.status, 200);
-    }
+    }))
+    .await;
 }
 
 #[tokio::test]
@@ -95,7 +99,7 @@ async fn a_deny_policy_on_either_name_prevents_the_fallback() {
 
 #[tokio::test]
 async fn a_block_on_either_name_prevents_the_fallback() {
-    for (blocked, tag) in [(SHORT, None), (LONG, None), (SHORT, Some("v1")), (LONG, Some("v1"))] {
+    join_all([(SHORT, None), (LONG, None), (SHORT, Some("v1")), (LONG, Some("v1"))].map(async |(blocked, tag)| {
         let (world, image) = node_with_cached_image(LONG).await;
         let repository: Name = blocked.parse().unwrap();
         let what = Block::name_of(&repository, tag.map(|tag| tag.parse::<Reference>().unwrap()).as_ref());
@@ -106,5 +110,6 @@ async fn a_block_on_either_name_prevents_the_fallback() {
             let status = world.get(&format!("/v2/{SHORT}/{path}"), &[]).await.status;
             assert!(status >= 400, "{blocked} {tag:?} {path}: {status}");
         }
-    }
+    }))
+    .await;
 }
