@@ -93,6 +93,15 @@ fn deleting_a_replica_leaves_its_source_alone() {
 }
 
 #[test]
+fn deleting_an_image_that_was_never_queued_leaves_the_remote_alone() {
+    let (mut world, a) = (World::with_remote(Vec::new()), image(&[1], None));
+    world.push_app(Some("a"), &a);
+    world.ok(world.storing(Replication { rules: vec![rule_for_remote(&[], true)] }.into()));
+    world.ok(deleting(&a));
+    deletes(&mut world, &[]);
+}
+
+#[test]
 fn a_push_cancels_the_deletion_of_its_image_and_tag_but_of_no_other_tag() {
     let (mut world, a) = (deleting_all(), image(&[1], None));
     world.push_app(Some("a"), &a);

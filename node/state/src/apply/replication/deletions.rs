@@ -7,7 +7,7 @@
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
-    document::{Destination, Family, Replication, ReplicationRule, TagFilter},
+    document::{Destination, Family, Replication, ReplicationRule},
     image::named_by_tag,
 };
 
@@ -30,16 +30,16 @@ impl Applier<'_, '_> {
     ) -> Result<(), StoreError> {
         for route in self.tables().routes(name)? {
             let Some(deleted) = &route.deleted else { continue };
-            if !self.tables().starts_here(&route, name, digest)? {
+            // If the remote has an image that was never queued for it, that copy is its own.
+            if self.tables().valid_replication(name, digest, &route.queue)?.is_none() {
                 continue;
             }
             // Nothing records which rule sent an image that has no matching tag, so every rule must agree.
-            let all_agree =
-                *deleted == route.sent && self.tables().valid_replication(name, digest, &route.queue)?.is_some();
+            let all_agree = *deleted == route.sent;
             let follows = |tag: &&Tag| deleted.matches(tag) || (all_agree && named_by_tag(tag).is_some());
             let following: Vec<&Tag> = tags.iter().filter(follows).collect();
             let keeps_a_tag = tags.iter().any(|tag| route.sent.matches(tag) && !deleted.matches(tag));
-            let was_sent = *deleted == TagFilter::All || all_agree || !following.is_empty();
+            let was_sent = all_agree || !following.is_empty();
             let to = &route.remote.destination;
             if is_whole && was_sent && !keeps_a_tag {
                 self.add_deletion(to, name, digest, None)?;
