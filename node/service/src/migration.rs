@@ -28,6 +28,7 @@ use std::sync::{Arc, OnceLock};
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_registry::{
     Refusal,
+    access::{Action, Resource},
     document::{DocumentId, DocumentRecord, DocumentType, Family, Migration, MigrationRun, MigrationSettings, RunNote},
 };
 use flotilla_runtime::{Host, Published};
@@ -37,7 +38,9 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 
 use self::ecr::SourceSettings;
-use crate::{Access, Parts, Permit, Push, Repositories, Rules, ServiceError, proposer::Proposer, servable::Servable};
+use crate::{
+    Access, Caller, Parts, Permit, Push, Repositories, Rules, ServiceError, proposer::Proposer, servable::Servable,
+};
 
 /// Maximum number of blobs that all migrations receive at once. The rest of the node's uploads is left to clients.
 const MAX_DOWNLOADS: usize = 40;
@@ -111,7 +114,8 @@ impl Migrations {
     /// same settings continues instead.
     ///
     /// # Errors
-    /// As [`Rules::check_login`]. `Refused(Limit)` if there are too many migrations that have not ended.
+    /// As [`Rules::check_login`]. `Denied` if the caller would end another's migration, and may not remove it.
+    /// `Refused(Limit)` if there are too many migrations that have not ended.
     pub async fn start(&self, permit: Permit<'_>, mut settings: MigrationSettings) -> Result<Migration, ServiceError> {
         self.proposer.barrier().await?;
         if !self.view.load().meta.knows_remotes() {
@@ -133,7 +137,9 @@ impl Migrations {
                     if is_same && migration.run.ended_at.is_none() && !migration.run.is_scheduled {
                         return Ok(migration);
                     }
-                    (revision, *migration.run)
+                    self.check_replacement(caller, &migration).await?;
+                    let completed_at = migration.run.completed_at.filter(|_| migration.settings == settings);
+                    (revision, MigrationRun { completed_at, ..*migration.run })
                 }
                 None => self.make_room().await.map(|()| (0, MigrationRun::default()))?,
             };
@@ -146,6 +152,18 @@ impl Migrations {
             }
         }
         Err(Refusal::Moved.into())
+    }
+
+    /// Checks that the caller could remove `migration` if it is still at work for another principal.
+    async fn check_replacement(&self, caller: &Caller, migration: &Migration) -> Result<(), ServiceError> {
+        let account = self.view.load().settings.account_id.clone();
+        let (own, theirs) = (&caller.principal, &migration.by.principal);
+        let roles = own.session_of(&account).zip(theirs.session_of(&account));
+        let is_own = own == theirs || roles.is_some_and(|((own, _), (theirs, _))| own == theirs);
+        if !is_own && (migration.run.ended_at.is_none() || migration.settings.interval.is_some()) {
+            self.services.access.allow(caller, Action("flotilla:DeleteMigration"), &Resource::Registry).await?;
+        }
+        Ok(())
     }
 
     /// Lists all migrations, the one with the newest run first.

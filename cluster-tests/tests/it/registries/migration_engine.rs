@@ -142,6 +142,11 @@ fn a_dry_run_predicts_the_copy_and_a_second_run_only_checks_the_tags() {
     assert_outcome(&aws, &run(&aws, &compare), "COMPLETE", &[]);
     source.put("b", "v2", &one);
     assert_outcome(&aws, &run(&aws, &compare), "INCOMPLETE", &["DIFFERENCE b:v2 the tag has another image"]);
+    source.put("b", "v2", &two);
+    let archive = json!({"repositoryName": "old/b", "imageId": {"imageTag": "v2"}, "targetStorageClass": "ARCHIVE"});
+    aws.ecr("UpdateImageStorageClass", &archive);
+    let archived = format!("DIFFERENCE b:v2 {} is archived here", two.digest());
+    assert_outcome(&aws, &run(&aws, &compare), "INCOMPLETE", &[&archived]);
 }
 
 #[test]
@@ -209,6 +214,11 @@ fn scheduled_runs_follow_the_source_and_respect_deletions_and_pushes_here() {
     assert_outcome(&aws, &run(&aws, &once), "COMPLETE", &["NOT_BROUGHT app:pushed the tag stays"]);
     pull(&root, "app", "deleted", &gone);
     pull(&root, "app", "pushed", &own);
+    // A push of the very image that the migration brought also takes the tag over.
+    push::image(&root, "app", "follows", &new);
+    source.put("app", "follows", &old);
+    let kept = ["NOT_BROUGHT app:follows the tag stays", "NOT_BROUGHT app:pushed the tag stays"];
+    assert_outcome(&aws, &run(&aws, &once), "COMPLETE", &kept);
     aws.flotilla("DeleteMigration", &json!({"migrationId": scheduled["migrationId"]}));
     assert_eq!(aws.flotilla("DescribeMigrations", &json!({}))["migrations"], json!([]));
 }

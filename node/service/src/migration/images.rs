@@ -30,7 +30,7 @@ const MAX_MANIFEST_BYTES: usize = 16 << 20;
 /// Maximum number of manifests or blobs of one image that are fetched or stored at once.
 const MAX_PARTS: usize = 8;
 
-const PUSHED_HERE: &str = "the tag stays on another image, which was pushed here";
+const PUSHED_HERE: &str = "the tag stays on another image, which was pushed here or brought from another source";
 
 struct Part {
     bytes: Bytes,
@@ -57,6 +57,7 @@ enum TagState {
 }
 
 impl TagState {
+    /// `migrated` is the digest that a migration gave the tag, unless the tag is here and no longer follows the source.
     fn of(wanted: Digest, here: Option<Digest>, migrated: Option<Digest>, is_immutable: bool) -> Self {
         match here {
             Some(here) if here == wanted => Self::Same,
@@ -128,7 +129,10 @@ impl Walk<'_> {
     fn tag_state(&self, tag: &Tag, wanted: Digest) -> Result<TagState, Trouble> {
         let view = self.run.migrations.view.load();
         let here = view.tables().tag(self.here, tag)?.map(|record| record.digest);
-        let migrated = view.tables().migrated(self.here, &Reference::Tag(tag.clone()))?;
+        let migrated = match here {
+            Some(here) => view.tables().follows_source(self.here, tag, &here, &self.run.settings.host)?.then_some(here),
+            None => view.tables().migrated(self.here, &Reference::Tag(tag.clone()))?,
+        };
         let repository = view.tables().repository(self.here)?;
         let is_immutable = repository.is_some_and(|repository| repository.settings.mutability.is_immutable(tag));
         Ok(TagState::of(wanted, here, migrated, is_immutable))
@@ -243,6 +247,12 @@ impl Walk<'_> {
         }
         for (child, _) in parts.iter().filter(|(_, part)| !part.is_here) {
             differs(format!("its child {child} is missing here"));
+        }
+        for digest in parts.keys() {
+            let archive = self.run.migrations.view.load().tables().archive(self.here, digest)?;
+            if archive.is_some_and(|record| record.archived) && !self.listing.image(digest).is_archived {
+                differs(format!("{digest} is archived here, and cannot be pulled"));
+            }
         }
         for blob in self.missing_blobs(parts).await? {
             differs(format!("its blob {} is missing here", blob.digest));

@@ -65,8 +65,7 @@ impl<'a> Walk<'a> {
             // A catalogue also names the repositories into which only blobs were pushed.
             Err(Trouble::Absent(_)) if run.settings.repositories.is_empty() => {
                 let reason = "the source lists the repository, but has no list of its tags".to_owned();
-                run.note(scope, RunNoteKind::NotBrought, name.to_string(), reason);
-                return Ok(());
+                return Err(Trouble::Unsupported(reason));
             }
             listing => listing.map_err(|trouble| trouble.of_part("its tags cannot be listed"))?,
         };

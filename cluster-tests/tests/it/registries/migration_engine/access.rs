@@ -7,10 +7,10 @@ fn iam(root: &Aws, operation: &str, input: &Value) -> Value {
     root.try_call("iam", &format!("AWSIdentityManagementV20100508.{operation}"), input).unwrap()
 }
 
-/// Creates the user `member`, who may do everything except in the repositories that begin with `closed`.
+/// Creates the user `member`, who may use ECR and start migrations, except in the repositories that begin with `closed`.
 fn member(root: &Aws) -> Aws {
     let statements = json!([
-        {"Effect": "Allow", "Action": ["ecr:*", "flotilla:*"], "Resource": "*"},
+        {"Effect": "Allow", "Action": ["ecr:*", "flotilla:Start*", "flotilla:Describe*", "flotilla:List*"], "Resource": "*"},
         {"Effect": "Deny", "Action": "ecr:*", "Resource": "arn:aws:ecr:*:*:repository/closed*"},
     ]);
     let policy = json!({"Version": "2012-10-17", "Statement": statements}).to_string();
@@ -42,6 +42,10 @@ fn a_migration_has_only_the_current_permissions_of_its_requester() {
     let by_root = run(&root, &input);
     assert_outcome(&root, &by_root, "COMPLETE", &[]);
     assert_eq!(copied(&by_root), [2, 0, 0], "a blob that the requester may read needs no download");
+
+    let of_root = start(&root, &with(&input, "intervalSeconds", json!(3600)));
+    assert_eq!(member.try_flotilla("StartMigration", &input).unwrap_err().code(), "AccessDeniedException");
+    root.flotilla("DeleteMigration", &json!({"migrationId": of_root["migrationId"]}));
 
     let scheduled = start(&member, &with(&input, "intervalSeconds", json!(1)));
     iam(&root, "DeleteAccessKey", &json!({"UserName": "member", "AccessKeyId": member.access_key_id}));
