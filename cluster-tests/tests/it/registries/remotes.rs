@@ -112,6 +112,28 @@ fn a_remote_needs_the_right_to_its_secret_and_an_ecr_host_implies_its_destinatio
 }
 
 #[test]
+fn a_role_serves_either_remotes_or_readers() {
+    // No call here contacts a registry or assumes a role.
+    let (host, role) = ("333333333333.dkr.ecr.eu-west-1.amazonaws.com", "arn:aws:iam::333333333333:role/");
+    let builder = cluster_tests::cluster::Builder::new(crate::FLOTILLA, 1).env("AWS_EC2_METADATA_DISABLED", "true");
+    let cluster = builder.config(&format!("[aws]\nallowed_roles = [\"{role}*\"]")).start();
+    let aws = cluster.aws(0);
+    let rule = |name: &str| {
+        let arn = format!("{role}{name}");
+        let input = json!({"ecrRepositoryPrefix": name, "upstreamRegistryUrl": host, "customRoleArn": arn});
+        aws.try_ecr("CreatePullThroughCacheRule", &input).map_err(|error| error.to_string())
+    };
+    let remote = |name: &str| {
+        let input = json!({"name": "aws", "host": host, "customRoleArn": format!("{role}{name}")});
+        aws.try_flotilla("PutRemote", &input).map_err(|error| error.to_string())
+    };
+    rule("read").unwrap();
+    assert!(remote("read").unwrap_err().contains("a remote needs another role"));
+    remote("write").unwrap();
+    assert!(rule("write").unwrap_err().contains("a remote writes with role"));
+}
+
+#[test]
 fn the_status_says_what_a_destination_lacks_and_how_far_a_remote_is_behind() {
     let (mut registry, node, aws) = start();
     replicate_to(&aws, "eu-west-1");

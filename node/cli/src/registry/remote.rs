@@ -26,7 +26,7 @@ pub enum RemoteCommand {
     #[command(after_long_help = "Examples:\n  \
         flotilla remote add standby standby.example.com --account 222222222222 --username KEY_ID --password-stdin\n  \
         flotilla remote add harbor harbor.example.com --account 333333333333 --prefix backup --secret harbor-push\n  \
-        flotilla remote add aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --role arn:aws:iam::444444444444:role/push\n\n\
+        flotilla remote add aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --secret aws-keys\n\n\
         Exits with 1 if the sign-in fails. The remote is stored all the same.")]
     Add(Box<AddRemote>),
     /// List the remotes

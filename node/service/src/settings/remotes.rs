@@ -55,7 +55,7 @@ impl Remotes {
         if !self.view.load().meta.knows_remotes() {
             return Err(Refusal::TooEarly.into());
         }
-        let (host, login) = self.rules.check_login(permit.caller(), &new.host, new.login.clone()).await?;
+        let (host, login) = self.rules.check_writing_login(permit.caller(), &new.host, new.login.clone()).await?;
         let change = |stored: Option<Remote>| {
             let remote = Remote {
                 name: new.name.clone(),

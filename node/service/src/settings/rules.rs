@@ -370,10 +370,11 @@ impl Rules {
     }
 
     /// Checks that the caller may pass the role `arn`. That includes a role that the operator has not allowed,
-    /// because allowing it later would enable the rule.
+    /// because allowing it later would enable the rule. A role with which a remote writes is refused.
     async fn check_role(&self, caller: &Caller, arn: Option<&str>) -> Result<(), ServiceError> {
         let Some(arn) = arn else { return Ok(()) };
-        self.access.allow(caller, PASS_ROLE, &Resource::Role(arn.to_owned())).await.map(drop)
+        self.access.allow(caller, PASS_ROLE, &Resource::Role(arn.to_owned())).await?;
+        login::check_reading_role(&self.view.load(), arn)
     }
 
     fn build_rule(&self, new: NewCacheRule) -> Result<CacheRule, ServiceError> {

@@ -1,8 +1,13 @@
 //! Checks the host and the login of a migration or a remote, as those of a cache rule are checked.
 
-use flotilla_registry::{document::Login, upstream};
+use flotilla_registry::{
+    access::Resource,
+    document::{Login, Migration, Remote},
+    upstream,
+};
+use flotilla_state::View;
 
-use super::Rules;
+use super::{PASS_ROLE, Rules};
 use crate::{Caller, ServiceError};
 
 impl Rules {
@@ -14,6 +19,38 @@ impl Rules {
     /// - `Denied` for a secret that the caller may not read, or a role that the caller may not pass.
     /// - `Refused` if the secret is missing.
     pub(crate) async fn check_login(
+        &self,
+        caller: &Caller,
+        host_text: &str,
+        login: Login,
+    ) -> Result<(String, Login), ServiceError> {
+        if let Login::Role(arn) = &login {
+            self.check_role(caller, Some(arn)).await?;
+        }
+        self.resolve_login(caller, host_text, login).await
+    }
+
+    /// Works like [`Rules::check_login`] for a remote, which may not have the role of a cache rule or a migration.
+    pub(crate) async fn check_writing_login(
+        &self,
+        caller: &Caller,
+        host_text: &str,
+        login: Login,
+    ) -> Result<(String, Login), ServiceError> {
+        if let Login::Role(arn) = &login {
+            self.access.allow(caller, PASS_ROLE, &Resource::Role(arn.clone())).await?;
+            let view = self.view.load();
+            let migrates = view.documents.all::<Migration>().any(|(_, migration)| migration.settings.login == login);
+            if migrates || view.rules.iter().any(|rule| rule.role() == Some(arn.as_str())) {
+                let why = format!("a cache rule or a migration reads with role '{arn}': a remote needs another role");
+                return Err(ServiceError::Invalid { member: "customRoleArn", why });
+            }
+        }
+        self.resolve_login(caller, host_text, login).await
+    }
+
+    /// Does the checks that are the same for reading and writing, except that of `iam:PassRole`.
+    async fn resolve_login(
         &self,
         caller: &Caller,
         host_text: &str,
@@ -34,7 +71,6 @@ impl Rules {
             }
             Login::Role(arn) => {
                 let invalid = |why: String| Err(ServiceError::Invalid { member: "customRoleArn", why });
-                self.check_role(caller, Some(&arn)).await?;
                 if !is_ecr {
                     return invalid(format!("a role signs in only to Amazon ECR, and '{host}' needs a secret"));
                 }
@@ -58,4 +94,14 @@ impl Rules {
         }
         Ok(url.host)
     }
+}
+
+/// Refuses a role with which a remote writes.
+pub(super) fn check_reading_role(view: &View, arn: &str) -> Result<(), ServiceError> {
+    let login = Login::Role(arn.to_owned());
+    if view.documents.all::<Remote>().any(|(_, remote)| remote.login == login) {
+        let why = format!("a remote writes with role '{arn}': a cache rule or a migration needs another role");
+        return Err(ServiceError::Invalid { member: "customRoleArn", why });
+    }
+    Ok(())
 }
