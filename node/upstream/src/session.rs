@@ -283,10 +283,9 @@ impl UpstreamSession {
         self.shared.http.send(&self.site.profile, self.marked(outgoing), body).await.map_err(|error| self.failed(error))
     }
 
-    /// Adds [`REPLICA_HEADER`] to a writer's request for the registry itself. AWS keys make an ordinary push.
+    /// Adds [`REPLICA_HEADER`] to a writer's request for the registry itself.
     pub(crate) fn marked<'a>(&self, mut outgoing: OutgoingRequest<'a>) -> OutgoingRequest<'a> {
         if let (Purpose::Remote(sender), Some((_, base))) = (&self.site.purpose, &self.site.base)
-            && matches!(self.credential, None | Some(Credential::Password { .. }))
             && (outgoing.origin == base || outgoing.origin.matches_authority(&self.site.name))
             && let Ok(sender) = HeaderValue::from_str(sender)
         {

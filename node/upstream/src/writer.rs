@@ -95,14 +95,6 @@ impl Writer {
         }
     }
 
-    /// Lists referrers like [`Upstream::referrers`].
-    ///
-    /// # Errors
-    /// [`WriteError`].
-    pub async fn referrers(&self, name: &Name, subject: &Digest) -> Result<Option<Bytes>, WriteError> {
-        Ok(self.0.referrers(name, subject, || {}).await?)
-    }
-
     /// Stores a manifest under a tag or its digest.
     ///
     /// # Errors

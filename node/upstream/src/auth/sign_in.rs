@@ -6,7 +6,7 @@ use http::{HeaderMap, Method, StatusCode};
 use tokio::time::Instant;
 
 use crate::{
-    AuthFailure, UpstreamError,
+    AuthFailure, HttpError, UpstreamError,
     auth::{challenge, challenge::Challenge},
     net::http_client::{OutgoingRequest, UpstreamResponse},
     requests::{block_page::is_block_page, exchange::RegistryRequest, headers, redirect::Hop},
@@ -42,7 +42,11 @@ impl UpstreamSession {
             }
         }
         let (answer, authorization) = self.send_to_hop(ask, hop, None, None).await?;
-        if authorization.is_some() || (name.is_none() && ask.scope.is_none()) || !self.may_need_sign_in(&answer) {
+        let is_catalog = name.is_none() && ask.scope.is_some();
+        if is_catalog && self.has_credential() && authorization.is_none() && answer.status.is_success() {
+            return Box::pin(self.repeat_signed_in(ask, hop, answer)).await;
+        }
+        if authorization.is_some() || (name.is_none() && !is_catalog) || !self.may_need_sign_in(&answer) {
             return Ok((answer, authorization));
         }
         let Some((learned, granted)) = Box::pin(self.sign_in_proactively(ask, hop, &answer)).await? else {
@@ -133,6 +137,38 @@ impl UpstreamSession {
         }
     }
 
+    /// Repeats a request that has succeeded anonymously, because a catalogue may show anonymous callers only some of
+    /// its repositories. Returns `answer` only if the registry offers no way to sign in.
+    async fn repeat_signed_in(
+        &self,
+        ask: &RegistryRequest,
+        hop: &Hop,
+        answer: UpstreamResponse,
+    ) -> Result<AuthorizedResponse, UpstreamError> {
+        match self.ping(hop).await? {
+            None => Ok((answer, None)),
+            Some(learned) => {
+                drop(answer);
+                let granted = self.authorize(ask, &learned, hop).await?;
+                self.send_to_hop(ask, hop, Some(learned), Some(granted)).await
+            }
+        }
+    }
+
+    /// Returns the challenge with which the registry answers `/v2/`. Fails if the answer is inconclusive.
+    async fn ping(&self, hop: &Hop) -> Result<Option<CachedChallenge>, UpstreamError> {
+        let url = self.url("/v2/")?;
+        let request = OutgoingRequest { url: &url, ..OutgoingRequest::to(hop, Method::GET, HeaderMap::new()) };
+        let mut pong = self.send(request).await?;
+        let is_inconclusive = match pong.status {
+            StatusCode::FORBIDDEN => is_block_page(&pong.headers, &mut pong.body, false).await,
+            status => status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
+        };
+        let (learned, target, status) = (challenge_of(&pong), pong.body.target().clone(), pong.status.as_u16());
+        pong.body.discard().await;
+        if is_inconclusive { Err(self.failed(HttpError::Status { target, status })) } else { Ok(learned) }
+    }
+
     /// Guesses whether signing in could make the request succeed. Use this if the response has no usable
     /// `WWW-Authenticate` header, which is how a registry normally asks for a sign-in.
     fn may_need_sign_in(&self, answer: &UpstreamResponse) -> bool {
@@ -160,18 +196,8 @@ impl UpstreamSession {
         }
         let mut learned = challenge_of(answer);
         if learned.is_none() {
-            let url = self.url("/v2/")?;
-            let request = OutgoingRequest { url: &url, ..OutgoingRequest::to(hop, Method::GET, HeaderMap::new()) };
-            let Ok(mut pong) = self.send(request).await else { return Ok(None) };
-            let is_inconclusive = match pong.status {
-                StatusCode::FORBIDDEN => is_block_page(&pong.headers, &mut pong.body, false).await,
-                status => status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
-            };
-            learned = challenge_of(&pong);
-            pong.body.discard().await;
-            if is_inconclusive {
-                return Ok(None);
-            }
+            let Ok(challenge) = self.ping(hop).await else { return Ok(None) };
+            learned = challenge;
         }
         if let Some(learned) = learned {
             match self.authorize(ask, &learned, hop).await {

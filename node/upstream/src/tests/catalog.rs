@@ -94,3 +94,21 @@ async fn a_catalogue_that_wants_the_password_does_not_change_the_sign_in_for_rep
     source.head(&"other".parse().unwrap(), &tag()).await.unwrap();
     assert_eq!(server.log().pop().unwrap().header("authorization"), Some("Bearer repository:other:pull"));
 }
+
+#[tokio::test]
+async fn a_catalogue_that_also_answers_anonymous_callers_is_read_with_the_credential() {
+    let script = |request: &Request| match (request.target.contains("_catalog"), request.header("authorization")) {
+        _ if request.target.starts_with("/token") => grant(request),
+        (true, Some(_)) => Reply::ok(r#"{"repositories":["closed","open"]}"#),
+        (true, None) => Reply::ok(r#"{"repositories":["open"]}"#),
+        (false, _) => bearer(request),
+    };
+    let server = Server::start(script).await;
+    assert_eq!(Node::new(&server).upstreams.source(&account("secret")).repositories().await.unwrap().len(), 2);
+    for (path, status) in [("/v2/", 503), ("/token", 401)] {
+        let is_broken = move |request: &Request| request.target.split('?').next() == Some(path);
+        let server = Server::start(move |it| if is_broken(it) { Reply::new(status) } else { script(it) }).await;
+        let listed = Node::new(&server).upstreams.source(&account("secret")).repositories().await;
+        assert!(listed.is_err(), "the anonymous list must not pass for the whole one: {path} {listed:?}");
+    }
+}

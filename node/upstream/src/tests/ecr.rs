@@ -193,11 +193,11 @@ async fn a_failed_api_call_names_its_cause() {
 }
 
 #[tokio::test]
-async fn a_writer_with_aws_keys_makes_an_ordinary_push() {
+async fn a_writer_with_aws_keys_also_says_that_it_replicates() {
     let server = registry(password, |password| password == "p0").await;
     let writer = Node::new(&server).upstreams.writer(&account(), "111111111111/us-east-1");
     assert!(writer.has_ecr_api() && writer.head(&name(), &tag()).await.unwrap().is_some());
-    assert!(server.log().iter().all(|request| request.header(REPLICA_HEADER).is_none()));
+    assert!(server.log().pop().unwrap().header(REPLICA_HEADER).is_some());
 }
 
 #[tokio::test]
