@@ -1,7 +1,7 @@
 //! The origin of images that came from another registry, by its replication or by a migration.
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name, Reference};
+use flotilla_oci::{Digest, Name, Reference, Tag};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -28,6 +28,14 @@ impl Tables<'_> {
     /// The answer outlives the tag and the image, so that a migration can leave out what was deleted here.
     pub fn migrated(&self, repository: &Name, reference: &Reference) -> Result<Option<Digest>, StoreError> {
         self.row(MIGRATED, &migrated_key(repository, reference))
+    }
+
+    /// Returns whether a migration from `host` may move a tag that has the image `current`. A migration must have set
+    /// the tag, and the image must be from that host and not have been pushed here since.
+    pub fn follows_source(&self, name: &Name, tag: &Tag, current: &Digest, host: &str) -> Result<bool, StoreError> {
+        let is_from_host = |arrival| matches!(arrival, Arrival::Migrated { host: from, .. } if from == host);
+        Ok(self.migrated(name, &Reference::Tag(tag.clone()))? == Some(*current)
+            && self.arrival(name, current)?.is_some_and(is_from_host))
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - An image has an [`Arrival`] only while it is in its repository or can be restored.
-//! - A migration never moves a tag that a push here has set to another image.
+//! - A migration never moves a tag that a push here, or a migration from another host, has set.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Reference, Tag};
@@ -30,9 +30,11 @@ impl Applier<'_, '_> {
         if let Some(tag) = &push.tag
             && let Some(stored) = self.tables().tag(&name, tag)?.filter(|stored| stored.digest != digest)
         {
-            let is_pushed_here = matches!(arrival, Arrival::Migrated { .. })
-                && self.tables().migrated(&name, &Reference::Tag(tag.clone()))? != Some(stored.digest);
-            if is_pushed_here || mutability.is_immutable(tag) {
+            let may_move = match arrival {
+                Arrival::Migrated { host, .. } => self.tables().follows_source(&name, tag, &stored.digest, host)?,
+                Arrival::Replica { .. } => true,
+            };
+            if !may_move || mutability.is_immutable(tag) {
                 push.tag = None;
             }
         }

@@ -209,7 +209,9 @@ fn push_action() -> impl Strategy<Value = Action> {
         3 => (repository(), image(), prop::option::weighted(0.3, 0..2usize))
             .prop_map(|(repository, image, tag)| Action::Restore { repository, image, tag }),
         3 => (repository(), image(), 0usize..4, any::<bool>())
-            .prop_map(|(repository, image, outcome, is_remote)| Action::Report { repository, image, outcome, is_remote }),
+            .prop_map(|(repository, image, outcome, is_remote)| {
+                Action::Report { repository, image, outcome, is_remote }
+            }),
     ]
 }
 

@@ -100,6 +100,18 @@ fn a_migration_moves_only_the_tags_that_it_set() {
 }
 
 #[test]
+fn a_migration_undoes_neither_another_source_nor_a_rollback() {
+    let mut world = world();
+    let (first, second, own) = (image(&[1], None), image(&[2], None), image(&[3], None));
+    assert!(receive(&mut world, "prod", &first, migrated(None, None)));
+    let elsewhere = Arrival::Migrated { host: "other.example.test".into(), pushed_at: None, last_pulled_at: None };
+    assert!(!receive(&mut world, "prod", &second, elsewhere));
+    push(&mut world, "prod", &own);
+    push(&mut world, "prod", &first);
+    assert!(!receive(&mut world, "prod", &second, migrated(None, None)));
+}
+
+#[test]
 fn an_image_arrives_without_a_taken_immutable_tag() {
     for arrival in [replica(), migrated(None, None)] {
         let mut world = world();
