@@ -122,7 +122,7 @@ pub(crate) async fn migrate(options: MigrateOptions, session: &Session) -> Resul
     }
     let repositories = options.file.as_deref().map(read_list).transpose()?.unwrap_or_default();
     let interval_seconds = options.every.as_deref().map(time_arg::span).transpose()?;
-    let login = options.login.store("migration", &host, session).await?;
+    let login = options.login.store(&secret_folder(mode, prefix.as_deref()), &host, session).await?;
     let input = StartMigrationInput {
         host,
         mode,
@@ -163,6 +163,17 @@ pub(crate) async fn run(command: MigrationCommand, session: &Session) -> Result<
             Ok(session.report(&deleted, || format!("migration {id} is removed; its images stay\n")))
         }
     }
+}
+
+/// Returns the first part of the name under which a password is stored. Each migration has its own, so that a mistyped
+/// or another team's password does not replace one that is in use.
+fn secret_folder(mode: MigrationMode, prefix: Option<&str>) -> String {
+    let kind = match mode {
+        MigrationMode::Copy => "migration",
+        MigrationMode::DryRun => "migration-dry-run",
+        MigrationMode::Compare => "migration-compare",
+    };
+    prefix.map_or_else(|| kind.to_owned(), |prefix| format!("{kind}/{}", prefix.trim_end_matches('/')))
 }
 
 /// Reads a list of repositories. An empty list is refused, because it would select all of them.

@@ -44,6 +44,24 @@ async fn only_a_complete_comparison_says_that_nothing_differs() {
 }
 
 #[tokio::test]
+async fn each_migration_stores_its_password_in_a_secret_of_its_own() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("token");
+    fs::write(&file, "token").unwrap();
+    let line = ["migrate", "old.example", "--background", "--username", "u", "--password-file", file.to_str().unwrap()];
+    for (options, name) in [
+        (&[][..], "/migration/old.example"),
+        (&["--prefix", "team/"], "/migration/team/old.example"),
+        (&["--dry-run"], "/migration-dry-run/old.example"),
+    ] {
+        let arn = json!({"ARN": "arn:aws:secretsmanager:us-east-1:000000000000:secret:ecr-pullthroughcache/x-abcdef"});
+        let node = FakeNode::start(&[(200, &arn.to_string()), (200, "{}")]).await;
+        execute_line(&node, &[&line, options].concat()).await.unwrap();
+        assert!(calls(&node)[0].1.contains(name), "{:?}", calls(&node));
+    }
+}
+
+#[tokio::test]
 async fn a_list_is_read_as_people_save_it_and_must_name_repositories() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("list.txt");

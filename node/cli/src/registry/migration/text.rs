@@ -27,13 +27,14 @@ pub(super) fn list(migrations: &[MigrationDescription], now: Timestamp) -> Strin
 
 pub(super) fn progress(migration: &MigrationDescription) -> ProgressUpdate {
     let MigrationCounts { repositories: all, finished_repositories, images, copied_bytes, .. } = migration.counts;
+    let done = format!("{} repositories, {}", repositories(&migration.counts), counted(images, "image"));
     let mut text = match (all, migration.mode) {
         (0, _) => format!("listing the repositories of {}", migration.host),
-        (_, MigrationMode::Compare) => format!("{} repositories, {images} images", repositories(&migration.counts)),
-        _ => format!("{} repositories, {images} images, {}", repositories(&migration.counts), ByteLen(copied_bytes)),
+        (_, MigrationMode::Compare) => done,
+        _ => format!("{done}, {}", ByteLen(copied_bytes)),
     };
     if let Some(reason) = &migration.reason {
-        text += &format!("; waiting: {reason}");
+        text += &format!("; {reason}");
     }
     ProgressUpdate { text, fraction: (all > 0).then_some((finished_repositories, all)), seconds_left: None }
 }
@@ -50,8 +51,8 @@ pub(super) fn notes(migration: &MigrationDescription, notes: &[MigrationNote]) -
     };
     let mut text: String = notes.iter().map(line).collect();
     let MigrationCounts { failures, differences, not_brought, .. } = migration.counts;
-    let counted = failures.saturating_add(differences).saturating_add(not_brought);
-    if let Some(more) = counted.checked_sub(notes.len() as u64).filter(|more| *more > 0) {
+    let all = failures.saturating_add(differences).saturating_add(not_brought);
+    if let Some(more) = all.checked_sub(notes.len() as u64).filter(|more| *more > 0) {
         text += &format!("… and {more} more that are not listed\n");
     }
     if text.is_empty() { text } else { text + "\n" }
@@ -60,13 +61,11 @@ pub(super) fn notes(migration: &MigrationDescription, notes: &[MigrationNote]) -
 pub(super) fn summary(migration: &MigrationDescription) -> String {
     let counts = &migration.counts;
     let unless_zero = |count: u64| (count > 0).then(|| count.to_string());
-    let copied = format!(
-        "{} images, {} blobs, {}{}",
-        counts.copied_images,
-        counts.copied_blobs,
-        ByteLen(counts.copied_bytes),
-        unless_zero(counts.copied_settings).map(|count| format!(", {count} settings")).unwrap_or_default()
-    );
+    let (images, blobs) = (counted(counts.copied_images, "image"), counted(counts.copied_blobs, "blob"));
+    let mut copied = format!("{images}, {blobs}, {}", ByteLen(counts.copied_bytes));
+    if counts.copied_settings > 0 {
+        copied += &format!(", {}", counted(counts.copied_settings, "setting"));
+    }
     let in_mode = |mode| migration.mode == mode;
     let is_compared = in_mode(MigrationMode::Compare) && migration.status == MigrationStatus::Complete;
     let every = |seconds| format!("{} after each run, until `flotilla migration remove`", duration(seconds));
@@ -97,9 +96,15 @@ pub(super) fn shortfall(migration: &MigrationDescription) -> Option<String> {
             Some(format!("the {kind} has failed: {}", migration.reason.as_deref().unwrap_or("no reason is given")))
         }
         MigrationStatus::Incomplete => {
-            Some(format!("the {kind} has ended with {failures} failures and {differences} differences"))
+            let found = [(failures, "failure"), (differences, "difference")].into_iter().filter(|it| it.0 > 0);
+            let found: Vec<String> = found.map(|(count, noun)| counted(count, noun)).collect();
+            Some(format!("the {kind} has ended with {}", found.join(" and ")))
         }
     }
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn repositories(counts: &MigrationCounts) -> String {
