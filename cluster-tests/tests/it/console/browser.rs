@@ -24,6 +24,8 @@ use crate::support::{
 /// Leaves an attribute and a text area, and then tries to run a script. It has a word that narrow pages must break.
 const MARKUP: &str =
     "\"'></textarea><img id=injected src=x onerror=alert(1)><script>alert(2)</script><a/href=javascript:alert(3)>";
+/// The host of a remote and of a migration's source.
+const OTHER_REGISTRY: &str = "quay.io";
 
 pub fn chromium() -> Option<Browser> {
     required(Browser::find(), "chromium with Playwright")
@@ -101,7 +103,7 @@ fn every_page_is_accessible_and_shows_the_markup_of_strangers_as_text() {
     let advisories = Advisories::common().with_details("CVE-2023-4911", &details);
     let hub = Upstream::start();
     let Some((builder, _publisher)) = with_scanner(cluster_with_hub(&hub, 1), &advisories) else { return };
-    let cluster = builder.start();
+    let cluster = builder.upstream(OTHER_REGISTRY, &hub).start();
     let (repository, digest) = fill_with_markup(&cluster);
     let link = cluster.node(0).run(&["console"]);
     let input = json!({"markup": MARKUP, "repository": repository, "digest": digest, "link": link.trim()});
@@ -142,6 +144,12 @@ fn fill_with_markup(cluster: &Cluster) -> (&'static str, String) {
     let everywhere = json!({"destinations": [{"region": "us-east-1", "registryId": "000000000000"}]});
     let elsewhere = Aws { region: "any-1".to_owned(), ..aws.clone() };
     elsewhere.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [everywhere]}}));
+    let remote = json!({"name": "standby", "host": OTHER_REGISTRY, "registryId": "222222222222"});
+    aws.flotilla("PutRemote", &remote);
+    aws.flotilla("StartMigration", &json!({"host": OTHER_REGISTRY, "repositories": [MARKUP]}));
+    wait_for("the migration to note the invalid name", WAIT_TIMEOUT, || {
+        aws.flotilla("DescribeMigrations", &json!({}))["migrations"][0]["endedAt"].is_number()
+    });
 
     let labels = json!({MARKUP: MARKUP, "org.opencontainers.image.url": "javascript:alert(5)"});
     let image = labelled("amd64", &labels, vec![images::debian("12.1", &[images::OLD_GLIBC, images::ZLIB])]);

@@ -13,9 +13,12 @@ use cluster_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::support::{
-    common::{WAIT_TIMEOUT, client, manifest_path, pull},
-    push,
+use crate::{
+    encryption::fixture::{MARKER, files_with, marked_image},
+    support::{
+        common::{WAIT_TIMEOUT, client, manifest_path, pull},
+        push,
+    },
 };
 
 const SOURCE: &str = "quay.io";
@@ -251,4 +254,29 @@ fn referrers_of_children_and_of_referrers_come_from_every_kind_of_registry() {
         pull(&root, &repository, "v1", &index);
         pull(&root, &repository, of_referrer.digest(), &of_referrer);
     }
+}
+
+#[test]
+fn encryption_quotas_and_blocks_apply_as_to_a_push() {
+    let (source, secret) = (Upstream::start(), marked_image(1, 20_000));
+    let [large, blocked] = [2, 3].map(|seed| Image::oci(seed, &[5000]));
+    for (repository, tag, image) in
+        [("secret/app", "v1", &secret), ("small/app", "v1", &large), ("app", "v1", &blocked)]
+    {
+        source.put(repository, tag, image);
+    }
+    let (node, aws, root) = node_for(&source);
+    let key = json!({"encryptionType": "KMS", "kmsKey": aws.create_key()});
+    let template = json!({"prefix": "secret", "appliedFor": ["CREATE_REPOSITORY"], "encryptionConfiguration": key});
+    aws.ecr("CreateRepositoryCreationTemplate", &template);
+    node.run(&["quota", "set", "--prefix", "small/", "bytes", "1KiB"]);
+    aws.ecr("CreateRepository", &json!({"repositoryName": "app"}));
+    node.run(&["image", "block", &format!("app@{}", blocked.digest()), "--reason", "recalled"]);
+
+    let ended = run(&aws, &json!({"host": SOURCE, "repositories": ["secret/app", "small/app", "app"]}));
+    assert_outcome(&aws, &ended, "INCOMPLETE", &["FAILURE app:v1", "FAILURE small/app"]);
+    assert_eq!(source.blob_gets(blocked.layers()[0].digest()), 0, "a blocked image must not be downloaded");
+    assert!(!has(&root, "small/app", "v1"));
+    pull(&root, "secret/app", "v1", &secret);
+    assert_eq!(files_with(MARKER, node.folder()), [""; 0], "these files have plaintext");
 }

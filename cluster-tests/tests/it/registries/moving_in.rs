@@ -3,7 +3,8 @@
 
 use std::{
     fs,
-    process::{Output, Stdio},
+    process::{Command, Output, Stdio},
+    thread,
 };
 
 use cluster_tests::{
@@ -19,6 +20,7 @@ use crate::support::{
     push,
 };
 
+const PUSHERS: usize = 8;
 const CHART: &str = "charts/web";
 const CHART_VERSION: &str = "1.2.0";
 
@@ -30,13 +32,21 @@ struct Images {
 
 #[test]
 fn a_registry_moves_in_while_the_leader_is_killed() {
-    move_twice(200);
+    move_twice(24);
 }
 
-fn move_twice(repositories: usize) {
-    let Some(cosign) = required(Cosign::with_new_key(), "cosign") else { return };
-    let Some(helm) = required(Helm::find(), "helm") else { return };
-    let Some(tool) = required(Registry::find(), "docker-registry") else { return };
+#[test]
+#[ignore = "takes a minute"]
+fn a_registry_of_200_repositories_moves_in_while_the_leader_is_killed() {
+    let Some(at_kills) = move_twice(200) else { return };
+    assert!(at_kills.iter().all(|count| *count < 200), "the runs must be in progress at the kills: {at_kills:?}");
+}
+
+/// Returns the number of repositories that existed at each kill.
+fn move_twice(repositories: usize) -> Option<[usize; 2]> {
+    let cosign = required(Cosign::with_new_key(), "cosign")?;
+    let helm = required(Helm::find(), "helm")?;
+    let tool = required(Registry::find(), "docker-registry")?;
     let registry = Registry::start(&tool);
     let images = publish(&registry, repositories, &cosign, &helm);
 
@@ -45,7 +55,7 @@ fn move_twice(repositories: usize) {
     let expected = migrate(&first, 0, &options, "--dry-run")["counts"].take();
     assert_eq!(expected["repositories"], repositories);
     assert_eq!(count_repositories(&first, 0), 0, "a dry run must create nothing");
-    let node = migrate_and_kill_the_leader(&mut first, &options, repositories);
+    let (node, at_first_kill) = migrate_and_kill_the_leader(&mut first, &options, repositories);
     assert_moved(&first, node, &options, &expected);
     drop(registry);
     assert_served(&first, node, "old", &images, &cosign);
@@ -60,12 +70,13 @@ fn move_twice(repositories: usize) {
         let input = json!({"repositoryName": repository, "imageIds": [{"imageTag": CHART_VERSION}]});
         cluster.aws(node).ecr("DescribeImages", &input)["imageDetails"][0]["imagePushedAt"].as_f64().unwrap()
     };
-    let second_node = migrate_and_kill_the_leader(&mut second, &options, repositories);
+    let (second_node, at_second_kill) = migrate_and_kill_the_leader(&mut second, &options, repositories);
     assert_moved(&second, second_node, &options, &expected);
     let (there, here) = (format!("old/{CHART}"), format!("new/old/{CHART}"));
     assert_eq!(pushed_at(&second, second_node, &here), pushed_at(&first, node, &there));
     drop(first);
     assert_served(&second, second_node, "new/old", &images, &cosign);
+    Some([at_first_kill, at_second_kill])
 }
 
 /// Pushes indexes, Docker images, OCI images and one chart. The first image gets a signature as a referrer, and the
@@ -78,7 +89,11 @@ fn publish(registry: &Registry, repositories: usize, cosign: &Cosign, helm: &Hel
     };
     let numbers = 0..repositories as u64 - 1;
     let all: Vec<_> = numbers.map(|number| (format!("team-{}/app-{number}", number % 7), image(number))).collect();
-    all.iter().for_each(|(name, image)| registry.push(name, "v1", image));
+    thread::scope(|scope| {
+        for share in all.chunks(all.len().div_ceil(PUSHERS)) {
+            scope.spawn(move || share.iter().for_each(|(name, image)| registry.push(name, "v1", image)));
+        }
+    });
     let by_digest = |(name, image): &(String, Image)| format!("{}/{name}@{}", registry.host(), image.digest());
     cosign.sign_as_referrer(&[by_digest(&all[0])]);
     cosign.sign_as_tag(&[by_digest(&all[1])]);
@@ -96,26 +111,32 @@ fn count_repositories(cluster: &Cluster, node: usize) -> usize {
 }
 
 /// Runs `flotilla migrate` against a follower, and kills the leader, which does the copying, when a tenth of the
-/// repositories exist. Returns that follower.
-fn migrate_and_kill_the_leader(cluster: &mut Cluster, options: &[&str], repositories: usize) -> usize {
+/// repositories exist. Returns that follower, and the number of repositories after the kill.
+fn migrate_and_kill_the_leader(cluster: &mut Cluster, options: &[&str], repositories: usize) -> (usize, usize) {
     let leader = cluster.leader(0);
     let follower = (leader + 1) % cluster.len();
-    let mut command = cluster.node(follower).command(&["migrate", "--json"]);
-    let mut running = command.args(options).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut running =
+        command(cluster, follower, options).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     wait_for("the first repositories to arrive", WAIT_TIMEOUT, || {
         running.try_wait().unwrap().is_some() || count_repositories(cluster, follower) >= repositories / 10
     });
     cluster.kill(leader);
-    println!("the leader was killed after {} repositories", count_repositories(cluster, follower));
+    let at_kill = count_repositories(cluster, follower);
     let migration = completed(&running.wait_with_output().unwrap());
     assert_eq!(migration["counts"]["finishedRepositories"], repositories, "{migration}");
-    follower
+    (follower, at_kill)
 }
 
 #[track_caller]
 fn migrate(cluster: &Cluster, node: usize, options: &[&str], mode: &str) -> Value {
+    completed(&command(cluster, node, options).args(mode.split_whitespace()).output().unwrap())
+}
+
+fn command(cluster: &Cluster, node: usize, options: &[&str]) -> Command {
     let mut command = cluster.node(node).command(&["migrate", "--json"]);
-    completed(&command.args(options).args(mode.split_whitespace()).output().unwrap())
+    // Only the founding node has a file with root's keys.
+    command.args(options).env("AWS_SHARED_CREDENTIALS_FILE", cluster.node(0).credentials());
+    command
 }
 
 #[track_caller]

@@ -7,10 +7,11 @@ fn iam(root: &Aws, operation: &str, input: &Value) -> Value {
     root.try_call("iam", &format!("AWSIdentityManagementV20100508.{operation}"), input).unwrap()
 }
 
-/// Creates the user `member`, who may use ECR and start migrations, except in the repositories that begin with `closed`.
+/// Creates the user `member`, who may use ECR and start migrations, except in the repositories `closed*`.
 fn member(root: &Aws) -> Aws {
+    let actions = ["ecr:*", "flotilla:Start*", "flotilla:Describe*", "flotilla:List*"];
     let statements = json!([
-        {"Effect": "Allow", "Action": ["ecr:*", "flotilla:Start*", "flotilla:Describe*", "flotilla:List*"], "Resource": "*"},
+        {"Effect": "Allow", "Action": actions, "Resource": "*"},
         {"Effect": "Deny", "Action": "ecr:*", "Resource": "arn:aws:ecr:*:*:repository/closed*"},
     ]);
     let policy = json!({"Version": "2012-10-17", "Statement": statements}).to_string();
