@@ -15,7 +15,7 @@ mod reference;
 mod run;
 mod site;
 
-use std::{collections::BTreeMap, env, io::Write};
+use std::{collections::BTreeMap, env, io::Write, thread};
 
 use plan::Plan;
 use run::Outcome;
@@ -27,31 +27,25 @@ const QUICK_STEPS: usize = 24;
 const LONG_STEPS: usize = 60;
 
 #[test]
-fn one_node_behaves_like_the_model() {
-    assert_passes(321);
+fn one_node_and_three_nodes_behave_like_the_model() {
+    assert_pass([321, 1]);
 }
 
 #[test]
-fn three_nodes_behave_like_the_model() {
-    assert_passes(1);
+fn two_regions_and_a_cluster_with_a_bucket_behave_like_the_model() {
+    assert_pass([383, 1_002]);
 }
 
-#[test]
-fn two_regions_behave_like_the_model() {
-    assert_passes(383);
-}
-
-#[test]
-fn a_cluster_with_a_bucket_behaves_like_the_model() {
-    assert_passes(1_002);
-}
-
-/// Runs a short seed. The seeds in CI were chosen to cover a clock jump, a promotion, a rollback and both faults
-/// of the bucket between them, so choose them again after a change to [`plan`].
-fn assert_passes(seed: u64) {
-    let Some(tools) = Tools::find() else { return };
-    let outcome = run::run(&tools, &Plan::new(seed, QUICK_STEPS));
-    assert!(outcome.failure.is_none(), "{outcome}");
+/// Runs two short seeds side by side, because each mostly waits for grace periods. The seeds in CI were chosen to cover
+/// a clock jump, a promotion, a rollback and both faults of the bucket between them, so choose them again after a
+/// change to [`plan`].
+fn assert_pass(seeds: [u64; 2]) {
+    let Some(tools) = &Tools::find() else { return };
+    let outcomes = thread::scope(|scope| {
+        let runs = seeds.map(|seed| scope.spawn(move || run::run(tools, &Plan::new(seed, QUICK_STEPS))));
+        runs.map(|run| run.join().unwrap())
+    });
+    assert!(outcomes.iter().all(|outcome| outcome.failure.is_none()), "{}\n{}", outcomes[0], outcomes[1]);
 }
 
 /// Runs the seeds in `SEEDS`, and prints how often each kind of step ran. With `SHRINK=N`, a failed seed runs up to N
