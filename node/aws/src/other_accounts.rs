@@ -143,7 +143,10 @@ mod tests {
     #[test]
     fn an_account_that_replicates_here_gets_no_warning() {
         let root = format!("arn:aws:iam::{OTHER}:root");
-        let grant = |principal: &str, action: &str, resource: Value| json!({"Principal": {"AWS": principal}, "Action": [action], "Resource": resource});
+        let grant = |principal: &str, action: &str, resource: Value| {
+            let principal = json!({"AWS": principal});
+            json!({"Principal": principal, "Action": [action], "Resource": resource})
+        };
         let both = [grant(&root, "ecr:ReplicateImage", json!("*")), grant(OTHER, "ecr:BatchDeleteImage", json!("*"))];
         assert_eq!(warning(&json!({"Statement": both}).to_string(), OWN), None);
         for statement in [

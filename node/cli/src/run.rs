@@ -18,7 +18,8 @@ use crate::{
     options::ClientOptions,
     output::{self, terminal},
     registry::{
-        cache, events, events::EventsCommand, explain, lifecycle, migration, quota, replication, repository, rule, template,
+        cache, events, events::EventsCommand, explain, lifecycle, migration, quota, replication, repository, rule,
+        template,
     },
     rewrite,
     session::{Report, Session, WARNING},

@@ -15,10 +15,7 @@ use clap_mangen::Man;
 const GROUPS: [(&str, &[&str]); 9] = [
     ("Get started", &["dev", "env", "login", "logout", "console"]),
     ("Run nodes", &["serve", "config", "cluster", "token", "node", "upgrade", "ca", "admin"]),
-    (
-        "Manage content",
-        &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "apply"],
-    ),
+    ("Manage content", &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "apply"]),
     ("Copy images in and out", &["migrate", "migration", "replication", "remote"]),
     ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider", "in-use"]),
     ("Control access", &["team", "user", "role", "key", "policy"]),

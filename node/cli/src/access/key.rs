@@ -27,7 +27,7 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyCommand {
-    /// Create an access key for a user, for a new robot (an identity that may only pull, or also push), or for another account
+    /// Create an access key for a user, another account, or a new robot (an identity that may only pull, or also push)
     #[command(after_long_help = "Examples:\n  \
         flotilla key create --user dev\n  \
         flotilla key create --for-account 111111111111\n  \
@@ -40,7 +40,8 @@ pub enum KeyCommand {
         #[arg(long, value_name = "NAME", conflicts_with_all = ["robot", "name", "prefixes", "repositories", "expires"])]
         user: Option<String>,
         /// Account whose cluster replicates into this one with the key, as far as the registry policy allows
-        #[arg(long, value_name = "ID", conflicts_with_all = ["user", "robot", "name", "prefixes", "repositories", "expires"])]
+        #[arg(long, value_name = "ID")]
+        #[arg(conflicts_with_all = ["user", "robot", "name", "prefixes", "repositories", "expires"])]
         for_account: Option<String>,
         /// Create a robot, which is an identity that may only pull
         #[arg(long, group = "robot", required_unless_present_any = ["user", "for_account", "push"], requires = "name")]

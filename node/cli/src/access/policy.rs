@@ -18,7 +18,7 @@ pub enum PolicyCommand {
     #[command(after_long_help = "Examples:\n  \
         flotilla policy simulate --principal ci --action ecr:PutImage --resource team/app\n  \
         flotilla policy simulate --principal role/devops --action ecr:CreateRepository --resource team/new\n  \
-        flotilla policy simulate --principal arn:aws:iam::111111111111:root --action ecr:ReplicateImage --resource app\n  \
+        flotilla policy simulate --principal arn:aws:iam::111111111111:root --action ecr:ReplicateImage --resource a\n  \
         flotilla policy simulate --principal anonymous --action ecr:BatchGetImage --resource hub/nginx --source-ip 10.1.2.3")]
     Simulate {
         /// Principal to simulate: an ARN, the name of a user or robot, role/NAME, root or anonymous; default: you

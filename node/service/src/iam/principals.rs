@@ -133,7 +133,8 @@ impl Principals {
             return Err(ServiceError::Invalid { member: "accountId", why });
         }
         if !self.view.load().meta.knows_remotes() {
-            let why = "keys for other accounts work from level 15 on: upgrade all nodes, and see `flotilla upgrade status`";
+            let why =
+                "keys for other accounts work from level 15 on: upgrade all nodes, and see `flotilla upgrade status`";
             return Err(ServiceError::NotNow(why.into()));
         }
         self.create_key(permit, principal).await

@@ -115,7 +115,9 @@ Resources:
     Properties:
       ReplicationConfiguration:
         Rules:
-          - Destinations: [{Region: eu-west-1, RegistryId: '222222222222'}, {Region: eu-west-2, RegistryId: 222222222222}]
+          - Destinations:
+              - {Region: eu-west-1, RegistryId: '222222222222'}
+              - {Region: eu-west-2, RegistryId: 222222222222}
             RepositoryFilters: [{Filter: 'v*', FilterType: TAG_MATCH}]
             DeleteReplication: {Enabled: true}
 ";
