@@ -17,7 +17,7 @@ mod sender;
 mod tags;
 mod worker;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_registry::document::Remote;
 use flotilla_runtime::{Host, Published};
@@ -66,16 +66,21 @@ impl Remotes {
     async fn supervise(self: Arc<Self>) {
         let (mut view, mut tasks) = (self.view.clone(), JoinSet::new());
         let mut workers: Vec<(Remote, AbortHandle)> = Vec::new();
+        let mut exported: BTreeSet<String> = BTreeSet::new();
         loop {
-            let is_needed = |view: &View| !workers.is_empty() || view.documents.all::<Remote>().next().is_some();
+            let is_needed = |view: &View| !exported.is_empty() || view.documents.all::<Remote>().next().is_some();
             let Some(documents) = view.wait_until(is_needed).await.map(|view| view.documents.clone()) else { return };
+            // Every node exports the counters, so that they exist before it becomes the leader.
+            let names: BTreeSet<String> = documents.all::<Remote>().map(|(_, remote)| remote.name.clone()).collect();
+            exported.difference(&names).for_each(|name| self.metrics.forget(name));
+            names.difference(&exported).for_each(|name| self.metrics.begin(name));
+            exported = names;
             let leads = self.group.is_leader() && !self.outbound.is_isolated();
             let wanted: Vec<&Remote> = documents.all::<Remote>().map(|(_, remote)| remote).filter(|_| leads).collect();
             workers.retain(|(remote, task)| {
                 let stays = wanted.contains(&remote) && !task.is_finished();
                 if !stays {
                     task.abort();
-                    self.metrics.forget(&remote.name);
                 }
                 stays
             });

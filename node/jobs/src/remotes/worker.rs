@@ -77,7 +77,6 @@ impl Retries {
 
 impl Worker {
     pub(super) fn new(sender: Sender) -> Self {
-        sender.job.metrics.begin(&sender.remote.name);
         Self {
             queue: sender.remote.destination.queue_name(),
             sender: Arc::new(sender),

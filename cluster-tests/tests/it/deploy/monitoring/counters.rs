@@ -32,17 +32,22 @@ fn name_of(series: &str) -> &str {
     series.split('{').next().unwrap()
 }
 
-/// Starts two nodes that have a cache rule and two repositories, and have served no pull.
+/// Starts two nodes that have a cache rule, a remote and two repositories, and have served no pull.
 fn unused_cluster(hub: &Upstream) -> Cluster {
     let cluster = cluster_with_hub(hub, 2).config("[pull]\nrepository_metrics = true").start();
     change_and_wait(&cluster, 0, |aws| {
         create_rule(aws, "docker-hub", DOCKER_HUB);
+        aws.flotilla("PutRemote", &json!({"name": "standby", "host": DOCKER_HUB, "registryId": "222222222222"}));
         for name in [APP, OWN] {
             aws.ecr("CreateRepository", &json!({"repositoryName": name}));
         }
     });
     wait_for("each node to measure the path to the other", WAIT_TIMEOUT, || {
         (0..2).all(|node| cluster.node(node).metrics().sum("flotilla_peer_rtt_seconds", &[]).is_some())
+    });
+    wait_for("each node to notice the remote", WAIT_TIMEOUT, || {
+        let last = ["remote=\"standby\"", "result=\"unwanted\""];
+        (0..2).all(|node| cluster.node(node).metrics().sum("flotilla_remote_images_total", &last).is_some())
     });
     cluster
 }
