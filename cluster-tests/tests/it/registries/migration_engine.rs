@@ -274,7 +274,7 @@ fn encryption_quotas_and_blocks_apply_as_to_a_push() {
     node.run(&["image", "block", &format!("app@{}", blocked.digest()), "--reason", "recalled"]);
 
     let ended = run(&aws, &json!({"host": SOURCE, "repositories": ["secret/app", "small/app", "app"]}));
-    assert_outcome(&aws, &ended, "INCOMPLETE", &["FAILURE app:v1", "FAILURE small/app"]);
+    assert_outcome(&aws, &ended, "INCOMPLETE", &["FAILURE small/app the quota", "NOT_BROUGHT app:v1"]);
     assert_eq!(source.blob_gets(blocked.layers()[0].digest()), 0, "a blocked image must not be downloaded");
     assert!(!has(&root, "small/app", "v1"));
     pull(&root, "secret/app", "v1", &secret);
