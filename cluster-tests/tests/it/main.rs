@@ -17,6 +17,7 @@ mod pull;
 mod regions;
 mod registries;
 mod scanning;
+mod signing;
 mod support;
 mod upstream_faults;
 mod upstreams;

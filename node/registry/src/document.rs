@@ -19,6 +19,7 @@ mod remote;
 mod replication_filters;
 mod requester;
 mod secret_policy;
+mod signing_profile;
 mod stack;
 mod vex;
 mod warming;
@@ -32,7 +33,7 @@ pub use self::{
     backups::{BackupHistory, BackupSchedule, BackupTurn, FailedBackup, GoodBackup},
     bucket::BucketUse,
     content::{Block, CacheRuleContent, OnUpstreamMissing, Quotas},
-    gate::{Acceptance, FindingsCondition, Gate, GateCondition, ScanGate},
+    gate::{Acceptance, FindingsCondition, Gate, GateCondition, ScanGate, SignatureCondition, TrustedSigner},
     http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority, NextHttpAuthority},
     identity::{IdentityPolicies, ManagedPolicy, PolicyVersion, Role, User},
     lifecycle_preview::LifecyclePreview,
@@ -47,6 +48,7 @@ pub use self::{
     replication_filters::{ReplicationFilter, TagFilter},
     requester::Requester,
     secret_policy::SecretPolicy,
+    signing_profile::{ProfileStatus, Revocation, SIGNING_KEY_PURPOSE, SigningProfile},
     stack::{Stack, StackResource},
     vex::{Vex, VexImage, VexStatement},
     warming::{FailedImage, Warming, WarmingEnd, WarmingImage},
@@ -98,6 +100,7 @@ pub enum Document {
     Remote(Remote),
     ReplicationAuthor(ReplicationAuthor),
     Migration(Migration),
+    SigningProfile(SigningProfile),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -138,6 +141,7 @@ pub enum Family {
     Remote,
     ReplicationAuthor,
     Migration,
+    SigningProfile,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -224,6 +228,7 @@ filed! {
     Remote => |remote| &remote.name,
     ReplicationAuthor => |_| "",
     Migration => |migration| &migration.id,
+    SigningProfile => |profile| &profile.name,
 }
 
 impl Document {
@@ -266,6 +271,7 @@ impl Document {
             Self::Remote(held) => id(held),
             Self::ReplicationAuthor(held) => id(held),
             Self::Migration(held) => id(held),
+            Self::SigningProfile(held) => id(held),
         }
     }
 
@@ -278,6 +284,9 @@ impl Document {
             }
             Self::Connection(connection) => Some((CONNECTION_PURPOSE, &mut connection.header_value)),
             Self::KmsKey(KmsKey { private_keys: PrivateKeys::Local(keys), .. }) => Some((KEY_PURPOSE, keys)),
+            Self::SigningProfile(SigningProfile { status: ProfileStatus::Active(key), .. }) => {
+                Some((SIGNING_KEY_PURPOSE, key))
+            }
             _ => None,
         }
     }
@@ -297,7 +306,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -332,6 +341,7 @@ impl Family {
         Self::Remote,
         Self::ReplicationAuthor,
         Self::Migration,
+        Self::SigningProfile,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -370,6 +380,7 @@ impl Family {
             Self::Remote => "remote",
             Self::ReplicationAuthor => "author of the replication configuration",
             Self::Migration => "migration",
+            Self::SigningProfile => "signing profile",
         }
     }
 
@@ -410,6 +421,7 @@ impl Family {
             | Self::Gate
             | Self::ByteLimit
             | Self::KmsKey
+            | Self::SigningProfile
             | Self::KeyAlias => 1000,
             // Each cache rule can have one document of each of these kinds, so the limit is high.
             Self::CacheRuleContent | Self::CacheRulePrefetch => 10_000,

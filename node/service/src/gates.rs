@@ -216,6 +216,7 @@ impl Gates {
             for condition in &gate.conditions {
                 let objection = match condition {
                     GateCondition::Findings(condition) => self.findings.objection(subject, condition).await?,
+                    GateCondition::Signature(_) => None,
                 };
                 let Some(mut objection) = objection else { continue };
                 let (verb, strongest) = match gate.is_report_only {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 15;
+pub const MAX_LEVEL: u16 = 16;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -122,6 +122,11 @@ impl Meta {
     /// Whether the state keeps migrations, remotes with their queues, and the origin of received images.
     pub fn knows_remotes(&self) -> bool {
         self.level >= 15
+    }
+
+    /// Whether the state keeps signing profiles, the images that they sign, and gates that demand signatures.
+    pub fn signs_images(&self) -> bool {
+        self.level >= 16
     }
 }
 

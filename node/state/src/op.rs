@@ -56,6 +56,7 @@ impl Op {
                 Family::BucketUse | Family::BackupHistory | Family::NextHttpAuthority => 13,
                 Family::ByteLimit => 14,
                 Family::Remote | Family::ReplicationAuthor | Family::Migration => 15,
+                Family::SigningProfile => 16,
                 _ => 5,
             };
             let is_user_data = !matches!(

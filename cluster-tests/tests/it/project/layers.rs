@@ -14,6 +14,7 @@ const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-tls", 1, false),
     ("flotilla-registry", 2, true),
     ("flotilla-console", 3, true),
+    ("flotilla-signature", 3, true),
     ("flotilla-state", 3, true),
     ("flotilla-storage", 4, false),
     ("flotilla-peer", 4, false),

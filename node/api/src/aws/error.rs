@@ -395,6 +395,7 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::SecretPolicy
         | Family::Warming
         | Family::Migration
+        | Family::SigningProfile
         | Family::Recovery
         | Family::ScanGate
         | Family::Gate

@@ -7,7 +7,10 @@ use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
 use super::Documents;
-use crate::scan::{Finding, Severity};
+use crate::{
+    Glob,
+    scan::{Finding, Severity},
+};
 
 /// The conditions that the images of some repositories must meet in order to be pulled. An image must pass every gate
 /// that covers it, so the owner of a repository cannot weaken the gate of its prefix.
@@ -24,6 +27,35 @@ pub struct Gate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GateCondition {
     Findings(FindingsCondition),
+    Signature(SignatureCondition),
+}
+
+/// Requires that an image, or an index that lists it, has a valid signature by one of the signers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignatureCondition {
+    pub signers: Vec<TrustedSigner>,
+    /// Sigstore's `trusted_root.json`, against which keyless signatures are verified.
+    pub trusted_root: Option<String>,
+    /// Whether this condition only reports, while the gate's other conditions refuse.
+    pub is_report_only: bool,
+}
+
+/// Add new variants only at the end, because these values are stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TrustedSigner {
+    /// The name of a signing profile.
+    Profile(String),
+    /// A public key, as a `SubjectPublicKeyInfo` in DER.
+    Key(Vec<u8>),
+    /// The holders of code signing certificates from an authority.
+    Authority {
+        /// The authority's certificates in DER.
+        certificates: Vec<Vec<u8>>,
+        /// The pattern for the holder's subject. Without one, every holder is trusted.
+        subject: Option<Glob>,
+    },
+    /// An identity for which Sigstore has issued a short-lived certificate.
+    Keyless { issuer: String, subject: Glob },
 }
 
 /// Requires that an image has no finding at or above a severity.
@@ -64,7 +96,24 @@ impl Gate {
     }
 
     pub fn findings(&self) -> Option<&FindingsCondition> {
-        self.conditions.iter().map(|GateCondition::Findings(condition)| condition).next()
+        self.conditions.iter().find_map(|condition| match condition {
+            GateCondition::Findings(condition) => Some(condition),
+            GateCondition::Signature(_) => None,
+        })
+    }
+
+    pub fn findings_mut(&mut self) -> Option<&mut FindingsCondition> {
+        self.conditions.iter_mut().find_map(|condition| match condition {
+            GateCondition::Findings(condition) => Some(condition),
+            GateCondition::Signature(_) => None,
+        })
+    }
+
+    pub fn signature(&self) -> Option<&SignatureCondition> {
+        self.conditions.iter().find_map(|condition| match condition {
+            GateCondition::Signature(condition) => Some(condition),
+            GateCondition::Findings(_) => None,
+        })
     }
 
     /// Returns the gate in the form of the levels below 12, unless that would lose a setting.

@@ -7,7 +7,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Refusal,
     cache_rule::CacheRule,
-    document::{DocumentId, Gate, GateCondition, MAX_BYTES, ScanGate, Vex},
+    document::{DocumentId, Gate, MAX_BYTES, ScanGate, Vex},
 };
 use serde::Serialize;
 
@@ -46,7 +46,7 @@ impl Gates {
         let view = self.view.load();
         let (names, now) = (view.rules.spellings(repository), self.clock.now());
         let mut gates: Vec<Gate> = view.documents.gates_of(&names).into_iter().map(Cow::into_owned).collect();
-        for GateCondition::Findings(condition) in gates.iter_mut().flat_map(|gate| &mut gate.conditions) {
+        for condition in gates.iter_mut().filter_map(Gate::findings_mut) {
             *condition = condition.in_effect(&names, now);
         }
         gates

@@ -136,10 +136,11 @@ async fn list_gates(call: Call<'_>, input: ListScanGatesInput) -> Result<ListSca
 /// Returns a gate as the caller may see it, and its acceptances in the repositories that a policy denies the caller.
 fn split_hidden(call: Call<'_>, mut gate: Gate) -> Result<(ScanGate, Vec<Acceptance>), Failure> {
     let (visibility, mut hidden) = (call.services().access.visibility(call.permit)?, Vec::new());
+    let scope = gate.scope.clone();
     let is_hidden = |acceptance: &mut Acceptance| {
-        acceptance.repository.as_ref().is_some_and(|name| name.as_str() != gate.scope && !visibility.shows(name))
+        acceptance.repository.as_ref().is_some_and(|name| name.as_str() != scope && !visibility.shows(name))
     };
-    for GateCondition::Findings(condition) in &mut gate.conditions {
+    if let Some(condition) = gate.findings_mut() {
         hidden.extend(condition.accepted.extract_if(.., is_hidden));
     }
     Ok((gate_shape(&gate), hidden))

@@ -1,0 +1,1 @@
+//! Signing profiles, signing on push, and gates that demand a signature.
