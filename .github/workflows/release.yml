@@ -1,4 +1,4 @@
-# Pushing a tag such as v0.2.0 publishes the files of deploy/release, and the container images, for amd64 and arm64.
+# Pushing a tag such as v0.3.0 publishes the files of deploy/release, and the container images, for amd64 and arm64.
 name: release
 
 on:

@@ -9,9 +9,11 @@ use super::{DEADLINE, SERVICE, Site, procedure};
 /// The commit of release 0.2.0, the first with a chart.
 const RELEASED: &str = "5c32839e";
 
+/// Installs the released templates under the present version, which names the only image and labels the pods.
 fn upgrade_from_the_released_chart(site: &Site) {
     site.sh(&format!(
         r#"git -c safe.directory='*' -C "$CHART/../../.." archive {RELEASED} deploy | tar -x
+        cp "$CHART/Chart.yaml" deploy/helm/flotilla/
         helm install flotilla deploy/helm/flotilla --values values.json --set minReadySeconds=0 \
             --set 'templates.team.AppliedFor={{CREATE_ON_PUSH}}'"#
     ));
