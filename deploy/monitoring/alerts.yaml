@@ -301,6 +301,23 @@ groups:
           summary: "The vulnerability database is more than three days old."
           runbook_url: docs/troubleshooting.md#flotillascandatabaseold
 
+      - alert: FlotillaSigningFailed
+        expr: max without (instance, pod, result) (increase(flotilla_signings_total{result="failed"}[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A pushed image could not be signed in the last hour."
+          runbook_url: docs/troubleshooting.md#flotillasigningfailed
+
+      - alert: FlotillaSigningStuck
+        expr: min without (instance, pod) (flotilla_signing_waiting_images) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Pushed images have been waiting for their signatures for 15 minutes."
+          runbook_url: docs/troubleshooting.md#flotillasigningstuck
+
       - alert: FlotillaImageReportsOutdated
         expr: min without (instance, pod) (flotilla_image_reporters_outdated) > 0
         for: 15m

@@ -21,6 +21,8 @@ mod owner;
 mod quota;
 mod repository;
 mod second_copy;
+mod signatures;
+mod signing_request;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +39,7 @@ use flotilla_state::{Op, Outcome, View};
 pub use self::{
     error::PushError,
     manifest::{NewManifest, Pushed},
+    signatures::ManagedSigning,
 };
 use self::{
     owner::{Upload, UploadOwner, UploadStep},

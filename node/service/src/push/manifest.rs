@@ -16,7 +16,7 @@ use crate::{Permit, RequestedContent, ServiceError, warming::warm::wait_until_st
 /// Maximum attempts to store a manifest.
 ///
 /// A large manifest is sent to the replicated state in parts, and a final command joins them. The parts can expire
-/// before that command arrives, and must then be sent again.
+/// before that command arrives, and must then be sent again. A change of the signing rules also costs an attempt.
 const MAX_ATTEMPTS: usize = 3;
 
 /// The permissions to fetch a blob from an upstream.
@@ -151,18 +151,31 @@ impl Push {
         let fits = bytes.len() as u64 <= PART_LIMIT.0;
         let mut staged = fits || self.view.load().tables().manifest(&push.digest)?.is_some();
         push.bytes = fits.then(|| bytes.clone());
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 1..=MAX_ATTEMPTS {
             if !staged {
                 self.stage(&push.digest, bytes).await?;
             }
-            let op = match arrival {
-                Some(arrival) => Op::ReceiveImage { push: Box::new(push.clone()), arrival: Box::new(arrival.clone()) },
-                None => Op::PushImage(Box::new(push.clone())),
+            let op = match (arrival, Box::new(push.clone())) {
+                (Some(arrival), push) => Op::ReceiveImage { push, arrival: Box::new(arrival.clone()) },
+                (None, push) => match self.signing_request(permit.caller(), &push, bytes)? {
+                    Some(request) => Op::PushImageToSign { push, request },
+                    None => Op::PushImage(push),
+                },
             };
+            let is_to_sign = matches!(op, Op::PushImageToSign { .. });
             match self.proposer.propose(permit, op).await {
-                Ok(Outcome::Pushed { known, tag_version }) => return Ok((known, tag_version > 0)),
+                Ok(Outcome::Pushed { known, tag_version }) => {
+                    if is_to_sign {
+                        self.log_signing_failures(push);
+                    }
+                    return Ok((known, tag_version > 0));
+                }
                 Ok(_) => return Err(ServiceError::Unexpected("PushImage")),
                 Err(ServiceError::Refused(Refusal::PartsMissing(_))) => staged = false,
+                // This node may have lacked a signing rule or a profile.
+                Err(ServiceError::Refused(Refusal::Moved)) if attempt < MAX_ATTEMPTS => {
+                    self.proposer.barrier().await?;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -280,7 +293,7 @@ impl Push {
     }
 }
 
-fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
+pub(super) fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
     let hash = match algorithm {
         Algorithm::Sha256 => digest::digest(&digest::SHA256, bytes),
         Algorithm::Sha512 => digest::digest(&digest::SHA512, bytes),

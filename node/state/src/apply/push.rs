@@ -159,6 +159,7 @@ impl Applier<'_, '_> {
                 let manifest = self.stored_manifest(&image)?;
                 self.replicate(name, digest, &manifest)?;
                 self.send_restored(name, digest)?;
+                self.unarchive_signatures(name, digest)?;
             }
             self.emit(EventKind::StorageClass {
                 repository: name.clone(),
@@ -196,7 +197,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    fn check_content(&self, name: &Name, manifest: &Manifest) -> Result<(), OpError> {
+    pub(super) fn check_content(&self, name: &Name, manifest: &Manifest) -> Result<(), OpError> {
         let mut digests = Vec::new();
         for blob in distinct(&manifest.blobs) {
             if self.tables().link(name, &blob)?.is_none() {

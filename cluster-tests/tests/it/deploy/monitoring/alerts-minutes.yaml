@@ -359,6 +359,29 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaScanDatabaseOld"}', value: 1}
 
+  - name: signing fails once in one cluster, and is stuck in another
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_signings_total{instance="a", namespace="failed", result="failed"}', values: '3 4x70'}
+      - {series: 'flotilla_signings_total{instance="b", namespace="failed", result="failed"}', values: '3 4x70'}
+      - {series: 'flotilla_signings_total{instance="c", namespace="fine", result="signed"}', values: '0+1x70'}
+      - {series: 'flotilla_signing_waiting_images{instance="c", namespace="fine"}', values: '5x10 0 5x10 0x50'}
+      - {series: 'flotilla_signing_waiting_images{instance="d", namespace="stuck"}', values: '1x70'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSigningFailed"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSigningFailed"}', value: 1}
+          - {labels: '{alertname="FlotillaSigningStuck"}', value: 1}
+      - expr: *firing
+        eval_time: 62m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSigningStuck"}', value: 1}
+
   - name: an event is given up or missed
     interval: 1m
     input_series:

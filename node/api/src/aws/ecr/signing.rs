@@ -1,11 +1,11 @@
-//! Image signing operations. Flotilla stores the signing rules, but does not sign images. If a rule asks for an image
-//! to be signed, that image's signing status is reported as failed.
+//! The operations of managed signing: its rules, and the status of an image.
 
 use flotilla_aws::ecr::*;
 use flotilla_registry::{
     Glob,
     document::{self, Signing},
 };
+use flotilla_state::{SigningRecord, SigningState};
 
 use crate::aws::{Call, Failure, calls};
 
@@ -53,17 +53,44 @@ fn configuration_shape(signing: &Signing, registry_id: String) -> SigningConfigu
 
 async fn status(call: Call<'_>, input: ImageInput) -> Result<DescribeImageSigningStatusOutput, Failure> {
     let image = call.image(input).await?;
-    let signing: Signing = call.services().configuration.get(call.permit);
-    let status = |profile: &str| ImageSigningStatus {
-        signing_profile_arn: profile.to_owned(),
-        status: "FAILED".to_owned(),
-        failure_code: Some("SIGNING_NOT_AVAILABLE".to_owned()),
-        failure_reason: Some("This registry does not sign images: push signatures alongside the image".to_owned()),
+    let signing_statuses = match call.services().signing.statuses(call.permit, &image.repository, &image.digest)? {
+        Some(records) => records.iter().map(status_shape).collect(),
+        None => {
+            let signing: Signing = call.services().configuration.get(call.permit);
+            signing.profiles_of(&image.repository).into_iter().map(too_early).collect()
+        }
     };
     Ok(DescribeImageSigningStatusOutput {
-        signing_statuses: signing.profiles_of(&image.repository).into_iter().map(status).collect(),
+        signing_statuses,
         repository_name: image.repository.to_string(),
         image_id: image.id,
         registry_id: image.registry_id,
     })
+}
+
+fn status_shape(record: &SigningRecord) -> ImageSigningStatus {
+    let status = match record.state {
+        SigningState::Waiting => "IN_PROGRESS",
+        SigningState::Complete => "COMPLETE",
+        SigningState::Failed(_) => "FAILED",
+    };
+    let (code, failure_reason) = record.failure().unzip();
+    ImageSigningStatus {
+        signing_profile_arn: record.profile_arn.clone(),
+        status: status.to_owned(),
+        failure_code: code.map(str::to_owned),
+        failure_reason,
+    }
+}
+
+/// Returns the status for a matching rule while the cluster's level is too low.
+fn too_early(profile_arn: &str) -> ImageSigningStatus {
+    let reason = "Images are signed from level 16 on. Upgrade all nodes, see `flotilla upgrade status`, and push the \
+                  image again";
+    ImageSigningStatus {
+        signing_profile_arn: profile_arn.to_owned(),
+        status: "FAILED".to_owned(),
+        failure_code: Some("SIGNING_NOT_AVAILABLE".to_owned()),
+        failure_reason: Some(reason.to_owned()),
+    }
 }

@@ -1,0 +1,125 @@
+//! Signing on push: permissions, lasting failures, and kills.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use cluster_tests::{Client, Image, aws::Aws, cluster::Builder, wait_for, wait_for_some};
+use serde_json::{Value, json};
+
+use crate::support::{
+    common::{WAIT_TIMEOUT, manifest_path},
+    push,
+};
+
+const APP: &str = "team/app";
+const FORMATS: [&str; 2] = ["application/vnd.cncf.notary.signature", "application/vnd.dev.sigstore.bundle.v0.3+json"];
+
+/// Returns the image's statuses once none is in progress.
+fn settled(aws: &Aws, digest: &str) -> Vec<Value> {
+    let input = json!({"repositoryName": APP, "imageId": {"imageDigest": digest}});
+    wait_for_some("the signing to end", WAIT_TIMEOUT, || {
+        let statuses = aws.try_ecr("DescribeImageSigningStatus", &input).ok()?["signingStatuses"].as_array()?.clone();
+        statuses.iter().all(|status| status["status"] != "IN_PROGRESS").then_some(statuses)
+    })
+}
+
+/// Returns the image's referrers, sorted by their types.
+fn referrers(node: &Client, digest: &str) -> Vec<Value> {
+    let mut listed = node.get(&format!("/v2/{APP}/referrers/{digest}")).json()["manifests"].as_array().unwrap().clone();
+    listed.sort_by_key(|referrer| referrer["artifactType"].to_string());
+    listed
+}
+
+/// Checks that the image has one signature of each format, and that the node serves their blobs.
+#[track_caller]
+fn assert_signed_once(aws: &Aws, node: &Client, digest: &str) {
+    let statuses = settled(aws, digest);
+    assert!(matches!(&statuses[..], [only] if only["status"] == "COMPLETE"), "{statuses:?}");
+    let signatures = referrers(node, digest);
+    assert_eq!(Vec::from_iter(signatures.iter().map(|it| it["artifactType"].as_str().unwrap())), FORMATS);
+    for signature in signatures {
+        let manifest = node.get(&manifest_path(APP, signature["digest"].as_str().unwrap())).json();
+        for blob in [&manifest["config"], &manifest["layers"][0]] {
+            let path = format!("/v2/{APP}/blobs/{}", blob["digest"].as_str().unwrap());
+            wait_for("a signature's blob", WAIT_TIMEOUT, || node.get(&path).status == 200);
+        }
+    }
+}
+
+#[test]
+fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_killed() {
+    let mut cluster = push::cluster();
+    cluster.aws(0).sign_pushes(&cluster.aws(0).create_signing_profile("release"), &["team/*"]);
+    let leader = cluster.leader(0);
+    let (survivor, nodes) = ((leader + 1) % 3, push::nodes(&cluster));
+    let (images, pushed) = (Vec::from_iter((0..36).map(|seed| Image::oci(seed, &[100]))), AtomicUsize::new(0));
+    std::thread::scope(|scope| {
+        for (share, node) in images.chunks(6).zip(nodes.iter().cycle()) {
+            let pushed = &pushed;
+            scope.spawn(move || {
+                for image in share {
+                    wait_for("a push", WAIT_TIMEOUT, || push::try_image(node, APP, image.digest(), image));
+                    pushed.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        wait_for("the first pushes", WAIT_TIMEOUT, || pushed.load(Ordering::Relaxed) >= 8);
+        cluster.kill(leader);
+        cluster.restart(leader);
+    });
+    let (aws, node) = (cluster.aws(survivor), &nodes[survivor]);
+    images.iter().for_each(|image| assert_signed_once(&aws, node, image.digest()));
+    let metrics = cluster.node(survivor).metrics();
+    assert_eq!(metrics.sum("flotilla_signings_total", &[r#"result="signed""#]), Some(36.0));
+    assert_eq!(metrics.sum("flotilla_signing_waiting_images", &[]), Some(0.0));
+}
+
+#[test]
+fn a_failure_says_what_to_do_and_the_next_push_is_signed() {
+    let cluster = Builder::new(crate::FLOTILLA, 1).start();
+    let (aws, root) = (cluster.aws(0), push::root(&cluster, 0));
+    aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
+    let image = Image::oci(1, &[100]);
+    let fails = |node: &Client, code: &str| {
+        push::image(node, APP, "v1", &image);
+        let status = settled(&aws, image.digest()).remove(0);
+        assert_eq!((status["status"].as_str(), status["failureCode"].as_str()), (Some("FAILED"), Some(code)));
+        status["failureReason"].as_str().unwrap().to_owned()
+    };
+    push::image(&root, APP, "v1", &image);
+    let account = aws.ecr("DescribeRegistry", &json!({}))["registryId"].as_str().unwrap().to_owned();
+    let arn = format!("arn:aws:signer:{}:{account}:/signing-profiles/release", aws.region);
+    aws.sign_pushes(&arn, &["team/*"]);
+    assert_eq!(settled(&aws, image.digest()), [] as [Value; 0], "the image is older than the rule");
+    fails(&root, "PROFILE_NOT_FOUND");
+
+    aws.create_signing_profile("release");
+    let key =
+        aws.flotilla("CreateRobot", &json!({"robotName": "ci", "pushRepositories": ["team/*"]}))["accessKey"].take();
+    let text = |member: &str| key[member].as_str().unwrap().to_owned();
+    let robot = Aws { access_key_id: text("accessKeyId"), secret: text("secretAccessKey"), ..aws.clone() };
+    let robot = push::signed_in(cluster.client(0), &robot);
+    let reason = fails(&robot, "ACCESS_DENIED");
+    assert!(reason.contains(&format!("signer:SignPayload on {arn}")), "{reason}");
+
+    let quota = |value: u64| aws.flotilla("PutQuota", &json!({"name": "images-per-repository", "value": value}));
+    quota(2);
+    fails(&root, "LIMIT_EXCEEDED");
+    assert_eq!(referrers(&root, image.digest()), [] as [Value; 0]);
+    quota(100);
+    push::image(&root, APP, "v1", &image);
+    assert_signed_once(&aws, &root, image.digest());
+
+    // A copy of a signature and an index of referrers are metadata, but an index of images is not.
+    let signatures = referrers(&root, image.digest());
+    let put = |tag: &str, media_type: &str, body: &[u8]| {
+        let answer = root.request("PUT", &manifest_path(APP, tag), &[("Content-Type", media_type)], body);
+        assert_eq!(answer.status, 201, "{}", answer.text());
+        settled(&aws, answer.header("docker-content-digest").unwrap()).len()
+    };
+    let signature = root.get(&manifest_path(APP, signatures[0]["digest"].as_str().unwrap())).text();
+    assert_eq!(put("copy", image.media_type, signature.as_bytes()), 0);
+    let (tag, of_images) = (image.digest().replace(':', "-"), Image::index(vec![image.clone()]));
+    let of_referrers = json!({"schemaVersion": 2, "mediaType": of_images.media_type, "manifests": signatures});
+    assert_eq!(put(&tag, of_images.media_type, of_referrers.to_string().as_bytes()), 0);
+    assert_eq!(put(&tag, of_images.media_type, &of_images.manifest.bytes()), 1);
+}
