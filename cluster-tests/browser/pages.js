@@ -14,6 +14,8 @@ const SHOWS_MARKUP = {
   [`/console/image/findings?${image}`]: 1,
   "/console/repositories/blocks": 1,
   "/console/registry/templates": 1,
+  "/console/registry/gates": 1,
+  "/console/registry/signing/profiles/show?name=revoked": 1,
 };
 
 /** Returns the serious and critical findings of axe-core, and whether the page scrolls sideways. */
@@ -124,6 +126,7 @@ await run({
       ...Object.keys(SHOWS_MARKUP),
       `/console/image?name=${repository}&tag=latest`,
       `/console/explain?image=${repository}@${digest}`,
+      "/console/registry/signing/profiles/show?name=release",
       "/console/findings",
       "/console/findings?id=CVE-2023-4911",
       "/console/registry/cache-rules/create",

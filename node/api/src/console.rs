@@ -164,6 +164,7 @@ impl Backend for Node<'_> {
             Scope::Cluster => Some(Resource::Cluster),
             Scope::Registry => Some(Resource::Registry),
             Scope::Secret(name) => Some(Resource::Secret(name.to_owned())),
+            Scope::SigningProfile(name) => Some(Resource::SigningProfile(name.to_owned())),
             Scope::Repository(name) => name.parse().ok().map(Resource::Repository),
         };
         let (Some(user), Some(action), Some(resource)) =

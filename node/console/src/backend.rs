@@ -80,6 +80,7 @@ pub enum Scope<'a> {
     Repository(&'a str),
     /// An upstream's credential, by its full name.
     Secret(&'a str),
+    SigningProfile(&'a str),
 }
 
 /// An error of the AWS API.

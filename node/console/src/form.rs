@@ -37,6 +37,8 @@ pub(crate) struct Form<'a> {
     button: (&'static str, Tone),
     /// The text of a second button, which submits the form with the intent `preview`.
     preview_button: &'static str,
+    /// The text of the link that leaves the form.
+    leave_button: &'static str,
     /// A text above the fields.
     lead: Html,
     /// An error that concerns no single field.
@@ -111,7 +113,21 @@ impl<'a> Form<'a> {
             }
         }
         let (lead, error, status) = Default::default();
-        Self { cx, fields, button: (button, Tone::Accent), preview_button: "", lead, error, status, changes }
+        let (button, leave_button) = ((button, Tone::Accent), "Cancel");
+        let mut form = Self { cx, fields, button, preview_button: "", leave_button, lead, error, status, changes };
+        form.drop_private_keys();
+        form
+    }
+
+    /// Empties and refuses the fields into which the user pasted a private key, so that no page repeats it.
+    fn drop_private_keys(&mut self) {
+        let is_new_key = |field: &Field| field::has_private_key(&field.value) && field.value != field.initial;
+        let is_repeated = |field: &Field| !matches!(field.control, Control::Password);
+        while let Some(field) = self.fields.iter_mut().find(|field| is_new_key(field) && is_repeated(field)) {
+            field.value.clear();
+            let name = field.name;
+            self.refuse(name, "This was a private key, and it was not stored. Enter only the public part.");
+        }
     }
 
     /// Creates a form that asks the user to confirm something destructive.
@@ -125,6 +141,11 @@ impl<'a> Form<'a> {
 
     pub(crate) fn with_preview(self, preview_button: &'static str) -> Self {
         Self { preview_button, ..self }
+    }
+
+    /// Renames the link that leaves the form, where "Cancel" would be ambiguous.
+    pub(crate) fn left_by(self, leave_button: &'static str) -> Self {
+        Self { leave_button, ..self }
     }
 
     /// Returns a field's value, which is empty if the form has no such field.
@@ -149,6 +170,10 @@ impl<'a> Form<'a> {
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let items = self.get(name).split(|c: char| c == ',' || c.is_whitespace());
         items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    pub(crate) fn has_error(&self, name: &str) -> bool {
+        self.fields.iter().any(|field| field.name == name && !field.error.is_empty())
     }
 
     pub(crate) fn has_changed(&self, names: &[&str]) -> bool {

@@ -235,6 +235,7 @@ fn menu(cx: &Context<'_>) -> Vec<(&'static str, Vec<(&'static str, Link)>)> {
         item("copy", "Replication", "/registry/replication", cx.allows::<ecr::DescribeRegistry>(registry)),
         item("download", "Migrations", "/registry/migrations", cx.allows::<flotilla::DescribeMigrations>(registry)),
         item("scan", "Scanning", "/registry/scanning", cx.allows::<ecr::GetRegistryScanningConfiguration>(registry)),
+        item("seal", "Managed signing", "/registry/signing", crate::pages::signing::is_visible(cx)),
         item("gate", "Gates", "/registry/gates", cx.allows::<flotilla::ListScanGates>(registry)),
     ];
     let access = vec![

@@ -13,6 +13,7 @@ pub(crate) mod findings;
 pub(crate) mod gates;
 pub(crate) mod identities;
 pub(crate) mod image;
+mod image_signatures;
 mod image_uses;
 pub(crate) mod images;
 pub(crate) mod keys;
@@ -30,9 +31,11 @@ pub(crate) mod repository_scanning;
 pub(crate) mod robots;
 pub(crate) mod scanning;
 pub(crate) mod secrets;
+pub(crate) mod signing;
 pub(crate) mod team_form;
 pub(crate) mod teams;
 pub(crate) mod templates;
+mod unnamed_rules;
 pub(crate) mod usage;
 
 /// The names that nearly every page uses.

@@ -24,7 +24,7 @@ fn cluster_with_app() -> (Cluster, Aws) {
 }
 
 #[track_caller]
-fn assert_says(page: &str, text: &str) {
+pub(super) fn assert_says(page: &str, text: &str) {
     assert!(words(page).contains(text), "{text:?} is not in: {}", words(page));
 }
 
@@ -85,7 +85,7 @@ fn lifecycle_forms_change_one_rule_and_keep_the_others() {
 }
 
 /// Runs a form's `flotilla` command as root.
-fn run_shown(cluster: &Cluster, command: &str) {
+pub(super) fn run_shown(cluster: &Cluster, command: &str) {
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &command.replacen("flotilla", "\"$0\"", 1), crate::FLOTILLA]).env_clear();
     let output = shell.env("AWS_SHARED_CREDENTIALS_FILE", cluster.node(0).credentials()).output().unwrap();

@@ -123,6 +123,10 @@ impl Field {
     }
 }
 
+pub(super) fn has_private_key(text: &str) -> bool {
+    text.contains("PRIVATE KEY-----")
+}
+
 /// Removes what browsers and editors add to a text: carriage returns, a byte order mark and surrounding white space.
 pub(super) fn normalized(text: &str) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n").trim().to_owned()

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{
     Admission, Field, Step,
+    field::has_private_key,
     subject::{self, Subject},
 };
 use crate::{
@@ -106,6 +107,7 @@ pub(crate) fn unsaved(cx: &Context<'_>) -> Option<Html> {
     // A password has no such pair.
     let seen = submission.pairs().filter_map(|(name, seen)| Some((name.strip_prefix("was.")?, seen)));
     let typed = seen.filter(|(name, seen)| !submission.get(name).is_empty() && !is_same(submission.get(name), seen));
+    let typed = typed.filter(|(name, _)| !has_private_key(submission.get(name)));
     let typed: Html = typed.map(|(name, _)| paragraph(format!("`{name}`")) + command(submission.get(name))).collect();
     (!typed.is_empty()).then(|| card("Your input, which was not saved", None, typed))
 }

@@ -1,7 +1,13 @@
 //! The stored things that a call replaces or deletes as a whole. A form notes their fingerprints when it is opened, and
 //! refuses to save if one has changed. An operation that sets only the changed fields needs no entry here.
 
-use flotilla_aws::{Operation, ecr::*, flotilla::*, secretsmanager::*};
+use flotilla_aws::{
+    Operation,
+    ecr::*,
+    flotilla::*,
+    secretsmanager::*,
+    signer::{CancelSigningProfile, GetSigningProfile, RevokeSigningProfile},
+};
 use serde_json::{Value, json};
 
 use crate::{ApiError, Call, Scope, context::Context};
@@ -22,6 +28,7 @@ enum Owner {
     Registry,
     Repository(String),
     Secret(String),
+    SigningProfile(String),
 }
 
 impl Owner {
@@ -55,6 +62,14 @@ pub(super) fn of(call: &Call) -> Vec<Subject> {
         }
         PutRegistryScanningConfiguration::NAME => {
             Some(registry.has::<GetRegistryScanningConfiguration>(&nothing, "/scanningConfiguration"))
+        }
+        PutSigningConfiguration::NAME => {
+            Some(registry.has::<GetSigningConfiguration>(&nothing, "/signingConfiguration"))
+        }
+        CancelSigningProfile::NAME | RevokeSigningProfile::NAME => {
+            let (owner, named) =
+                (Owner::SigningProfile(text("profileName")), json!({"profileName": text("profileName")}));
+            Some(owner.has::<GetSigningProfile>(&named, "/profileVersionArn"))
         }
         UpdatePullThroughCacheRule::NAME | PutCacheRuleOptions::NAME => {
             Some(registry.has::<DescribePullThroughCacheRules>(&rule, "/pullThroughCacheRules/0/createdAt"))
@@ -119,6 +134,7 @@ impl Subject {
             Owner::Registry => Scope::Registry,
             Owner::Repository(name) => Scope::Repository(name),
             Owner::Secret(name) => Scope::Secret(name),
+            Owner::SigningProfile(name) => Scope::SigningProfile(name),
         };
         if !cx.backend.allows(self.read.service, self.read.operation, scope) {
             return Ok(None);

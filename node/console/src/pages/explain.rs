@@ -1,6 +1,6 @@
 //! Follows the pull of an image name step by step, without pulling it.
 
-use super::prelude::*;
+use super::{image_signatures, prelude::*};
 
 pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let inputs = vec![
@@ -57,6 +57,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     Ok(page
         .add(verdict)
         .add(card("Steps", None, table(["Step", "Result", "Details"], steps, "")))
+        .add(image_signatures::of_explained(&found))
         .add(
             (!found.blobs.is_empty())
                 .then(|| card("Parts of the image", None, table(["Digest", "State", "Size"], blobs, ""))),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
-use super::{findings, image_uses, prelude::*, replication, repositories};
+use super::{findings, image_signatures, image_uses, prelude::*, replication, repositories};
 
 /// The endings of the tags under which cosign stores what belongs to an image, if it does not use referrers.
 const COSIGN_TAGS: [(&str, &str); 3] = [("sig", "Signature"), ("att", "Attestation"), ("sbom", "SBOM")];
@@ -44,13 +44,24 @@ fn label(image: &ImageDetail) -> &str {
     tags(image).first().map_or_else(|| short_digest(&image.image_digest), String::as_str)
 }
 
+/// Returns the kind of artifact that cosign stores under such a tag.
+fn cosign_kind(tag: &str) -> Option<&'static str> {
+    let (_, ending) = tag.strip_prefix("sha256-")?.rsplit_once('.')?;
+    COSIGN_TAGS.iter().find(|(known, _)| *known == ending).map(|(_, kind)| *kind)
+}
+
+/// Returns whether an image belongs to another one, as a signature does, and has no tag that a user chose.
+pub(super) fn is_attachment(image: &ImageDetail) -> bool {
+    match tags(image) {
+        [] => image.subject_manifest_digest.is_some(),
+        tags => tags.iter().all(|tag| cosign_kind(tag).is_some()),
+    }
+}
+
 pub(super) fn kind(image: &ImageDetail) -> &'static str {
     let media_type = image.image_manifest_media_type.as_deref().unwrap_or_default();
-    let cosign = COSIGN_TAGS.iter().find(|(ending, _)| {
-        tags(image).iter().any(|tag| tag.starts_with("sha256-") && tag.ends_with(&format!(".{ending}")))
-    });
-    match (cosign, image.artifact_media_type.as_deref()) {
-        (Some((_, kind)), _) => kind,
+    match (tags(image).iter().find_map(|tag| cosign_kind(tag)), image.artifact_media_type.as_deref()) {
+        (Some(kind), _) => kind,
         _ if media_type.contains("index") || media_type.contains("list") => "Image index",
         (_, Some(artifact)) if !artifact.contains("image.config") && !artifact.contains("container.image") => {
             artifact_kind(artifact)
@@ -115,6 +126,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         .add(content.refusal.as_ref().map(|refusal| notice(Tone::Bad, sentence(refusal))))
         .add(content.gate_report.as_ref().map(|report| notice(Tone::Warning, sentence(report))))
         .add(card("", None, summary(cx, &image, &content).await? + command(&pull)))
+        .add(image_signatures::of_image(cx, &image).await)
         .add(image_uses::of_image(cx, repository, digest).await?)
         .add(platforms(repository, &content.children))
         .add(layers(&content.blobs))

@@ -23,10 +23,14 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let DescribeImagesOutput { image_details: mut images, next_token } = cx.call::<DescribeImages>(&input).await?;
     let is_batched = next_token.is_some() || !batch.is_empty();
     let is_empty = images.is_empty() && !is_batched;
-    // The platforms of an index and the signatures of an image have no tags, and would crowd out the tagged images.
-    let hides_untagged = cx.query.get("untagged").is_empty() && images.iter().any(|it| !image::tags(it).is_empty());
+    // Signatures would crowd out their images, and the platforms of an index would crowd out the tagged images.
+    if search.is_empty() && cx.query.get("attached").is_empty() && !images.iter().all(image::is_attachment) {
+        images.retain(|it| !image::is_attachment(it));
+    }
+    let is_tagged = |it: &ImageDetail| !image::tags(it).is_empty() && !image::is_attachment(it);
+    let hides_untagged = cx.query.get("untagged").is_empty() && images.iter().any(is_tagged);
     images.retain(|image| match search {
-        "" => !(hides_untagged && image::tags(image).is_empty()),
+        "" => !hides_untagged || is_tagged(image) || image::is_attachment(image),
         _ => image.image_digest.contains(search) || image::tags(image).iter().any(|tag| tag.contains(search)),
     });
     images.sort_by(|a, b| b.image_pushed_at.total_cmp(&a.image_pushed_at));
@@ -49,6 +53,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         Field::new("name", "", Control::Hidden),
         Field::text("q", "Search images").placeholder("Part of a tag or digest"),
         Field::checkbox("untagged", "Include untagged images", false),
+        Field::checkbox("attached", "Include signatures and SBOMs", false),
     ];
     let headings = ["Image", "Type", "Size", "Findings", "Replication", "Added", "Last pulled"];
     let note = format!("This repository has many images. They are sorted and searched {BATCH_SIZE} at a time.");
@@ -70,7 +75,8 @@ async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &[String]) -> Result
     };
     Ok([
         name + blocks.iter().any(|block| blocks::covers(block, image)).then(|| badge(Tone::Bad, "Blocked"))
-            + (!tags.is_empty()).then(|| detail(short_digest(digest))),
+            + (!tags.is_empty()).then(|| detail(short_digest(digest)))
+            + image.subject_manifest_digest.as_ref().map(|subject| detail(format!("For {}", short_digest(subject)))),
         text(image::kind(image)) + image::is_archived(image).then(|| badge(Tone::Plain, "Archived")),
         image.image_size_in_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
         findings::summary(image),

@@ -2,7 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{image, prelude::*, remotes};
+use super::{
+    image,
+    prelude::*,
+    remotes,
+    unnamed_rules::{fingerprint, position},
+};
 
 pub(super) const PATH: &str = "/registry/replication";
 const TITLE: &str = "Replication";
@@ -94,16 +99,6 @@ pub(super) fn page_below(title: &str) -> Page {
 
 async fn rules(cx: &Context<'_>) -> Result<Vec<ReplicationRule>, ApiError> {
     Ok(cx.call::<DescribeRegistry>(&NoInput {}).await?.replication_configuration.rules)
-}
-
-/// Rules have no names, and their positions shift when one is deleted. So a URL names a rule by its content.
-fn fingerprint(rule: &ReplicationRule) -> String {
-    blake3::hash(&flotilla_aws::json::encode(rule)).to_hex()[..16].to_owned()
-}
-
-fn position(cx: &Context<'_>, rules: &[ReplicationRule]) -> Result<usize, ApiError> {
-    let gone = || ApiError::new(ErrorCode::RESOURCE_NOT_FOUND, "This rule has been changed or deleted meanwhile.");
-    rules.iter().position(|rule| fingerprint(rule) == cx.query.get("rule")).ok_or_else(gone)
 }
 
 fn filters<'a>(rule: &'a ReplicationRule, filter_type: &str) -> Vec<&'a str> {

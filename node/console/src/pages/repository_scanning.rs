@@ -13,7 +13,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let scanning = cx.call::<DescribeRepositoryScanning>(&input).await?;
     let has_own_gate = scanning.gates.iter().any(|gate| gate.repository_name == name);
     let add_gate = if has_own_gate { None } else { gates::create_button(cx, name) };
-    let no_gate = "No gate covers this repository, so findings do not stop a pull.";
+    let no_gate = "No gate covers this repository, so neither findings nor a missing signature stop a pull.";
     let missing = scanning.missing_scanner.as_ref().map(|why| format!("Images are not scanned. {why}"));
     Ok(repositories::repository_page(cx, name)
         .live()
@@ -51,7 +51,9 @@ fn frequency(scanning: &RepositoryScanning) -> (&'static str, String) {
     let by_rule = || format!("Because of the registry's rule for {}", scanning.applied_filters.join(", "));
     match scanning.scan_frequency.as_str() {
         "CONTINUOUS_SCAN" => ("Continuous", by_rule()),
-        _ if !scanning.gates.is_empty() => ("Continuous", "Because a gate covers the repository".to_owned()),
+        _ if scanning.gates.iter().any(ScanGate::checks_findings) => {
+            ("Continuous", "Because a gate covers the repository".to_owned())
+        }
         "SCAN_ON_PUSH" if scanning.applied_filters.is_empty() => {
             ("On push", "Because of the repository's own setting".to_owned())
         }

@@ -2,7 +2,7 @@
 
 use flotilla_base::Timestamp;
 
-use super::{PATH, gate_url, named_gate, page_below_list, put, resource};
+use super::{PATH, gate_url, named_gate, page_below_gate, put, resource};
 use crate::pages::prelude::*;
 
 const IDS: &str = "id";
@@ -38,10 +38,6 @@ fn take_named(cx: &Context<'_>, accepted: &mut Vec<GateAcceptance>) -> Result<Ga
     let gone = || ApiError::new(ErrorCode::RESOURCE_NOT_FOUND, "The gate does not accept this finding any more.");
     let at = accepted.iter().position(is_named).ok_or_else(gone)?;
     Ok(accepted.remove(at))
-}
-
-fn page_below_gate(cx: &Context<'_>, title: &str, scope: &str) -> Page {
-    page_below_list(cx, title, scope).below(format!("Gate: {scope}"), gate_url("/edit", scope))
 }
 
 fn fields(scope: &str, old: Option<&GateAcceptance>) -> Vec<Field> {
