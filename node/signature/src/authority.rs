@@ -12,7 +12,7 @@ use crate::{Distrust, certificate, printable};
 /// The object identifier of the extended key usage `codeSigning`, 1.3.6.1.5.5.7.3.3.
 const CODE_SIGNING: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 3];
 
-/// Checks that `chain` leads from its first certificate to one of `authorities`, and that the whole path is valid `now`.
+/// Checks that `chain` leads from its first certificate to one of `authorities`, and that the path is valid `now`.
 /// The signing time is the signer's own claim, so it excuses nothing.
 pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestamp) -> Result<(), Distrust> {
     let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
@@ -39,7 +39,7 @@ fn validate_with(
     let (Ok(authority), Ok(anchor)) = (parsed, webpki::anchor_from_trusted_cert(&der)) else {
         return Err(Distrust::UnknownSigner);
     };
-    // webpki reports a fault of the signer's certificate before it looks for the issuer, so strangers are left out first.
+    // webpki reports a certificate's faults before it looks for the issuer, so strangers are left out first.
     let names_authority = |der: &[u8]| certificate::parse(der).is_ok_and(|it| it.issuer() == authority.subject());
     if !names_authority(&leaf.der()) && !issuers.iter().any(|der| names_authority(der)) {
         return Err(Distrust::UnknownSigner);

@@ -64,8 +64,8 @@ pub(crate) fn write_bundle(
     }))
 }
 
-/// Reads a bundle. Sigstore's own parser is left to keyless signatures, because it refuses log entries of unknown kinds,
-/// which do not matter for a trusted key.
+/// Reads a bundle. Sigstore's own parser is left to keyless signatures, because it refuses log entries of unknown
+/// kinds, which do not matter for a trusted key.
 pub(crate) fn read_bundle(layer: &[u8]) -> Result<Signature, Invalid> {
     let bundle: Value = json("bundle", layer)?;
     let (envelope, material) = (&bundle["dsseEnvelope"], &bundle["verificationMaterial"]);
@@ -158,14 +158,10 @@ fn proof(
         return Ok(Proof::Bare { message, value, fingerprint });
     }
     let key = signing_key(&chain)?;
-    if !verifies(&key, &message, &value) {
+    if !key.verifies_for_cosign(&message, &value) {
         return Err(Invalid::mismatch());
     }
     Ok(Proof::Certified { key, chain, evidence: Some(Box::new(evidence)) })
-}
-
-pub(crate) fn verifies(key: &PublicKey, message: &[u8], value: &[u8]) -> bool {
-    key.cosign_algorithms().into_iter().any(|algorithm| key.verifies(algorithm, message, value))
 }
 
 fn items(array: &Value) -> &[Value] {

@@ -1,6 +1,10 @@
 //! Public keys, and the algorithms that each format uses with them.
 
 use aws_lc_rs::signature::{self as algorithms, ParsedPublicKey, UnparsedPublicKey, VerificationAlgorithm};
+use sigstore_verify::{
+    crypto::{SigningScheme, verify_signature},
+    types::{DerPublicKey, SignatureBytes},
+};
 use x509_parser::{prelude::FromDer, public_key::RSAPublicKey, x509::SubjectPublicKeyInfo};
 
 use crate::{Error, certificate, sha256};
@@ -10,6 +14,8 @@ type Algorithm = &'static dyn VerificationAlgorithm;
 #[derive(Clone, Debug)]
 pub(crate) struct PublicKey {
     kind: Kind,
+    spki: Vec<u8>,
+    /// The key itself, without the name of its kind.
     bytes: Vec<u8>,
     /// The SHA-256 hash of the `SubjectPublicKeyInfo`, by which cosign's bundles name the key.
     pub fingerprint: [u8; 32],
@@ -41,7 +47,7 @@ impl PublicKey {
             ("1.2.840.10045.2.1", Some("1.3.132.0.34"), 97) if bytes[0] == 4 => Kind::P384,
             ("1.2.840.10045.2.1", Some("1.3.132.0.35"), 133) if bytes[0] == 4 => Kind::P521,
             ("1.3.101.112", None, 32) => Kind::Ed25519,
-            ("1.2.840.113549.1.1.1", None, _) => {
+            ("1.2.840.113549.1.1.1", _, _) => {
                 let (_, key) = RSAPublicKey::from_der(&bytes).map_err(|_| malformed())?;
                 let digits = key.modulus.iter().skip_while(|byte| **byte == 0);
                 let unused = digits.clone().next().map_or(0, |first| first.leading_zeros() as usize);
@@ -52,7 +58,7 @@ impl PublicKey {
             }
             _ => return Err(unsupported()),
         };
-        let key = Self { kind, bytes, fingerprint: sha256(spki) };
+        let key = Self { kind, spki: spki.to_vec(), bytes, fingerprint: sha256(spki) };
         ParsedPublicKey::new(key.cosign_algorithms()[0], &key.bytes).map_err(|_| malformed())?;
         Ok(key)
     }
@@ -69,9 +75,19 @@ impl PublicKey {
         UnparsedPublicKey::new(algorithm, &self.bytes).verify(message, signature).is_ok()
     }
 
-    /// Returns the algorithms with which cosign may have signed, since its formats name none. Its default hash is SHA-256
-    /// for every key, but key services choose a longer one for a longer key.
-    pub fn cosign_algorithms(&self) -> Vec<Algorithm> {
+    /// Tries each algorithm with which cosign may have signed, since its formats name none.
+    pub fn verifies_for_cosign(&self, message: &[u8], signature: &[u8]) -> bool {
+        // cosign 3 signs with Ed25519ph, which aws-lc-rs lacks.
+        let is_prehashed = || {
+            let (key, signature) = (DerPublicKey::new(self.spki.clone()), SignatureBytes::new(signature.to_vec()));
+            verify_signature(&key, message, &signature, SigningScheme::Ed25519Ph).is_ok()
+        };
+        self.cosign_algorithms().into_iter().any(|algorithm| self.verifies(algorithm, message, signature))
+            || self.kind == Kind::Ed25519 && is_prehashed()
+    }
+
+    /// Lists cosign's algorithms. The hash depends on its version, and on the service that holds the key.
+    fn cosign_algorithms(&self) -> Vec<Algorithm> {
         match self.kind {
             Kind::P256 => vec![&algorithms::ECDSA_P256_SHA256_ASN1],
             Kind::P384 => vec![&algorithms::ECDSA_P384_SHA256_ASN1, &algorithms::ECDSA_P384_SHA384_ASN1],

@@ -1,6 +1,6 @@
 //! Writes and verifies the signatures of images, in Notation's format and in cosign's two. See `docs/signing.md`. The
-//! crate does no I/O, and takes the time as a parameter. Only Sigstore's verifier reads the clock, to refuse log entries
-//! from the future.
+//! crate does no I/O, and takes the time as a parameter. Only Sigstore's verifier reads the clock, to refuse log
+//! entries from the future.
 //!
 //! A [`NewKey`] signs with [`sign`]. To verify, list the [`envelopes`] of a manifest, read each one's layer into a
 //! [`Signature`], and pass that to [`Trust::verify`].
@@ -15,6 +15,8 @@ mod notation;
 pub mod pem;
 mod signature;
 mod signing;
+#[cfg(test)]
+mod tests;
 mod trust;
 
 pub use certificate::validity;

@@ -60,7 +60,9 @@ pub(crate) fn write_jws(
     now: Timestamp,
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>, Error>,
 ) -> Result<Value, Error> {
-    let headers = json!({"alg": "ES384", "cty": PAYLOAD, "crit": [SCHEME], SCHEME: "notary.x509", SIGNING_TIME: now.to_rfc3339()});
+    let headers = json!({
+        "alg": "ES384", "cty": PAYLOAD, "crit": [SCHEME], SCHEME: "notary.x509", SIGNING_TIME: now.to_rfc3339(),
+    });
     let protected = BASE64_URL_SAFE_NO_PAD.encode(headers.to_string());
     let payload = BASE64_URL_SAFE_NO_PAD.encode(json!({"targetArtifact": target}).to_string());
     let signature = BASE64_URL_SAFE_NO_PAD.encode(sign(format!("{protected}.{payload}").as_bytes())?);

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use aws_lc_rs::{
-    digest::{self, SHA384},
     rand::SystemRandom,
-    signature::{ECDSA_P384_SHA384_ASN1_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair},
+    signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair},
 };
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{Descriptor, Digest, MediaType};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
 };
 use serde_json::{Value, json};
 use time::OffsetDateTime;
@@ -21,12 +20,15 @@ use crate::{Error, certificate, cosign, key::PublicKey, notation, sha256};
 /// The content of both manifests' config.
 const EMPTY: &[u8] = b"{}";
 
-/// A P-384 key with its certificates.
+/// The keys of a signing profile: P-384 for Notation, as the platform's name says, and P-256 for cosign.
+///
+/// One key cannot serve both. With P-384, cosign 3 expects SHA-256 and its next major version SHA-384, so stored
+/// signatures would stop verifying.
 #[derive(Debug)]
 pub struct NewKey {
-    /// The key in PKCS#8.
+    /// The length of Notation's key in one byte, then that key and cosign's in PKCS#8. This form is stored.
     pub private_key: Secret,
-    /// The key's certificate in DER, followed by that of its authority.
+    /// The certificates in DER of Notation's key, of the authority, and of cosign's key.
     pub certificates: Vec<Vec<u8>>,
 }
 
@@ -34,8 +36,8 @@ impl NewKey {
     /// The time by which the certificates' validity begins before their creation, in case a clock is wrong.
     pub const BACKDATING: Duration = Duration::from_hours(90 * 24);
 
-    /// Generates the key of the profile `name`, with certificates that end at `now` plus `validity`. The key of the
-    /// authority is dropped, so trusting that authority means trusting this one key.
+    /// Generates the keys of the profile `name`, with certificates that end at `now` plus `validity`. The key of the
+    /// authority is dropped, so trusting that authority means trusting this one profile.
     ///
     /// # Errors
     /// Fails if the validity ends after the year 9999.
@@ -68,11 +70,17 @@ impl NewKey {
             leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
 
             let authority_key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
-            let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
             let root = authority.self_signed(&authority_key)?;
-            let leaf = leaf.signed_by(&key, &Issuer::new(authority, authority_key))?;
-            let certificates = vec![leaf.der().to_vec(), root.der().to_vec()];
-            Ok(Self { private_key: Secret::new(key.serialize_der()), certificates })
+            let issuer = Issuer::new(authority, authority_key);
+            let certify = |algorithm| {
+                let key = KeyPair::generate_for(algorithm)?;
+                Ok::<_, rcgen::Error>((leaf.signed_by(&key, &issuer)?.der().to_vec(), Secret::new(key.serialize_der())))
+            };
+            let (of_notation, first) = certify(&PKCS_ECDSA_P384_SHA384)?;
+            let (of_cosign, second) = certify(&PKCS_ECDSA_P256_SHA256)?;
+            let length = u8::try_from(first.expose().len()).expect("a P-384 key has 185 bytes");
+            let private_key = Secret::new([&[length], first.expose(), second.expose()].concat());
+            Ok(Self { private_key, certificates: vec![of_notation, root.der().to_vec(), of_cosign] })
         };
         issue().map_err(|error: rcgen::Error| Error(format!("the certificates could not be issued: {error}")))
     }
@@ -95,31 +103,33 @@ pub fn sign(
     subject: &Descriptor,
     now: Timestamp,
 ) -> Result<[Artifact; 2], Error> {
-    let leaf = certificates.first().map_or(&[][..], Vec::as_slice);
-    let (_, until) = certificate::validity(leaf)?;
+    let ([leaf, _, of_cosign], [length, keys @ ..]) = (certificates, private_key.expose()) else {
+        return Err(unusable_key());
+    };
+    let (notation_key, cosign_key) = keys.split_at_checked(usize::from(*length)).ok_or_else(unusable_key)?;
+    let (chain, (_, until)) = (&certificates[..2], certificate::validity(leaf)?);
     if until < now {
         return Err(Error(format!("the profile's certificate expired at {}", until.to_rfc3339())));
     }
-    let key = |format| EcdsaKeyPair::from_pkcs8(format, private_key.expose()).map_err(|_| unusable_key());
+    let sign = |algorithm, key: &[u8], message: &[u8]| {
+        let key = EcdsaKeyPair::from_pkcs8(algorithm, key).map_err(|_| unusable_key())?;
+        Ok(key.sign(&SystemRandom::new(), message).map_err(|_| unusable_key())?.as_ref().to_vec())
+    };
     let target = descriptor(&subject.media_type.0, subject.digest, subject.size.0);
-
-    let jws = notation::write_jws(&target, certificates, now, |message| {
-        let signature = key(&ECDSA_P384_SHA384_FIXED_SIGNING)?.sign(&SystemRandom::new(), message);
-        Ok(signature.map_err(|_| unusable_key())?.as_ref().to_vec())
+    let jws = notation::write_jws(&target, chain, now, |message| {
+        sign(&ECDSA_P384_SHA384_FIXED_SIGNING, notation_key, message)
     })?;
-    let bundle = cosign::write_bundle(&subject.digest, &PublicKey::of_certificate(leaf)?, |message| {
-        // `cosign verify --key` expects SHA-256 with every key, but aws-lc-rs signs with P-384 only hashes of 48 bytes.
-        // ECDSA reads the hash as a number, which leading zeros do not change.
-        let hash = digest::Digest::import_less_safe(&[&[0; 16][..], &sha256(message)].concat(), &SHA384);
-        let signature = key(&ECDSA_P384_SHA384_ASN1_SIGNING)?.sign_digest(&hash.map_err(|_| unusable_key())?);
-        Ok(signature.map_err(|_| unusable_key())?.as_ref().to_vec())
+    let bundle = cosign::write_bundle(&subject.digest, &PublicKey::of_certificate(of_cosign)?, |message| {
+        sign(&ECDSA_P256_SHA256_ASN1_SIGNING, cosign_key, message)
     })?;
 
-    let fingerprints: Value = certificates.iter().map(|der| hex::encode(sha256(der))).collect();
+    let fingerprints: Value = chain.iter().map(|der| hex::encode(sha256(der))).collect();
     let of_notation = json!({"annotations": {"io.cncf.notary.x509chain.thumbprint#S256": fingerprints.to_string()}});
     let of_cosign = json!({
         "artifactType": cosign::BUNDLE,
-        "annotations": {"dev.sigstore.bundle.content": "dsse-envelope", cosign::PREDICATE_ANNOTATION: cosign::PREDICATE},
+        "annotations": {
+            "dev.sigstore.bundle.content": "dsse-envelope", cosign::PREDICATE_ANNOTATION: cosign::PREDICATE,
+        },
     });
     let artifact = |mut manifest: Value, config_type, layer_type, layer: Value| {
         let blobs = [EMPTY.to_vec(), layer.to_string().into_bytes()].map(|blob| (Digest::Sha256(sha256(&blob)), blob));
@@ -143,5 +153,5 @@ fn descriptor(media_type: &str, digest: Digest, size: u64) -> Value {
 }
 
 fn unusable_key() -> Error {
-    Error("the profile's key is not a P-384 key".to_owned())
+    Error("the profile's key is malformed".to_owned())
 }

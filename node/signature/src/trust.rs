@@ -5,7 +5,7 @@ use flotilla_oci::Digest;
 use flotilla_registry::document::{ProfileStatus, SignatureCondition, SigningProfile, TrustedSigner};
 
 use crate::{
-    Error, Invalid, Signature, authority, certificate, cosign,
+    Error, Invalid, Signature, authority, certificate,
     key::PublicKey,
     keyless::{self, Identity, Root},
     printable, sha256,
@@ -38,7 +38,7 @@ impl From<Invalid> for Distrust {
 pub struct Trust {
     /// Each signer with its description.
     signers: Vec<(Signer, String)>,
-    /// The key and the name of each revoked profile.
+    /// Each key of a revoked profile, with the profile's name.
     revoked: Vec<(PublicKey, String)>,
     root: Result<Root, Error>,
 }
@@ -54,25 +54,24 @@ impl Trust {
     /// condition names its key or its authority. A signer that names no existing profile trusts nothing.
     pub fn new<'a>(condition: &SignatureCondition, profiles: impl IntoIterator<Item = &'a SigningProfile>) -> Self {
         let profiles: Vec<_> = profiles.into_iter().collect();
-        let key_of = |profile: &SigningProfile| PublicKey::of_certificate(profile.certificates.first()?).ok();
         let parse = |signer: &TrustedSigner| match signer.clone() {
             TrustedSigner::Profile(name) => {
-                let profile = profiles.iter().find(|profile| profile.name == name)?;
-                let (_, until) = certificate::validity(profile.certificates.first()?).ok()?;
-                Some(Signer::Key { key: key_of(profile)?, until: Some(until) })
+                let keys = profiles.iter().filter(|profile| profile.name == name).flat_map(|profile| keys_of(profile));
+                keys.map(|(key, until)| Signer::Key { key, until: Some(until) }).collect()
             }
-            TrustedSigner::Key(spki) => Some(Signer::Key { key: PublicKey::parse(&spki).ok()?, until: None }),
-            TrustedSigner::Authority { certificates, subject } => Some(Signer::Authority { certificates, subject }),
-            TrustedSigner::Keyless { issuer, subject } => Some(Signer::Keyless { issuer, subject }),
+            TrustedSigner::Key(spki) => {
+                Vec::from_iter(PublicKey::parse(&spki).map(|key| Signer::Key { key, until: None }))
+            }
+            TrustedSigner::Authority { certificates, subject } => vec![Signer::Authority { certificates, subject }],
+            TrustedSigner::Keyless { issuer, subject } => vec![Signer::Keyless { issuer, subject }],
         };
+        let signers =
+            condition.signers.iter().flat_map(|it| parse(it).into_iter().map(|signer| (signer, describe(it))));
         // The holder of a stolen key can claim any signing time, so a revocation covers all signatures of the profile.
         let revoked = profiles.iter().filter(|profile| matches!(profile.status, ProfileStatus::Revoked(_)));
+        let revoked = revoked.flat_map(|profile| keys_of(profile).map(|(key, _)| (key, profile.name.clone())));
         let root = condition.trusted_root.as_deref().ok_or_else(|| Error("the gate has no trusted root".to_owned()));
-        Self {
-            signers: condition.signers.iter().filter_map(|signer| Some((parse(signer)?, describe(signer)))).collect(),
-            revoked: revoked.filter_map(|profile| Some((key_of(profile)?, profile.name.clone()))).collect(),
-            root: root.and_then(Root::parse),
-        }
+        Self { signers: signers.collect(), revoked: revoked.collect(), root: root.and_then(Root::parse) }
     }
 
     /// Trusts each of the profiles, which tells whether one of them made a signature.
@@ -134,16 +133,23 @@ impl Trust {
     }
 }
 
+/// Returns the keys with which a profile signs, each with the end of its validity. The second certificate is that of
+/// the authority.
+fn keys_of(profile: &SigningProfile) -> impl Iterator<Item = (PublicKey, Timestamp)> {
+    let key = |der: &Vec<u8>| Some((PublicKey::of_certificate(der).ok()?, certificate::validity(der).ok()?.1));
+    profile.certificates.iter().step_by(2).filter_map(key)
+}
+
 fn check_key(key: &PublicKey, proof: &Proof) -> Result<(), Distrust> {
     match proof {
         Proof::Certified { key: used, .. } if used.is(key) => Ok(()),
-        Proof::Bare { message, value, .. } if cosign::verifies(key, message, value) => Ok(()),
+        Proof::Bare { message, value, .. } if key.verifies_for_cosign(message, value) => Ok(()),
         Proof::Bare { fingerprint, .. } if *fingerprint == Some(key.fingerprint) => Err(Invalid::mismatch().into()),
         _ => Err(Distrust::UnknownSigner),
     }
 }
 
-/// Names a signer in one line, as in `profile release` or `key 73df9819d42b8023`. Different signers get different names.
+/// Names a signer in one line, as in `profile release` or `key 73df9819d42b8023`. No two signers get the same name.
 pub fn describe(signer: &TrustedSigner) -> String {
     let description = match signer {
         TrustedSigner::Profile(name) => format!("profile {name}"),
