@@ -4,6 +4,9 @@
 //! Two programs include this file: the libFuzzer binaries in `fuzz_targets/`, and an ordinary test that runs the corpus
 //! and mutations of it (`tests/it/api/parser_mutations.rs`).
 
+#[path = "signatures.rs"]
+mod signatures;
+
 use flotilla_aws::{cloudwatch::GetMetricData, json, sigv4};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{
@@ -19,21 +22,26 @@ use flotilla_registry::{
 };
 use flotilla_upstream::Challenge;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+pub use signatures::{certificate, pem, signature, trusted_root};
 
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets, each with the name of its folder in the corpus.
-pub const ALL: [(&str, Target); 10] = [
+pub const ALL: [(&str, Target); 14] = [
     ("cbor", cbor),
+    ("certificate", certificate),
     ("challenge", challenge),
     ("content_range", content_range),
     ("frame", frame),
     ("lifecycle", lifecycle),
     ("manifest", manifest),
+    ("pem", pem),
     ("policy", policy),
     ("range", range),
     ("reference", reference),
+    ("signature", signature),
     ("sigv4", sigv4),
+    ("trusted_root", trusted_root),
 ];
 
 fn text(bytes: &[u8]) -> &str {

@@ -1,14 +1,14 @@
 //! Runs every parser of untrusted input over its fuzz corpus and over seeded mutations of that corpus. This is a short,
 //! deterministic version of the fuzzing in `cluster-tests/fuzz`.
 
-use std::{fs, panic::catch_unwind, path::Path};
+use std::{env, fs, panic::catch_unwind, path::Path};
 
 use cluster_tests::Rng;
 
 #[path = "../../../fuzz/src/lib.rs"]
 mod targets;
 
-/// Number of mutated inputs per corpus.
+/// Number of mutated inputs per corpus, unless the variable `MUTATIONS` gives another.
 const MUTATIONS: u64 = 3000;
 const FIRST_SEED: u64 = 0x0001_5eed;
 
@@ -36,6 +36,7 @@ type Corpus = Vec<(String, Vec<u8>)>;
 
 #[test]
 fn parsers_uphold_their_properties_on_the_corpus_and_its_mutations() {
+    let mutations = env::var("MUTATIONS").map_or(MUTATIONS, |count| count.parse().unwrap());
     for (name, target) in targets::ALL {
         let corpus = corpus(name);
         for (file, input) in &corpus {
@@ -47,7 +48,7 @@ fn parsers_uphold_their_properties_on_the_corpus_and_its_mutations() {
                 _ => {}
             }
         }
-        let seeds = FIRST_SEED..FIRST_SEED + MUTATIONS;
+        let seeds = FIRST_SEED..FIRST_SEED + mutations;
         let read = seeds.filter(|seed| {
             let input = mutated(&corpus, &mut Rng::new(*seed));
             run(target, &input, &format!("{name}: seed {seed}"))
