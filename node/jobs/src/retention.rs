@@ -3,6 +3,7 @@
 //!
 //! Invariant: the following are never deleted.
 //! - An image that was pushed or archived, or that an index references.
+//! - A signature of a stored image. It goes with that image.
 //! - An image that is in use, with its indexes and attachments.
 //! - An image that its upstream could no longer supply.
 //! - A repository whose settings were customized.
@@ -142,7 +143,8 @@ fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> R
     let is_archived = tables.archive(repository, &image.digest)?.is_some_and(|record| record.archived);
     Ok(!is_archived
         && tables.tags_of(repository, &image.digest)?.is_empty()
-        && !tables.is_child(repository, &image.digest)?)
+        && !tables.is_child(repository, &image.digest)?
+        && tables.followed_image(repository, image)?.is_none())
 }
 
 /// Returns whether the repository's content could be fetched again. That requires a cache rule that covers the

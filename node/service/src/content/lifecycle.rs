@@ -10,7 +10,7 @@ use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal, Repository,
     document::{DocumentId, LifecyclePreview},
-    image::is_cosign_artifact,
+    image::{is_cosign_artifact, named_by_tag},
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
 };
 use flotilla_runtime::{Host, Published, TtlCache};
@@ -259,6 +259,14 @@ impl Lifecycle {
             for slice in left.chunks(MAX_LIFECYCLE_IMAGES) {
                 done.extend(self.propose(repository, text, slice).await?);
             }
+            // An image takes its signatures along, so they count as done too.
+            let view = self.view.load();
+            for image in left.iter().filter(|image| image.decision.action == LifecycleAction::Expire) {
+                if !done.is_empty() && view.tables().image(name, &image.digest)?.is_none() {
+                    done.push(image.digest);
+                }
+            }
+            drop(view);
             done.sort_unstable();
             let before = left.len();
             left.retain(|image| {
@@ -340,6 +348,11 @@ fn evaluate(
             let is_replaced_signature = tags.is_empty()
                 && lists.is_empty()
                 && tables.parsed_manifest(&record)?.as_ref().is_some_and(is_cosign_artifact);
+            // A cached signature under a tag stays and goes with its image, as a referrer does.
+            let subject = match record.subject {
+                None if tags.iter().any(|tag| named_by_tag(tag).is_some()) => tables.followed_image(name, &record)?,
+                subject => subject,
+            };
             images.push(LifecycleImage {
                 digest,
                 tags,
@@ -347,7 +360,7 @@ fn evaluate(
                 pulled_at: record.last_pulled_at,
                 archived_at: archived_at.filter(|_| archived),
                 activated_at,
-                subject: record.subject,
+                subject,
                 is_replaced_signature,
                 lists,
             });

@@ -1,4 +1,4 @@
-//! Deletes images and tags, one by one in the order of the request.
+//! Deletes images and tags, one by one in the order of the request. An image takes along the signatures that follow it.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Tag};
@@ -29,13 +29,27 @@ impl Applier<'_, '_> {
             return Err(Refusal::NoRepository(repository).into());
         }
         let reach = self.reach()?;
-        let results = images.iter().map(|image| match (&image.digest, &image.tag) {
-            (None, None) => Ok(ImageDeletion::MissingDigestAndTag),
-            (digest, Some(tag)) => self.delete_by_tag(&repository, digest.as_ref(), tag, reach),
-            (Some(digest), None) => self.delete_by_digest(&repository, digest, reach),
-        });
-        let results = results.collect::<Result<_, OpError>>()?;
+        // Signatures that follow an image go first. After that image, they would be reported as not found.
+        let mut order = Vec::new();
+        for (at, image) in images.iter().enumerate() {
+            order.push((!self.names_following_signature(&repository, image)?, at));
+        }
+        order.sort_unstable();
+        let mut results = vec![ImageDeletion::NotFound; images.len()];
+        for (_, at) in order {
+            results[at] = match (&images[at].digest, &images[at].tag) {
+                (None, None) => ImageDeletion::MissingDigestAndTag,
+                (digest, Some(tag)) => self.delete_by_tag(&repository, digest.as_ref(), tag, reach)?,
+                (Some(digest), None) => self.delete_by_digest(&repository, digest, reach)?,
+            };
+        }
         Ok(Outcome::ImagesDeleted(results))
+    }
+
+    fn names_following_signature(&self, name: &Name, id: &ImageId) -> Result<bool, StoreError> {
+        let tagged = id.tag.as_ref().map(|tag| self.tables().tag(name, tag)).transpose()?.flatten();
+        let Some(digest) = tagged.map(|tag| tag.digest).or(id.digest) else { return Ok(false) };
+        Ok(self.followed_image(name, &digest)?.is_some())
     }
 
     pub(super) fn delete_tag(&mut self, repository: Name, tag: Tag) -> Result<Outcome, OpError> {
@@ -90,6 +104,17 @@ impl Applier<'_, '_> {
         digest: &Digest,
         reach: Reach,
     ) -> Result<ImageDeletion, OpError> {
+        let signatures = self.tables().following_signatures(name, digest)?;
+        let deletion = self.delete_alone(name, digest, reach)?;
+        if matches!(deletion, ImageDeletion::Deleted { .. }) {
+            for signature in &signatures {
+                self.delete_alone(name, signature, reach)?;
+            }
+        }
+        Ok(deletion)
+    }
+
+    fn delete_alone(&mut self, name: &Name, digest: &Digest, reach: Reach) -> Result<ImageDeletion, OpError> {
         if self.tables().image(name, digest)?.is_none() {
             return Ok(ImageDeletion::NotFound);
         }

@@ -84,12 +84,14 @@ impl Applier<'_, '_> {
         expired.map_or(Ok(()), |reporter| self.remove_marks(reporter))
     }
 
-    /// Deletes the images that are not in use, which some node found idle a moment ago.
+    /// Deletes the images that some node found idle a moment ago, unless they are in use or follow another image.
     pub(super) fn expire_images(&mut self, repository: &Name, images: &[Digest]) -> Result<Outcome, OpError> {
         check_batch_size("images", images.len(), MAX_LIFECYCLE_IMAGES)?;
         let in_use = self.tables().images_in_use(repository)?;
         for image in images.iter().filter(|image| !in_use.contains(image)) {
-            self.delete_by_digest(repository, image, Reach::Here)?;
+            if self.followed_image(repository, image)?.is_none() {
+                self.delete_by_digest(repository, image, Reach::Here)?;
+            }
         }
         Ok(Outcome::Done)
     }

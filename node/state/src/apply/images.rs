@@ -15,8 +15,8 @@ use super::Applier;
 use crate::{
     BlobRecord, LinkRecord, ManifestRecord,
     format::{
-        ARCHIVED_IMAGES, BLOBS, CHILDREN, IMAGES, LINKS, MANIFEST_BYTES, MANIFESTS, REFERRER_LISTS, REFERRERS, corrupt,
-        digest_key, digest_pair_key, empty_row, encode_verbatim,
+        ARCHIVED_IMAGES, BLOBS, CHILDREN, IMAGES, LINKS, MANIFEST_BYTES, MANIFESTS, REFERRER_LISTS, REFERRERS,
+        SIGNATURE_FETCHES, corrupt, digest_key, digest_pair_key, empty_row, encode_verbatim,
     },
 };
 
@@ -126,8 +126,12 @@ impl Applier<'_, '_> {
             self.count_pushed(name, |pushed| pushed.saturating_sub(1))?;
         }
         self.forget_arrival(name, digest)?;
+        self.forget_signings(name, digest)?;
         self.remove(ARCHIVED_IMAGES, digest_key(name, digest))?;
         self.remove(REFERRER_LISTS, digest_key(name, digest))?;
+        if self.meta.signs_images() {
+            self.remove(SIGNATURE_FETCHES, digest_key(name, digest))?;
+        }
         self.release_manifest(digest)
     }
 

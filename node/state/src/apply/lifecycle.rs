@@ -39,8 +39,12 @@ impl Applier<'_, '_> {
         Ok(exists && tags_hash(&self.tables().tags_of(name, &image.digest)?) == image.tags)
     }
 
-    /// Archives or deletes an image. Returns `false` if it cannot be deleted because a manifest list refers to it.
+    /// Archives or deletes an image. Returns `false` if it must stay because a manifest list refers to it, or because
+    /// it is a signature whose image has not gone first.
     fn retire(&mut self, name: &Name, image: &DueImage) -> Result<bool, OpError> {
+        if self.waits_for_image(name, image)? {
+            return Ok(false);
+        }
         if image.archive {
             self.archive_image(name, &image.digest, true)?;
             return Ok(true);

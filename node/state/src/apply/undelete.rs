@@ -62,6 +62,7 @@ impl Applier<'_, '_> {
         self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
         self.forget_arrival(name, digest)?;
+        self.forget_signings(name, digest)?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
         match self.tables().deleted_image_count(digest)?.saturating_sub(1) {
             0 => self.remove(DELETED_MANIFESTS, digest.key())?,
@@ -86,7 +87,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Restores a deleted image and its deleted children.
+    /// Restores a deleted image, its deleted children, and the managed signatures that were deleted with them.
     ///
     /// The restored images count as pushed now. If they kept their old age, a lifecycle policy could delete them again
     /// within the hour.
@@ -98,7 +99,8 @@ impl Applier<'_, '_> {
         {
             return Err(Refusal::FrozenTag(name, tag.clone()).into());
         }
-        let images = self.images_to_restore(&name, digest)?;
+        let mut images = self.images_to_restore(&name, digest)?;
+        images.extend(self.signatures_deleted_with(&name, &images)?);
         let more = images.len().saturating_sub(1) as u64;
         self.check_quota(Quota::PushedImages, self.tables().pushed_images(&name)?.saturating_add(more))?;
         self.check_byte_limits(&name, || self.with_sizes(self.blobs_to_restore(&name, &images)?))?;

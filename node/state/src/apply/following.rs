@@ -1,0 +1,96 @@
+//! Keeps the signatures that follow an image for as long as that image. `tables/following.rs` says which those are.
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::Refusal;
+
+use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size};
+use crate::{
+    DueImage, FetchedSignatures, KeepSignatures, MAX_BLOBS, Outcome,
+    format::{SIGNATURE_FETCHES, digest_key},
+    holds_signatures,
+};
+
+impl Applier<'_, '_> {
+    pub(super) fn keep_signatures(&mut self, keep: KeepSignatures) -> Result<Outcome, OpError> {
+        let KeepSignatures { repository: name, image, is_complete, is_partial, home, blobs } = keep;
+        check_batch_size("blobs", blobs.len(), MAX_BLOBS)?;
+        if self.tables().image(&name, &image)?.is_none() {
+            return Err(Refusal::Moved.into());
+        }
+        for (digest, _) in &blobs {
+            if self.tables().link(&name, digest)?.is_none() {
+                return Err(Refusal::Unlinked { repository: name, digests: vec![*digest] }.into());
+            }
+        }
+        for (digest, copies) in blobs {
+            self.change_blob(&digest, |blob| {
+                blob.add_home(&home);
+                add_copies(&mut blob.placement, copies);
+            })?;
+        }
+        if is_complete {
+            let fetched = FetchedSignatures { at: self.meta.time, is_partial };
+            self.put(SIGNATURE_FETCHES, digest_key(&name, &image), &fetched)?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Returns the stored image that `signature` follows.
+    pub(super) fn followed_image(&self, name: &Name, signature: &Digest) -> Result<Option<Digest>, StoreError> {
+        let record = self.tables().image(name, signature)?;
+        record.map_or(Ok(None), |record| self.tables().followed_image(name, &record))
+    }
+
+    /// Returns whether a lifecycle policy must leave a signature alone for now, because its image has not gone first.
+    pub(super) fn waits_for_image(&self, name: &Name, due: &DueImage) -> Result<bool, StoreError> {
+        if !due.archive {
+            return Ok(self.followed_image(name, &due.digest)?.is_some());
+        }
+        let subject = self.tables().image(name, &due.digest)?.and_then(|record| record.subject);
+        match subject.or(self.followed_image(name, &due.digest)?).filter(|_| self.meta.signs_images()) {
+            Some(image) => Ok(self.tables().image(name, &image)?.is_some() && !self.is_archived(name, &image)?),
+            None => Ok(false),
+        }
+    }
+
+    /// Takes the signatures out of the archive that went there with their image or later. Users' signatures count too,
+    /// because a gate would refuse the image without them.
+    pub(super) fn unarchive_signatures(&mut self, name: &Name, image: &Digest) -> Result<(), OpError> {
+        if !self.meta.signs_images() {
+            return Ok(());
+        }
+        let since = self.tables().archive(name, image)?.and_then(|record| record.archived_at);
+        for digest in self.tables().attachments(name, image)? {
+            let archived = self.tables().archive(name, &digest)?.filter(|record| record.archived);
+            // A signature of a signature stays, which keeps the depth of this recursion at two.
+            if archived.is_some_and(|record| record.archived_at >= since)
+                && self.holds_signatures(name, &digest)?
+                && !self.holds_signatures(name, image)?
+            {
+                self.archive_image(name, &digest, false)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn holds_signatures(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
+        let Some(record) = self.tables().image(name, digest)? else { return Ok(false) };
+        Ok(holds_signatures(&self.stored_manifest(&record)?))
+    }
+
+    /// Returns the managed signatures that were deleted together with one of these deleted images. One that was deleted
+    /// earlier was removed on purpose.
+    pub(super) fn signatures_deleted_with(&self, name: &Name, images: &[Digest]) -> Result<Vec<Digest>, StoreError> {
+        let deleted_at = |digest| self.tables().deleted_image(name, &digest).map(|it| it.map(|it| it.deleted_at));
+        let mut found = Vec::new();
+        for image in images {
+            for signature in self.tables().managed_signatures(name, image)? {
+                if deleted_at(signature)? == deleted_at(*image)? && !images.contains(&signature) {
+                    found.push(signature);
+                }
+            }
+        }
+        Ok(found)
+    }
+}

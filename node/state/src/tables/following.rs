@@ -1,0 +1,66 @@
+//! Finds the signatures that *follow* an image: they stay as long as it does, and are deleted with it. From level 16,
+//! these are its managed signatures, and the cached signatures of a cached image.
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_registry::image::{ImageRecord, Provenance, named_by_tag};
+
+use super::Tables;
+
+/// Returns whether a layer or an artifact of this type is a signature of cosign or Notation. A bundle can also hold an
+/// attestation.
+pub fn is_signature_type(media_type: &str) -> bool {
+    media_type.starts_with("application/vnd.dev.sigstore.bundle")
+        || matches!(
+            media_type,
+            "application/vnd.dev.cosign.simplesigning.v1+json"
+                | "application/vnd.dev.cosign.artifact.sig.v1+json"
+                | "application/vnd.cncf.notary.signature"
+                | "application/jose+json"
+                | "application/cose"
+        )
+}
+
+/// Returns whether all layers of the manifest are signatures.
+pub fn holds_signatures(manifest: &Manifest) -> bool {
+    let layers = manifest.blobs.get(1..).unwrap_or_default();
+    !layers.is_empty() && layers.iter().all(|layer| is_signature_type(&layer.media_type.0))
+}
+
+impl Tables<'_> {
+    /// Returns the stored signatures that follow `image`.
+    pub fn following_signatures(&self, name: &Name, image: &Digest) -> Result<Vec<Digest>, StoreError> {
+        let mut found = Vec::new();
+        for attachment in self.attachments(name, image)? {
+            if let Some(record) = self.image(name, &attachment)?
+                && self.followed_image(name, &record)? == Some(*image)
+            {
+                found.push(attachment);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the stored image that `signature` follows, or `None` if it is no such signature.
+    pub fn followed_image(&self, name: &Name, signature: &ImageRecord) -> Result<Option<Digest>, StoreError> {
+        let is_cached = signature.provenance == Provenance::Cached;
+        if !is_cached && signature.subject.is_none() {
+            return Ok(None);
+        }
+        let tags = self.tags_of(name, &signature.digest)?;
+        let Some(digest) = signature.subject.or_else(|| tags.first().and_then(named_by_tag)) else { return Ok(None) };
+        // A signature with a tag of its own choosing is wanted for its own sake.
+        if tags.iter().any(|tag| named_by_tag(tag) != Some(digest)) || !self.meta()?.signs_images() {
+            return Ok(None);
+        }
+        let Some(image) = self.image(name, &digest)? else { return Ok(None) };
+        let follows = match is_cached {
+            true => {
+                image.provenance == Provenance::Cached
+                    && self.parsed_manifest(signature)?.as_ref().is_some_and(holds_signatures)
+            }
+            false => self.managed_signatures(name, &digest)?.contains(&signature.digest),
+        };
+        Ok(follows.then_some(digest))
+    }
+}
