@@ -164,6 +164,12 @@ impl Upstream {
         self.shared.record.lock().requests()
     }
 
+    /// Returns the requests that do not look for signatures. A node sends the others in the background, so they can
+    /// arrive at any time after an import, and again after a restart.
+    pub fn requests_besides_signatures(&self) -> Vec<Request> {
+        self.requests().into_iter().filter(|request| !request.looks_for_signatures()).collect()
+    }
+
     /// Clears the recorded requests.
     pub fn forget_requests(&self) {
         self.shared.record.lock().clear();

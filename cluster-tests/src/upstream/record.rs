@@ -13,6 +13,12 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns whether the request is for an image's referrers, or for a tag such as `sha256-<hex>.sig`. A request
+    /// for `/v2/` counts too, because a node sends one after the first 404.
+    pub fn looks_for_signatures(&self) -> bool {
+        self.path == "/v2/" || self.path.contains("/referrers/") || self.path.contains("/manifests/sha256-")
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }

@@ -12,6 +12,7 @@ mod admission;
 mod completeness;
 mod metrics;
 mod options;
+mod signatures;
 mod sweep;
 
 use std::{sync::Arc, time::Duration};
@@ -60,6 +61,8 @@ pub struct Prefetch {
     proposer: Proposer,
     running: SingleFlight<(Name, Digest), ()>,
     ended: TtlCache<(Name, Digest), ()>,
+    running_signatures: SingleFlight<(Name, Digest), ()>,
+    failed_signatures: TtlCache<(Name, Digest), ()>,
     slots: Semaphore,
     admission: Admission,
     metrics: Metrics,
@@ -105,6 +108,8 @@ impl Prefetch {
             proposer,
             running: SingleFlight::default(),
             ended: TtlCache::new(16 * MAX_IMAGES),
+            running_signatures: SingleFlight::default(),
+            failed_signatures: TtlCache::new(16 * MAX_IMAGES),
             slots: Semaphore::new(MAX_BLOBS),
             admission: Admission::default(),
             metrics: Metrics::register(registry),
@@ -138,9 +143,18 @@ impl Prefetch {
             }
         });
         while let Some(PullEvent { kind, caller, repository, digest, trail }) = events.recv().await {
-            match kind {
-                PullEventKind::Imported => trail.scope(async { self.begin(caller, repository, digest) }).await,
-                PullEventKind::PulledByDigest => drop(pulls.try_send((repository, digest))),
+            if kind == PullEventKind::PulledByDigest {
+                drop(pulls.try_send((repository, digest)));
+                continue;
+            }
+            let begin = async {
+                if kind == PullEventKind::Imported {
+                    self.begin(caller.clone(), repository.clone(), digest);
+                }
+                self.begin_signatures(&caller, &repository, digest)
+            };
+            if let Err(error) = trail.scope(begin).await {
+                tracing::debug!(%repository, %digest, %error, "failed to start fetching an image's signatures");
             }
         }
     }

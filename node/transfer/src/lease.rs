@@ -16,6 +16,8 @@ pub enum LeaseKey {
     Manifest(Name, Digest),
     /// Getting a proof from this operator-added host. Needs level 6.
     Delivery(String, Digest),
+    /// Fetching the signatures of a cached image. Needs level 16.
+    Signatures(Name, Digest),
 }
 
 impl fmt::Display for LeaseKey {
@@ -25,6 +27,7 @@ impl fmt::Display for LeaseKey {
             Self::Tag(repository, tag) => write!(f, "tag/{repository}:{tag}"),
             Self::Manifest(repository, digest) => write!(f, "man/{repository}@{digest}"),
             Self::Delivery(host, digest) => write!(f, "delivery/{host}@{digest}"),
+            Self::Signatures(repository, digest) => write!(f, "signatures/{repository}@{digest}"),
         }
     }
 }

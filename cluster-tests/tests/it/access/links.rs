@@ -121,7 +121,7 @@ fn a_second_upstream_must_prove_that_it_has_a_cached_blob() {
         fixture.quay.requests().iter().any(|request| request.path.ends_with(layer.digest())),
         "the second upstream must be asked for a proof"
     );
-    assert_eq!(fixture.hub.requests().len(), 0, "the first upstream must not be asked for the proof");
+    assert!(fixture.hub.requests_besides_signatures().is_empty(), "the first upstream must not be asked for the proof");
 }
 
 #[test]

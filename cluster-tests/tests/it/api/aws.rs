@@ -44,7 +44,7 @@ fn a_deleted_image_is_imported_again_by_the_next_pull() {
     hub.forget_requests();
     pull(&client, APP, "latest", &image);
     assert!(
-        hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest()) >= 1,
+        hub.count("GET", "/manifests/latest") + hub.count("GET", &format!("/manifests/{}", image.digest())) >= 1,
         "a deleted image must be fetched from the upstream again"
     );
     aws.ecr("DeleteRepository", &json!({"repositoryName": APP, "force": true}));

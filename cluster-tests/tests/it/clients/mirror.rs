@@ -43,7 +43,7 @@ impl MirrorFixture {
     }
 
     fn upstream_manifest_requests(&self) -> usize {
-        self.hub.requests().iter().filter(|request| request.path.contains("/manifests/")).count()
+        self.hub.requests_besides_signatures().iter().filter(|request| request.path.contains("/manifests/")).count()
     }
 }
 

@@ -14,6 +14,7 @@ use crate::support::{
         allowed_refetches, assert_sent_once, cluster_with_hub, start_with_image, wait_until_all_recorded, with_image,
     },
     common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, create_rule, manifest_path, pull},
+    signatures::wait_for_signature_fetch,
 };
 
 fn sixty_clients_over_all_nodes(nodes: usize, image: &Image) -> (Upstream, Cluster) {
@@ -59,7 +60,7 @@ fn an_image_pulled_through_one_node_is_served_after_the_upstream_and_another_nod
     let image = Image::index(vec![Image::oci(612, &[8 * MIB, 70_000]), Image::oci_for("arm64", 613, &[5 * MIB])]);
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(1), APP, "latest", &image);
-    let request_count = hub.requests().iter().filter(|request| request.method == "GET").count();
+    let request_count = hub.requests_besides_signatures().iter().filter(|request| request.method == "GET").count();
     assert!(request_count <= 12, "each manifest and blob must be requested once: {:?}", hub.requests());
     wait_until_all_recorded(&cluster);
     hub.off();
@@ -82,7 +83,7 @@ fn a_tag_is_imported_once() {
             .collect();
         pulls.into_iter().for_each(|pull| pull.join().expect("a client"));
     });
-    let manifests = hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest());
+    let manifests = hub.count("GET", "/manifests/latest") + hub.count("GET", &format!("/manifests/{}", image.digest()));
     assert!((1..=1 + allowed_refetches(&cluster)).contains(&manifests), "{:?}", hub.requests());
     image.blobs.iter().for_each(|blob| assert_sent_once(&hub, &cluster, blob));
 }
@@ -151,6 +152,7 @@ fn an_upstream_rate_limit_seen_by_one_node_is_respected_by_another() {
     let image = Image::oci(616, &[1000]);
     let (hub, cluster) = with_image(&image, 3);
     pull(&cluster.client(0), APP, "latest", &image);
+    wait_for_signature_fetch(cluster.node(0));
     (0..200).for_each(|number| hub.put("library/app", &format!("v{number}"), &image));
     hub.fault(On::manifests(), Times::Always, Fault::too_many(120));
     let tag = |node: usize, number: u32| cluster.client(node).get(&manifest_path(APP, &format!("v{number}")));

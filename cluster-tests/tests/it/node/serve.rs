@@ -115,7 +115,8 @@ fn serve_can_use_a_data_folder_created_by_dev() {
     hub.forget_requests();
     let flotilla = fixture.builder().start();
     pull(&client(&flotilla), APP, "latest", image);
-    assert_eq!(hub.requests().len(), 0, "the cached image must be served without the upstream: {:?}", hub.requests());
+    let requests = hub.requests_besides_signatures();
+    assert!(requests.is_empty(), "the cached image must be served without the upstream: {requests:?}");
 }
 
 /// Writes a self-signed certificate for 127.0.0.1 into `folder`. Returns the paths of the certificate and the key.

@@ -38,7 +38,8 @@ fn every_image_format_is_pulled_and_then_served_from_the_cache() {
     for (name, image) in &images {
         pull(&client, &format!("docker-hub/shapes/{name}"), "v1", image);
     }
-    assert_eq!(hub.requests().len(), 0, "a cached image must be served without the upstream: {:?}", hub.requests());
+    let requests = hub.requests_besides_signatures();
+    assert!(requests.is_empty(), "a cached image must be served without the upstream: {requests:?}");
     assert!(flotilla.terminate().success());
 }
 
@@ -70,7 +71,11 @@ fn many_clients_on_one_cold_tag_cost_one_manifest_fetch() {
             assert_eq!(get.join().unwrap().body, image.manifest.bytes());
         }
     });
-    assert!(hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest()) <= 1, "{:?}", hub.requests());
+    assert!(
+        hub.count("GET", "/manifests/latest") + hub.count("GET", &format!("/manifests/{}", image.digest())) <= 1,
+        "{:?}",
+        hub.requests()
+    );
 }
 
 #[test]

@@ -9,8 +9,11 @@ use crate::{
         listeners::{address, status},
         serve::ServeFixture,
     },
-    support::common::{
-        APP, assert_complete, blob_path, client, create_rule, manifest_path, pull, server_with_hub, with_image,
+    support::{
+        common::{
+            APP, assert_complete, blob_path, client, create_rule, manifest_path, pull, server_with_hub, with_image,
+        },
+        signatures::wait_for_signature_fetch,
     },
 };
 
@@ -274,6 +277,7 @@ fn cached_images_are_still_served_after_a_filter_excludes_them() {
         pull(&client, APP, "latest", &image);
         hub.requests().iter().all(|request| !request.path.contains("/blobs/"))
     });
+    wait_for_signature_fetch(&flotilla);
     flotilla.run(&["rule", "set", "docker-hub", "--allow", "other/*"]);
     hub.forget_requests();
     pull(&client, APP, "latest", &image);

@@ -9,8 +9,9 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use crate::support::common::{
-    APP, DOCKER_HUB, WAIT_TIMEOUT, client, create_rule, manifest_path, pull, server_with_hub, status_of,
+use crate::support::{
+    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, client, create_rule, manifest_path, pull, server_with_hub, status_of},
+    signatures::wait_for_signature_fetch,
 };
 
 #[test]
@@ -85,6 +86,7 @@ fn an_unchanged_tag_costs_one_head_request_and_a_moved_tag_is_fetched() {
     let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     let client = client(&flotilla);
     pull(&client, APP, "latest", &old);
+    wait_for_signature_fetch(&flotilla);
     hub.forget_requests();
     pull(&client, APP, "latest", &old);
     // A cached tag waits only briefly for revalidation, so on a busy machine the HEAD request can come after the
@@ -108,6 +110,7 @@ fn a_fresh_tag_is_revalidated_only_on_request() {
     let client = client(&flotilla);
     pull(&client, APP, "latest", &old);
     hub.put("library/app", "latest", &new);
+    wait_for_signature_fetch(&flotilla);
     hub.forget_requests();
     pull(&client, APP, "latest", &old);
     assert_eq!(hub.requests().len(), 0);

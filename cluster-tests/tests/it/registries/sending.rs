@@ -1,6 +1,6 @@
 //! Replication to remotes: another cluster, a registry with ECR's API, and docker-registry.
 
-mod fixture;
+pub(crate) mod fixture;
 
 use cluster_tests::{
     Content, Image, Relay, Upstream,

@@ -60,6 +60,8 @@ impl PrivateUpstream {
             pull(&root, APP, "latest", &self.image);
             self.hub.requests().is_empty()
         });
+        super::signatures::wait_for_signature_fetch(&self.flotilla);
+        self.hub.forget_requests();
     }
 
     pub fn anonymous_client(&self) -> Client {

@@ -8,7 +8,10 @@ use cluster_tests::{
     wait_for,
 };
 
-use crate::support::common::{APP, WAIT_TIMEOUT, client, manifest_path, pull, server_with_hub, status_of};
+use crate::support::{
+    common::{APP, WAIT_TIMEOUT, client, manifest_path, pull, server_with_hub, status_of},
+    signatures::wait_for_signature_fetch,
+};
 
 /// Starts an upstream and a node that has cached one multi-platform image. The node revalidates tags on every pull.
 fn with_cached_image() -> (Upstream, Flotilla, Image) {
@@ -17,6 +20,7 @@ fn with_cached_image() -> (Upstream, Flotilla, Image) {
     hub.put("library/app", "latest", &image);
     let flotilla = server_with_hub(&hub).arg("--tag-ttl-seconds").arg("0").start();
     pull(&client(&flotilla), APP, "latest", &image);
+    wait_for_signature_fetch(&flotilla);
     (hub, flotilla, image)
 }
 
@@ -122,6 +126,7 @@ fn an_expired_token_is_renewed_after_400_401_or_403() {
         hub.put("library/app", "two", &two);
         let flotilla = server_with_hub(&hub).start();
         pull(&client(&flotilla), APP, "one", &one);
+        wait_for_signature_fetch(&flotilla);
         let tokens = hub.count("GET", "/token");
         hub.expire_tokens();
         pull(&client(&flotilla), APP, "two", &two);

@@ -46,6 +46,16 @@ pub(crate) enum MissingPermission {
     Import(Action, Denial),
 }
 
+impl super::PolicyEngine {
+    /// Returns the target for asking its upstream about signatures, which is without an origin unless the caller may
+    /// import. The target of a pull does not tell: it keeps its origin for the children of an imported index.
+    pub(crate) fn target_for_signatures(&self, caller: &Caller, target: &Target) -> Result<Target, ServiceError> {
+        let (action, on) = (Action(IMPORT), Resource::Repository(target.repository.clone()));
+        let may_import = target.origin.is_some() && self.decide(caller, &[action], Cause::Pull, &on, &NO_TAGS)?.is_ok();
+        Ok(if may_import { target.clone() } else { target.clone().without_import(action) })
+    }
+}
+
 impl Access {
     /// Authorizes a pull. `actions[0]` is the permission to read. The remaining `actions` are the permissions to import
     /// the image from its upstream.

@@ -26,6 +26,8 @@ const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Unfinished prefetches are resumed only for images that were imported or pulled this recently. Other images are not
 /// worth the upstream's bandwidth.
 const MAX_IDLE_AGE: Duration = Duration::from_secs(24 * 3600);
+/// A sweep starts no fetch of signatures while this many are running.
+const MAX_RESUMED_SIGNATURES: usize = 256;
 /// Number of repositories or images read from the state at a time.
 const PAGE_SIZE: usize = 256;
 
@@ -93,6 +95,12 @@ impl Prefetch {
             && self.linked_blobs(repository, &image.digest)?.is_none()
         {
             self.begin(self.pull.unknown_importer(), repository.clone(), image.digest);
+        }
+        // The signatures of an older image are fetched when its tag is revalidated.
+        if (min_age..MAX_IDLE_AGE).contains(&now.since(image.pushed_at))
+            && self.running_signatures.len() < MAX_RESUMED_SIGNATURES
+        {
+            self.begin_signatures(&self.pull.unknown_importer(), repository, image.digest)?;
         }
         Ok(())
     }

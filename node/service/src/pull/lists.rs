@@ -258,12 +258,16 @@ impl ListFetcher {
             let source = HttpError::HeadTimeout { target: host.clone() };
             UpstreamError::Unavailable { host, source, retry_after: None }
         })??;
-        let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, &bytes).as_ref())
-            .map_err(|_| Failure::Unexpected("hashing a list"))?;
+        let digest = digest_of(&bytes)?;
         // A tag list is fresh only briefly. If its age included a slow fetch, no caller would ever get it.
         let listed_at = if matches!(key, ListKey::Tags(_)) { self.context.host.clock.now() } else { listed_at };
         Ok(List { bytes, digest, listed_at, rule_version: resolved.rule_version })
     }
+}
+
+fn digest_of(list: &[u8]) -> Result<Digest, Failure> {
+    Digest::from_hash(Algorithm::Sha256, digest(&SHA256, list).as_ref())
+        .map_err(|_| Failure::Unexpected("hashing a list"))
 }
 
 /// Several requests can share one fetch. Returns whether this failure concerns only the request that started the fetch,

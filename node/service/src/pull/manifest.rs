@@ -263,8 +263,12 @@ impl ManifestResolver {
                             outcome
                         }
                     };
-                if let Ok(checked @ CheckResult { validation: Validation::Moved, .. }) = &outcome {
-                    resolver.feed.fetched(&caller, &target, &checked.served);
+                match &outcome {
+                    Ok(CheckResult { validation: Validation::Moved, served, .. }) => {
+                        resolver.feed.fetched(&caller, &target, served);
+                    }
+                    Ok(CheckResult { served, .. }) => resolver.feed.revalidated(&caller, &target, served),
+                    Err(_) => {}
                 }
                 lead.publish(outcome);
             });

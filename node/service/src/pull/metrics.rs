@@ -37,6 +37,7 @@ pub(super) struct Metrics {
     /// Pulls per repository. Only present if configured, because one series per repository is expensive.
     repositories: Option<Family<RepositoryLabels, Counter>>,
     pub links_failed: Counter,
+    signature_fetches: Family<[(&'static str, &'static str); 1], Counter>,
     /// Number of pulled images and blobs that are not yet recorded in the replicated state. This includes those that
     /// are kept in memory because no majority of the nodes is reachable.
     pub unrecorded: Gauge,
@@ -56,6 +57,7 @@ impl Metrics {
             pulls: Family::default(),
             repositories,
             links_failed: Counter::default(),
+            signature_fetches: Family::default(),
             unrecorded: Gauge::default(),
         };
         for kind in ["manifest", "blob"] {
@@ -63,6 +65,14 @@ impl Metrics {
                 drop(metrics.pulls.get_or_create(&PullLabels { kind, result }));
             }
         }
+        for result in ["done", "failed"] {
+            drop(metrics.signature_fetches.get_or_create(&[("result", result)]));
+        }
+        registry.register(
+            "flotilla_signature_fetches",
+            "Times that this node asked an upstream for the signatures of a cached image, by result",
+            metrics.signature_fetches.clone(),
+        );
         registry.register("flotilla_pulls", "Pulls of manifests and blobs, by result", metrics.pulls.clone());
         registry.register(
             "flotilla_blob_links_failed",
@@ -94,6 +104,10 @@ impl Metrics {
         if let Some(repositories) = &self.repositories {
             repositories.get_or_create(&RepositoryLabels { repository: repository.as_str().to_owned() }).inc();
         }
+    }
+
+    pub(super) fn fetched_signatures(&self, is_done: bool) {
+        self.signature_fetches.get_or_create(&[("result", if is_done { "done" } else { "failed" })]).inc();
     }
 
     pub(super) fn denied(&self, kind: &'static str) {

@@ -1,6 +1,8 @@
 //! The methods of [`Pull`] for the prefetcher and the scanner. They report imports and pulls, and fetch manifests and
 //! blobs.
 
+use std::sync::Arc;
+
 use flotilla_base::RequestId;
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::{access::PrincipalArn, cache_rule::Target};
@@ -8,13 +10,17 @@ use flotilla_transfer::Blob;
 use flotilla_upstream::Priority;
 use tokio::sync::mpsc;
 
-use super::{Pull, PullEvent, ServedManifest};
+use super::{Pull, PullEvent, ServedManifest, SignatureFetcher};
 use crate::{Caller, ServiceError, limits::Limits};
 
 impl Pull {
     /// Returns a receiver for future pull events. Call it only once: a second receiver gets no events.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
         self.manifests.subscribe()
+    }
+
+    pub(crate) fn signatures(&self) -> &Arc<SignatureFetcher> {
+        &self.signatures
     }
 
     pub(crate) fn limits(&self) -> &Limits {

@@ -1,7 +1,7 @@
 use flotilla_oci::Tag;
 use flotilla_registry::cache_rule::Target;
 
-use super::{Pull, Refreshed, Validation, failure::Failure, lists::ListKey};
+use super::{Occasion, Pull, Refreshed, SignatureFetch, Validation, failure::Failure, lists::ListKey};
 use crate::{Caller, ServiceError};
 
 /// Number of tags read from the state at a time.
@@ -43,7 +43,13 @@ impl Pull {
         match self.manifests.check_tag(caller, target, tag, true).await {
             Ok(checked) => {
                 if !matches!(checked.validation, Validation::UpstreamFailed(_)) {
-                    self.lists.refresh_referrers(caller, target, &checked.served.digest).await;
+                    let digest = &checked.served.digest;
+                    self.lists.refresh_referrers(caller, target, digest).await;
+                    let fetched = self.signatures.fetch(caller, target, digest, Occasion::Refresh, None).await;
+                    if let SignatureFetch::Failed(reason) = fetched {
+                        let repository = &target.repository;
+                        tracing::warn!(%repository, %digest, reason, "failed to refresh the signatures of an image");
+                    }
                 }
                 refreshed(Some(checked.served.digest), checked.previous, checked.validation)
             }

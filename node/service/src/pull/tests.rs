@@ -12,6 +12,7 @@ mod offline;
 mod provisional;
 mod races;
 mod shared;
+mod signatures;
 mod upstream;
 
 use std::time::Duration;

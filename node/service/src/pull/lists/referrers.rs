@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_base::{ByteLen, Timestamp, store::StoreError};
 use flotilla_oci::{Digest, MediaType, Name, Reference, Tag};
 use flotilla_registry::{
     cache_rule::{Origin, Target},
@@ -19,7 +19,7 @@ use flotilla_upstream::{Upstream, UpstreamError};
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{sync::watch, time::timeout};
 
-use super::{List, ListFetcher, ListKey, ListOptions};
+use super::{List, ListFetcher, ListKey, ListOptions, digest_of};
 use crate::{
     Caller, Permit, ServiceError,
     pull::{Freshness, failure::Failure, import::VerifiedManifest},
@@ -155,7 +155,11 @@ impl ListFetcher {
         }
         let tag = tag_of(subject).map(|tag| tables.tag(repository, &tag)).transpose()?.flatten();
         let is_pushed = tables.image(repository, subject)?.is_some_and(|image| image.provenance == Provenance::Pushed);
-        let stored_suffice = tag.is_some() || is_pushed || !tables.referrers(repository, subject, None, 1)?.is_empty();
+        // A fetch of signatures stores the upstream's list unless it is empty.
+        let stored_suffice = tag.is_some()
+            || is_pushed
+            || tables.signature_fetch(repository, subject)?.is_some()
+            || !tables.referrers(repository, subject, None, 1)?.is_empty();
         Ok(stored_suffice.then_some(Bytes::from_static(EMPTY)))
     }
 
@@ -170,6 +174,22 @@ impl ListFetcher {
         {
             self.spawn_recording(target, subject, list);
         }
+    }
+
+    /// Stores a list for use in an outage, unless a client's request has stored one. The list counts as outdated, so
+    /// that the first client still gets a signature that was made after the image's import.
+    pub(in crate::pull) async fn keep_referrers(
+        &self,
+        target: &Target,
+        subject: Digest,
+        bytes: Bytes,
+        rule_version: u64,
+    ) -> Result<(), Failure> {
+        if !lists_referrers(&bytes) {
+            return Ok(());
+        }
+        let list = List { digest: digest_of(&bytes)?, bytes, listed_at: Timestamp(0), rule_version };
+        Ok(self.record_referrers(target, subject, list).await?)
     }
 
     /// Saves a freshly fetched list of referrers in the replicated state. Waits briefly for the write, so that the

@@ -26,10 +26,12 @@ pub(crate) struct PullEvent {
     pub trail: Trail,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PullEventKind {
     /// The manifest has just come from the upstream.
     Imported,
+    /// The upstream has confirmed a tag of the manifest.
+    Revalidated,
     /// A client asked for the manifest by digest, as it does after choosing a platform from an index.
     PulledByDigest,
 }
@@ -55,6 +57,12 @@ impl PrefetchFeed {
     pub(super) fn fetched(&self, caller: &Caller, target: &Target, manifest: &ServedManifest) {
         if manifest.freshness == Freshness::Miss {
             self.send(PullEventKind::Imported, caller, target, &manifest.digest);
+        }
+    }
+
+    pub(super) fn revalidated(&self, caller: &Caller, target: &Target, manifest: &ServedManifest) {
+        if manifest.freshness == Freshness::Miss {
+            self.send(PullEventKind::Revalidated, caller, target, &manifest.digest);
         }
     }
 
