@@ -34,6 +34,14 @@ use crate::{
     settings::Environment,
 };
 
+/// The annotation of an entry in the archive's index that cosign keeps under [`signature_tag`]. Its value is the digest
+/// of the signed image. The entry has no name, so that `import --to` gives it none.
+pub(super) const SIGNATURE_OF: &str = "dev.flotilla.signature-of";
+
+pub(super) fn signature_tag(image: &Digest) -> String {
+    format!("{}.sig", image.as_str().replace(':', "-"))
+}
+
 /// A blob download is given up after this many retries in a row without progress.
 const MAX_RETRIES: u32 = 5;
 
@@ -150,7 +158,28 @@ impl<'a> Export<'a> {
             }
         }
         self.index_entries.push(Descriptor { annotations: Some(annotations), ..describe(&top, descriptor) });
-        self.write_manifest_tree(&name.repository, top).await
+        let digest = top.digest.clone();
+        self.write_manifest_tree(&name.repository, top).await?;
+        self.tagged_signature(&name.repository, &digest).await
+    }
+
+    /// Writes the signature that cosign keeps under a tag, if the image has one.
+    async fn tagged_signature(&mut self, repository: &str, image: &Digest) -> Result<(), CliError> {
+        let tag = signature_tag(image);
+        match self.registry.has_tag(repository, &tag).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(()),
+            Err(error) => {
+                self.note_missing_signatures(&error);
+                return Ok(());
+            }
+        }
+        let signature = self.registry.manifest(repository, &tag).await?;
+        if !self.written.contains(&signature.digest) {
+            let annotations = Some(BTreeMap::from([(SIGNATURE_OF.to_owned(), image.to_string())]));
+            self.index_entries.push(describe(&signature, Descriptor { annotations, ..Descriptor::default() }));
+        }
+        self.write_manifest_tree(repository, signature).await
     }
 
     /// Writes a manifest and, transitively, its children and referrers. Records their blobs for [`Self::copy_blobs`].
@@ -164,7 +193,7 @@ impl<'a> Export<'a> {
                     self.blobs.entry(digest).or_insert_with(|| (blob.size, repository.to_owned()));
                 }
                 open.extend_from_slice(found.manifest.children());
-                let referrers = self.referrers(repository, &found.digest).await;
+                let referrers = self.referrers(repository, &found.digest).await?;
                 self.index_entries.extend_from_slice(&referrers);
                 open.extend(referrers);
             }
@@ -194,19 +223,23 @@ impl<'a> Export<'a> {
     }
 
     /// Returns the referrers of an image that are not in the archive yet.
-    async fn referrers(&mut self, repository: &str, digest: &Digest) -> Vec<Descriptor> {
-        match self.registry.referrers(repository, digest).await {
-            Ok(mut referrers) => {
-                referrers.retain(|referrer| referrer.digest().is_some_and(|digest| !self.written.contains(&digest)));
-                referrers
+    async fn referrers(&mut self, repository: &str, image: &Digest) -> Result<Vec<Descriptor>, CliError> {
+        // An unreachable upstream must not prevent the export of a stored image.
+        let listed = self.registry.referrers(repository, image).await;
+        let mut available = Vec::new();
+        for referrer in listed.inspect_err(|error| self.note_missing_signatures(error)).unwrap_or_default() {
+            let Some(digest) = referrer.digest().filter(|digest| !self.written.contains(digest)) else { continue };
+            match self.registry.has_manifest(repository, &digest).await? {
+                true => available.push(referrer),
+                false => self.notes.push(format!("the attachment {digest} of {image} is unavailable, and left out")),
             }
-            // An unreachable upstream must not prevent the export of a stored image.
-            Err(error) => {
-                if !self.notes.iter().any(|note| note.starts_with("signatures")) {
-                    self.notes.push(format!("signatures may be missing: {}", error.chain()));
-                }
-                Vec::new()
-            }
+        }
+        Ok(available)
+    }
+
+    fn note_missing_signatures(&mut self, error: &CliError) {
+        if !self.notes.iter().any(|note| note.starts_with("signatures")) {
+            self.notes.push(format!("signatures may be missing: {}", error.chain()));
         }
     }
 

@@ -14,6 +14,7 @@ use super::{
     archive::{Layout, LayoutFile},
     digest::Digest,
     error::CopyError,
+    export::{SIGNATURE_OF, signature_tag},
     layout::{Descriptor, IMAGE_NAME, Manifest, REF_NAME},
     name::ImageName,
     registry::{RegistryClient, Upload},
@@ -84,7 +85,9 @@ pub(super) async fn run(
     import.progress.end();
     outcome?;
     let imported = import.imported;
-    Ok(session.report(&imported, || imported.text()))
+    let mut report = session.report(&imported, || imported.text());
+    report.notes.extend(import.notes);
+    Ok(report)
 }
 
 impl Imported {
@@ -161,6 +164,7 @@ struct Import<'a> {
     /// For each blob handled so far, one repository that has it. Other repositories can mount it from there.
     blobs: BTreeMap<Digest, String>,
     imported: Imported,
+    notes: Vec<String>,
     progress: Progress,
     /// The bytes of the blobs that are finished. Unlike `done_bytes`, it counts a blob once for all repositories.
     finished: ByteProgress,
@@ -175,6 +179,7 @@ impl<'a> Import<'a> {
             manifests: BTreeSet::new(),
             blobs: BTreeMap::new(),
             imported: Imported::default(),
+            notes: Vec::new(),
             progress: Progress::new(),
             finished: ByteProgress { total: layout.len_bytes(), ..ByteProgress::default() },
             done_bytes: 0,
@@ -199,7 +204,9 @@ impl<'a> Import<'a> {
             self.imported.images.push(ImportedImage { repository_name: repository, image_tag: tag, image_digest });
         }
         for descriptor in others {
-            let repository = match self.subject_of(&descriptor)? {
+            let subject = self.subject_of(&descriptor)?;
+            let signed = descriptor.annotation(SIGNATURE_OF).and_then(Digest::parse).filter(|_| subject.is_none());
+            let repository = match subject.or_else(|| signed.clone()) {
                 Some(subject) => {
                     let beside = self.manifests.iter().find(|(_, digest)| *digest == subject);
                     beside.map(|(repository, _)| repository.clone())
@@ -208,9 +215,32 @@ impl<'a> Import<'a> {
             };
             let repository = repository.or_else(|| to.map(|to| to.repository.clone())).unwrap_or_else(|| first.clone());
             self.push_children(&repository, &descriptor).await?;
-            self.put(&repository, digest_of(&descriptor)?.as_str(), &descriptor).await?;
+            let digest = digest_of(&descriptor)?;
+            let tag = match signed {
+                Some(image) => self.free_signature_tag(&repository, &image, &digest).await?,
+                None => None,
+            };
+            self.put(&repository, tag.as_deref().unwrap_or(digest.as_str()), &descriptor).await?;
         }
         Ok(())
+    }
+
+    /// Returns cosign's tag for the signatures of `image`, unless that tag holds other signatures, which would be lost.
+    async fn free_signature_tag(
+        &mut self,
+        repository: &str,
+        image: &Digest,
+        signature: &Digest,
+    ) -> Result<Option<String>, CliError> {
+        let tag = signature_tag(image);
+        // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag then.
+        if matches!(self.registry.has_tag(repository, &tag).await, Ok(true))
+            && self.registry.manifest(repository, &tag).await?.digest != *signature
+        {
+            self.notes.push(format!("{repository}:{tag} has other signatures, so those of the archive got no tag"));
+            return Ok(None);
+        }
+        Ok(Some(tag))
     }
 
     fn subject_of(&self, descriptor: &Descriptor) -> Result<Option<Digest>, CliError> {

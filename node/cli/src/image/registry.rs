@@ -90,6 +90,14 @@ impl RegistryClient {
         Ok(reply.status() == StatusCode::OK)
     }
 
+    /// Returns whether the repository has a tag or can fetch it from its upstream. Fails if that is not known.
+    pub(super) async fn has_tag(&self, repository: &str, tag: &str) -> Result<bool, CliError> {
+        let target = format!("/v2/{repository}/manifests/{tag}");
+        let reply = self.send_with_retries(Method::HEAD, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
+        let reply = expect(&format!("{repository} {tag}"), &[StatusCode::OK, StatusCode::NOT_FOUND], reply)?;
+        Ok(reply.status() == StatusCode::OK)
+    }
+
     /// Returns whether the repository serves a blob.
     pub(super) async fn has_blob(&self, repository: &str, digest: &Digest) -> Result<bool, CliError> {
         let target = format!("/v2/{repository}/blobs/{digest}");
