@@ -86,8 +86,9 @@ rules:
 #   team: {AppliedFor: [CREATE_ON_PUSH], ImageTagMutability: IMMUTABLE}
 templates: {}
 
-# Gates by scope, with the properties of Flotilla::Registry::Gate. They need an image with Trivy. For example:
+# Gates by scope, with the properties of Flotilla::Registry::Gate. A severity needs an image with Trivy. For example:
 #   docker-hub/: {Severity: HIGH, IgnoreUnfixed: true}
+#   team/: {Severity: NONE, Signers: [{ProfileName: release}]}
 gates: {}
 
 # Further CloudFormation resources for `flotilla apply`, by logical id. They appear in a Job, so put no secret here.

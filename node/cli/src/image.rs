@@ -31,7 +31,7 @@ pub use self::{
     import::ImportOptions,
     pull::Puller,
     pulls::PullsOptions,
-    scan::{ScanOptions, Severity},
+    scan::ScanOptions,
 };
 use crate::{
     error::CliError,

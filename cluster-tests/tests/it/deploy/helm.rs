@@ -142,7 +142,9 @@ fn a_reporter_for_another_cluster_may_only_list_and_needs_nothing_of_the_release
 #[test]
 fn a_gate_becomes_a_resource_of_the_stack() {
     let Some(tool) = required(installed("helm"), "helm") else { return };
-    let job = rendered(&tool, "gates: {docker-hub/: {Severity: HIGH}}", "hook-apply.yaml").replace('\\', "");
+    let values = "gates: {docker-hub/: {Severity: HIGH}, team/: {Severity: NONE, Signers: [{ProfileName: release}]}}";
+    let job = rendered(&tool, values, "hook-apply.yaml").replace('\\', "");
+    assert!(job.contains(r#""Scope":"team/","Severity":"NONE","Signers":[{"ProfileName":"release"}]"#), "{job}");
     let gate = r#"{"Properties":{"Scope":"docker-hub/","Severity":"HIGH"},"Type":"Flotilla::Registry::Gate"}"#;
     assert!(job.contains(gate), "{job}");
 }

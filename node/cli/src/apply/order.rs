@@ -45,6 +45,12 @@ pub(super) fn groups<'a>(
         if waiting.keys().any(|name| is(name, may_supply_settings)) && !ready.iter().all(|name| is_repository(name)) {
             ready.retain(|name| !is_repository(name));
         }
+        // A gate may trust a signing profile by its name, without a reference. All other resources wait too, so that
+        // cache rules do not get ahead of their gates.
+        let is_profile = |name: &&str| is(name, |resource| resource.kind == "AWS::Signer::SigningProfile");
+        if ready.iter().any(is_profile) {
+            ready.retain(is_profile);
+        }
         // The gate of one repository needs that repository, or a cache rule that covers it.
         if !ready.iter().all(|name| is(name, may_gate_one_repository)) {
             ready.retain(|name| !is(name, may_gate_one_repository));
@@ -89,5 +95,12 @@ mod tests {
         assert_eq!(order(resources).unwrap(), [vec!["C", "D"], vec!["A"], vec!["B"]]);
         let error = order("{A: {Type: x, DependsOn: B}, B: {Type: x, DependsOn: A}, C: {Type: x}}").unwrap_err();
         assert_eq!(error.to_string(), "these resources depend on each other: A, B");
+    }
+
+    #[test]
+    fn signing_profiles_precede_the_gates_that_may_name_them() {
+        let resources = "{Gate: {Type: Flotilla::Registry::Gate, Properties: {Scope: a/}}, Rule: {Type: x}, \
+                         Profile: {Type: AWS::Signer::SigningProfile}}";
+        assert_eq!(order(resources).unwrap(), [vec!["Profile"], vec!["Gate", "Rule"]]);
     }
 }

@@ -1,18 +1,20 @@
-//! `flotilla repository gate`: shows or changes the gates that refuse pulls of vulnerable images.
+//! `flotilla repository gate`: shows or changes the gates that refuse pulls of vulnerable or unsigned images.
 
-use clap::Args;
+mod signers;
+
+use clap::{Args, ValueEnum};
 use flotilla_aws::{
     ErrorCode,
     flotilla::{
-        DeleteScanGate, GateAcceptance, GetScanGate, ListScanGates, ListScanGatesInput, PutScanGate, ScanGate,
-        ScanGateInput,
+        DeleteScanGate, DeleteScanGateInput, GateAcceptance, GateSignatures, GetScanGate, ListScanGates,
+        ListScanGatesInput, PutScanGate, ScanGate, ScanGateInput,
     },
 };
 use flotilla_base::Timestamp;
 
+use self::signers::SignerChanges;
 use crate::{
     error::CliError,
-    image::Severity,
     output::{facts, plain, table, yes_no},
     session::{Report, Session, paged},
     time_arg,
@@ -24,22 +26,35 @@ use crate::{
     flotilla repository gate team/app --severity critical --refuse-unchecked --ignore-unfixed\n  \
     flotilla repository gate team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
     flotilla repository gate docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
+    flotilla repository gate team/ --signed-by-profile release --signed-by-key cosign.pub\n  \
+    flotilla repository gate team/ --remove-signer release\n  \
     flotilla repository gate                                # list all gates\n\n\
-    A gate scans the images that it covers. An image must pass every gate that covers it.")]
+    A gate with a severity scans the images that it covers. An image must pass every gate that covers it.")]
 pub struct GateOptions {
     /// A repository, a prefix that ends in /, or ROOT for all repositories
     name: Option<String>,
     #[command(flatten)]
     changes: Option<GateChanges>,
-    /// Remove the gate and its accepted vulnerabilities
+    /// Remove the gate, with its accepted vulnerabilities and its signers
     #[arg(long, requires = "name", conflicts_with = "GateChanges")]
     off: bool,
+    #[command(flatten)]
+    signers: Box<SignerChanges>,
 }
 
-#[derive(Args, Clone, Debug)]
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum Severity {
+    Critical,
+    High,
+    Medium,
+    Low,
+    None,
+}
+
+#[derive(Args, Clone, Debug, Default)]
 #[group(requires = "name")]
 struct GateChanges {
-    /// Refuse images with a finding of at least this severity
+    /// Refuse images with a finding of at least this severity; `none` leaves only the demand for a signature
     #[arg(long, ignore_case = true)]
     severity: Option<Severity>,
     /// Make a pull wait for the image's scan, and refuse it if that fails [default: true for a prefix, else false]
@@ -70,18 +85,26 @@ struct GateChanges {
 
 paged!(ListScanGates, gates);
 
+impl Severity {
+    fn name(self) -> &'static str {
+        ["CRITICAL", "HIGH", "MEDIUM", "LOW", ScanGate::NO_SEVERITY][self as usize]
+    }
+}
+
 pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Report, CliError> {
-    let GateOptions { name: Some(name), changes, off } = options else { return list(session).await };
-    let input = ScanGateInput { repository_name: name.clone() };
-    let stored =
-        if off { session.call::<DeleteScanGate>(&input).await } else { session.call::<GetScanGate>(&input).await };
+    let GateOptions { name: Some(name), changes, off, signers } = options else { return list(session).await };
+    let stored = match off {
+        true => session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await,
+        false => session.call::<GetScanGate>(&ScanGateInput { repository_name: name.clone() }).await,
+    };
     let mut gate = match stored {
         Ok(gate) => Some(gate).filter(|_| !off),
         Err(error) if error.service_code() == Some(ErrorCode::RESOURCE_NOT_FOUND.0) => None,
         Err(error) => return Err(error),
     };
-    if let Some(changes) = changes {
-        if changes.has_new_settings() {
+    if changes.is_some() || !signers.is_empty() {
+        let changes = changes.unwrap_or_default();
+        if changes.has_new_settings() || !signers.is_empty() {
             // A node of release 0.2.0 would ignore them silently. It does not know this operation either.
             match session.call::<ListScanGates>(&ListScanGatesInput::default()).await {
                 Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => {
@@ -90,7 +113,16 @@ pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Repor
                 _ => {}
             }
         }
-        gate = Some(session.call::<PutScanGate>(&changes.apply(name, gate, session.now)?).await?);
+        let stored_signers = gate.as_ref().map_or(&[][..], ScanGate::signers);
+        // The node lets a gate with signers stop refusing only if the request repeats them.
+        let sends_signers = !signers.is_empty() || (changes.report_only == Some(true) && !stored_signers.is_empty());
+        let signatures = sends_signers.then(|| signers.apply(stored_signers)).transpose()?;
+        let wanted = changes.apply(name, gate, signatures, session.now)?;
+        let stored = session.call::<PutScanGate>(&wanted).await?;
+        if stored.signers().is_empty() && !wanted.signers().is_empty() {
+            return Err(CliError::Outcome("the node has stored the gate without its signers: upgrade the node".into()));
+        }
+        gate = Some(stored);
     }
     let mut report = session.report(&gate, || match &gate {
         None => "no gate of its own; `flotilla repository gate` lists the others\n".to_owned(),
@@ -106,7 +138,13 @@ impl GateChanges {
             || [&self.reason, &self.expires, &self.only_in].iter().any(|text| text.is_some())
     }
 
-    fn apply(self, name: String, stored: Option<ScanGate>, now: Timestamp) -> Result<ScanGate, CliError> {
+    fn apply(
+        self,
+        name: String,
+        stored: Option<ScanGate>,
+        signatures: Option<GateSignatures>,
+        now: Timestamp,
+    ) -> Result<ScanGate, CliError> {
         let Self { severity, refuse_unchecked, ignore_unfixed, report_only, accept, reason, expires, only_in, revoke } =
             self;
         if only_in.is_some() && accept.is_empty() && revoke.is_empty() {
@@ -116,9 +154,17 @@ impl GateChanges {
         if expires_at.is_some_and(|at| at <= now) {
             return Err(CliError::Usage("--expires must be in the future".into()));
         }
+        let severity = severity.map(Severity::name).or(stored.as_ref().map(|gate| gate.severity.as_str()));
+        let severity = severity.unwrap_or(ScanGate::NO_SEVERITY).to_owned();
+        let demand = signatures.as_ref().or(stored.as_ref().and_then(|gate| gate.signatures.as_ref()));
+        if severity == ScanGate::NO_SEVERITY && demand.is_none_or(|demand| demand.signers.is_empty()) {
+            return Err(CliError::Usage(match stored {
+                None => format!("'{name}' has no gate yet: give --severity, or a signer such as --signed-by-key"),
+                Some(_) => format!("the gate of '{name}' would have no condition left: --off removes it"),
+            }));
+        }
+        let stored = stored.filter(|_| severity != ScanGate::NO_SEVERITY);
         let mut accepted = stored.as_ref().map(acceptances).unwrap_or_default();
-        let severity = severity.map(|severity| severity.name().to_owned()).or(stored.map(|gate| gate.severity));
-        let severity = severity.ok_or_else(|| CliError::Usage(format!("'{name}' has no gate yet: give --severity")))?;
         for id in accept {
             accepted.retain(|old| !old.id.eq_ignore_ascii_case(&id) || old.repository_name != only_in);
             let (reason, expires_at) = (reason.clone(), expires_at.map(Timestamp::to_rfc3339));
@@ -136,6 +182,7 @@ impl GateChanges {
             refuse_unchecked,
             ignore_unfixed,
             report_only,
+            signatures,
             warnings: None,
         })
     }
@@ -166,7 +213,16 @@ fn describe(gate: &ScanGate, now: Timestamp) -> String {
         (verb, Some(format!("images with findings of severity {} or higher{fix}", gate.severity))),
         (unchecked.0, Some(unchecked.1.to_owned())),
     ];
-    facts(settings.into_iter().chain(accepted))
+    let findings = settings.into_iter().chain(accepted).filter(|_| gate.checks_findings());
+    let demand = unsigned_verb(gate).map(|verb| (verb, Some("images without a trusted signature".to_owned())));
+    let signers = gate.signers().iter().map(|signer| ("trusts", Some(signers::description(signer).to_owned())));
+    facts(findings.chain(demand).chain(signers))
+}
+
+/// Returns what the gate does with an unsigned image, if it demands a signature.
+fn unsigned_verb(gate: &ScanGate) -> Option<&'static str> {
+    let only_reports = [gate.report_only, gate.signatures.as_ref()?.report_only].contains(&Some(true));
+    Some(if only_reports { "reports" } else { "refuses" })
 }
 
 async fn list(session: &Session) -> Result<Report, CliError> {
@@ -175,8 +231,10 @@ async fn list(session: &Session) -> Result<Report, CliError> {
         let [unchecked, unfixed, reports] =
             [gate.refuse_unchecked, gate.ignore_unfixed, gate.report_only].map(|is_on| yes_no(is_on == Some(true)));
         let accepted = acceptances(gate).len().to_string();
-        [gate.repository_name.clone(), gate.severity.clone(), unchecked, unfixed, reports, accepted]
+        let (signers, unsigned) = (gate.signers().len().to_string(), unsigned_verb(gate).unwrap_or("passes").into());
+        [gate.repository_name.clone(), gate.severity.clone(), unchecked, unfixed, reports, accepted, signers, unsigned]
     };
-    let header = ["SCOPE", "SEVERITY", "REFUSE UNCHECKED", "IGNORE UNFIXED", "REPORT ONLY", "ACCEPTED"];
+    let header =
+        ["SCOPE", "SEVERITY", "REFUSE UNCHECKED", "IGNORE UNFIXED", "REPORT ONLY", "ACCEPTED", "SIGNERS", "UNSIGNED"];
     Ok(session.report(&output, || table(header, output.gates.iter().map(row))))
 }

@@ -48,7 +48,7 @@ pub enum RepositoryCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Refuse pulls of vulnerable images from a repository or a prefix, or show the gates
+    /// Refuse pulls of vulnerable or unsigned images from a repository or a prefix, or show the gates
     Gate(GateOptions),
 }
 

@@ -1,18 +1,25 @@
 //! Reads and changes gates and VEX documents.
 
-use std::borrow::Cow;
+mod warnings;
+
+use std::{borrow::Cow, time::Duration};
 
 use flotilla_base::codec;
 use flotilla_oci::Name;
 use flotilla_registry::{
     Refusal,
-    cache_rule::CacheRule,
-    document::{DocumentId, Gate, MAX_BYTES, ScanGate, Vex},
+    document::{
+        DocumentId, DocumentType, Gate, MAX_BYTES, ScanGate, SignatureCondition, SigningProfile, TrustedSigner, Vex,
+    },
 };
 use serde::Serialize;
+use tokio::time::timeout;
 
 use super::Gates;
 use crate::{Permit, ServiceError, scans::missing_scanner};
+
+/// Maximum wait for the leader before a stored gate is returned.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 impl Gates {
     /// Returns the gate of a scope.
@@ -23,6 +30,9 @@ impl Gates {
     pub async fn get(&self, _: Permit<'_>, scope: &str) -> Result<Gate, ServiceError> {
         if self.view.load().documents.gate(scope).is_none() {
             self.proposer.barrier().await?;
+        } else if !self.proposer.is_isolated() {
+            // A client writes back the signers that it reads, so an outdated answer could restore a removed one.
+            let _ = timeout(CATCH_UP_WAIT, self.proposer.barrier()).await;
         }
         let view = self.view.load();
         match (view.documents.gate(scope), scope.parse::<Name>()) {
@@ -57,59 +67,93 @@ impl Gates {
         missing_scanner(&self.view.load()).ok().flatten()
     }
 
-    /// Creates or replaces a gate.
+    /// Stores and returns the gate that `change` makes of the current one, if any. `change` is called again if a
+    /// concurrent change came first, so a request that leaves a condition out never restores an outdated one.
     ///
     /// # Errors
-    /// `NotNow` if the cluster's level is too low for its settings, and `Refused(Limit)` if it is too large.
-    pub async fn put(&self, permit: Permit<'_>, gate: Gate) -> Result<(), ServiceError> {
+    /// - The error of `change`, or `Refused(NoRepository)` as in [`Gates::get`].
+    /// - `NotNow` if the cluster's level is too low for the gate's settings.
+    /// - `Invalid` if the gate trusts an unknown profile, and `Refused(Limit)` if it is too large.
+    pub async fn update<E: From<ServiceError>>(
+        &self,
+        permit: Permit<'_>,
+        scope: &str,
+        change: &(dyn Fn(Option<Gate>) -> Result<Gate, E> + Sync),
+    ) -> Result<Gate, E> {
         self.proposer.barrier().await?;
-        if let Some(gate) = gate.to_scan_gate().filter(|_| !self.view.load().meta.has_scan_details()) {
-            return self.configuration.put(permit, gate).await;
+        let known = match self.get(permit, scope).await {
+            Err(ServiceError::Refused(Refusal::NoDocument(_))) => None,
+            found => Some(found?),
+        };
+        if !self.view.load().meta.has_scan_details() {
+            let gate = change(known)?;
+            if let Some(old_form) = gate.to_scan_gate() {
+                self.configuration.put(permit, old_form).await?;
+                return Ok(gate);
+            }
         }
-        self.check_storable("gate", &gate)?;
-        self.configuration.put(permit, gate).await
+        let checked_change = |stored: Option<Gate>| -> Result<Gate, E> {
+            let gate = change(stored.or_else(|| self.view.load().documents.get::<ScanGate>(scope).map(Gate::from)))?;
+            gate.signature().map_or(Ok(()), |condition| self.check_signers(condition))?;
+            self.check_storable("gate", &gate)?;
+            Ok(gate)
+        };
+        let record = self.configuration.update(permit, scope, &checked_change).await?;
+        Ok(Gate::of(&record.document).cloned().ok_or(ServiceError::Unexpected("PutDocument"))?)
     }
 
     /// Deletes a gate and returns it.
     ///
     /// # Errors
-    /// `Refused(NoDocument)` if there is none.
-    pub async fn delete(&self, permit: Permit<'_>, scope: &str) -> Result<Gate, ServiceError> {
+    /// `Refused(NoDocument)` if there is none, and `Invalid` if it demands a signature and `including_signatures` is
+    /// false.
+    pub async fn delete(
+        &self,
+        permit: Permit<'_>,
+        scope: &str,
+        including_signatures: bool,
+    ) -> Result<Gate, ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
+        if !including_signatures && view.documents.gate(scope).is_some_and(|gate| gate.signature().is_some()) {
+            let why = "must be true, because this gate also demands a signature; flotilla 0.3.0 or later sets it";
+            return Err(ServiceError::Invalid { member: "includingSignatures", why: why.to_owned() });
+        }
         if view.meta.has_scan_details() && view.documents.get::<ScanGate>(scope).is_none() {
             return self.configuration.delete(permit, scope).await;
         }
         Ok(Gate::from(&self.configuration.delete::<ScanGate>(permit, scope).await?))
     }
 
-    /// Returns the reasons why the gate of `scope` may not have the effect that its operator expects.
-    pub fn warnings(&self, _: Permit<'_>, scope: &str) -> Vec<String> {
-        let view = self.view.load();
-        let missing = missing_scanner(&view).ok().flatten();
-        let mut warnings = Vec::from_iter(missing.map(|why| format!("Images are not scanned. {why}")));
-        let below = |prefix: &str| format!("{prefix}any").trim_start_matches("ROOT/").parse::<Name>().ok();
-        let Some(own) = below(scope).and_then(|name| view.rules.rule_of(&name)) else { return warnings };
-        let is_open = |rule: &&CacheRule| {
-            rule.prefix != own.prefix
-                && rule.upstream_host == own.upstream_host
-                && !rule.prefix.as_str().starts_with(crate::DATABASE_PREFIX)
-                && below(&format!("{}/", rule.prefix)).is_some_and(|name| !view.is_gated(&name))
-        };
-        warnings.extend(view.rules.iter().find(is_open).map(|CacheRule { prefix, upstream_host, .. }| {
-            format!("The cache rule '{prefix}' also pulls from {upstream_host}, and has no gate.")
-        }));
-        warnings
+    /// Returns the reasons why `gate` may not have the effect that its operator expects.
+    pub fn warnings(&self, _: Permit<'_>, gate: &Gate, account_id: &str) -> Vec<String> {
+        warnings::of(gate, &self.view.load(), account_id, self.clock.now())
     }
 
     /// Creates or replaces a VEX document.
     ///
     /// # Errors
-    /// As [`Gates::put`].
+    /// `NotNow` if the cluster's level is too low, and `Refused(Limit)` if the document is too large.
     pub async fn put_vex(&self, permit: Permit<'_>, vex: Vex) -> Result<(), ServiceError> {
         self.proposer.barrier().await?;
         self.check_storable("VEX document", &vex)?;
         self.configuration.put(permit, vex).await
+    }
+
+    fn check_signers(&self, condition: &SignatureCondition) -> Result<(), ServiceError> {
+        let view = self.view.load();
+        if !view.meta.signs_images() {
+            let text = "A gate can demand a signature once all nodes are upgraded and `flotilla upgrade finalize` has \
+                        run.";
+            return Err(ServiceError::NotNow(text.to_owned()));
+        }
+        condition.signers.iter().try_for_each(|signer| match signer {
+            TrustedSigner::Profile(name) if view.documents.get::<SigningProfile>(name).is_none() => {
+                let why = format!("there is no signing profile '{name}'");
+                Err(ServiceError::Invalid { member: "signatures.signers.profileName", why })
+            }
+            _ => Ok(()),
+        })
     }
 
     fn check_storable(&self, noun: &str, document: &impl Serialize) -> Result<(), ServiceError> {

@@ -1,5 +1,7 @@
 //! Gates and VEX documents.
 
+mod signatures;
+
 use std::collections::BTreeSet;
 
 use flotilla_aws::{
@@ -9,12 +11,11 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 use flotilla_registry::{
-    Refusal,
     access::{Action, Resource},
     document::{Acceptance, FindingsCondition, Gate, GateCondition, ScanType, Vex},
     scan::Severity,
 };
-use flotilla_service::{ObjectionKind, ServiceError};
+use flotilla_service::ObjectionKind;
 
 use crate::aws::{
     Call, Failure, Handle, OpenTo, calls, ecr::findings::scan_not_found, page::Page, repository, repository_resource,
@@ -42,30 +43,63 @@ impl Handle for PutScanGate {
     }
 
     async fn handle(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
-        let (gates, scope) = (&call.services().gates, &input.repository_name);
-        let (stored, hidden) = match gates.get(call.permit, scope).await {
-            Err(ServiceError::Refused(Refusal::NoDocument(_))) => (ScanGate::default(), Vec::new()),
-            stored => split_hidden(call, stored?)?,
-        };
-        // The caller could not read the hidden acceptances, so leaving them out does not revoke them.
-        let mut accepted = acceptances(&input, &stored)?;
-        for kept in hidden {
-            if !accepted.iter().any(|given| given.id == kept.id && given.repository == kept.repository) {
-                accepted.push(kept);
-            }
-        }
-        accepted.sort_by(|a, b| a.id.cmp(&b.id));
-        let condition = FindingsCondition {
-            severity: Severity::from_name(&input.severity).unwrap_or_default(),
-            refuses_unchecked: input.refuse_unchecked.or(stored.refuse_unchecked).unwrap_or(ScanGate::is_prefix(scope)),
-            ignores_unfixed: input.ignore_unfixed.or(stored.ignore_unfixed).unwrap_or_default(),
-            accepted,
-        };
-        let is_report_only = input.report_only.or(stored.report_only).unwrap_or_default();
-        let gate = Gate { scope: scope.clone(), is_report_only, conditions: vec![GateCondition::Findings(condition)] };
-        gates.put(call.permit, gate.clone()).await?;
-        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..split_hidden(call, gate)?.0 })
+        let change = |stored| changed_gate(call, &input, stored);
+        with_warnings(call, call.services().gates.update(call.permit, &input.repository_name, &change).await?)
     }
+}
+
+/// Returns the gate that a request makes of the `stored` one.
+fn changed_gate(call: Call<'_>, input: &ScanGate, stored: Option<Gate>) -> Result<Gate, Failure> {
+    let was_report_only = stored.as_ref().is_some_and(|gate| gate.is_report_only);
+    let is_report_only = input.report_only.unwrap_or(was_report_only);
+    let demand = stored.as_ref().and_then(Gate::signature);
+    let demand = match &input.signatures {
+        Some(given) => signatures::condition(given, demand, &call.app.account_id())?,
+        None if is_report_only && !was_report_only && demand.is_some_and(|demand| !demand.is_report_only) => {
+            let why = "would also let unsigned images pass, so the request must list the gate's signers";
+            return Err(InvalidParameter::new("reportOnly", why).into());
+        }
+        None => demand.cloned(),
+    };
+    let findings = findings_condition(call, input, stored)?.map(GateCondition::Findings);
+    let conditions: Vec<_> = findings.into_iter().chain(demand.map(GateCondition::Signature)).collect();
+    if conditions.is_empty() {
+        let why = "must not be NONE for a gate without signers; delete a gate to remove its last condition";
+        return Err(InvalidParameter::new("severity", why).into());
+    }
+    Ok(Gate { scope: input.repository_name.clone(), is_report_only, conditions })
+}
+
+fn findings_condition(
+    call: Call<'_>,
+    input: &ScanGate,
+    stored: Option<Gate>,
+) -> Result<Option<FindingsCondition>, Failure> {
+    if !input.checks_findings() {
+        return Ok(None);
+    }
+    let stored = stored.filter(|gate| gate.findings().is_some());
+    let (stored, hidden) = stored.map(|gate| split_hidden(call, gate)).transpose()?.unwrap_or_default();
+    // The caller could not read the hidden acceptances, so leaving them out does not revoke them.
+    let mut accepted = acceptances(input, &stored)?;
+    for kept in hidden {
+        if !accepted.iter().any(|given| given.id == kept.id && given.repository == kept.repository) {
+            accepted.push(kept);
+        }
+    }
+    accepted.sort_by(|a, b| a.id.cmp(&b.id));
+    let is_prefix = ScanGate::is_prefix(&input.repository_name);
+    Ok(Some(FindingsCondition {
+        severity: Severity::from_name(&input.severity).unwrap_or_default(),
+        refuses_unchecked: input.refuse_unchecked.or(stored.refuse_unchecked).unwrap_or(is_prefix),
+        ignores_unfixed: input.ignore_unfixed.or(stored.ignore_unfixed).unwrap_or_default(),
+        accepted,
+    }))
+}
+
+fn with_warnings(call: Call<'_>, gate: Gate) -> Result<ScanGate, Failure> {
+    let warnings = call.services().gates.warnings(call.permit, &gate, &call.app.account_id());
+    Ok(ScanGate { warnings: Some(warnings), ..split_hidden(call, gate)?.0 })
 }
 
 impl Handle for GetScanGate {
@@ -76,21 +110,20 @@ impl Handle for GetScanGate {
     }
 
     async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
-        let (gates, scope) = (&call.services().gates, &input.repository_name);
-        let gate = gates.get(call.permit, scope).await?;
-        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..split_hidden(call, gate)?.0 })
+        with_warnings(call, call.services().gates.get(call.permit, &input.repository_name).await?)
     }
 }
 
 impl Handle for DeleteScanGate {
     const ACTION: Action = Action("flotilla:DeleteScanGate");
 
-    fn resource(input: &ScanGateInput) -> Result<Resource, InvalidParameter> {
+    fn resource(input: &DeleteScanGateInput) -> Result<Resource, InvalidParameter> {
         scope_resource(&input.repository_name)
     }
 
-    async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
-        let deleted = call.services().gates.delete(call.permit, &input.repository_name).await?;
+    async fn handle(call: Call<'_>, input: DeleteScanGateInput) -> Result<ScanGate, Failure> {
+        let including_signatures = input.including_signatures == Some(true);
+        let deleted = call.services().gates.delete(call.permit, &input.repository_name, including_signatures).await?;
         Ok(split_hidden(call, deleted)?.0)
     }
 }
@@ -183,12 +216,13 @@ pub(super) fn gate_shape(gate: &Gate) -> ScanGate {
     });
     ScanGate {
         repository_name: gate.scope.clone(),
-        severity: condition.severity.name(ScanType::Basic).to_owned(),
+        severity: gate.findings().map_or(ScanGate::NO_SEVERITY, |it| it.severity.name(ScanType::Basic)).to_owned(),
         accepted_vulnerabilities: Some(ids),
         acceptances: Some(acceptances.collect()),
         refuse_unchecked: Some(condition.refuses_unchecked),
         ignore_unfixed: Some(condition.ignores_unfixed),
         report_only: Some(gate.is_report_only),
+        signatures: gate.signature().map(signatures::shape),
         warnings: None,
     }
 }

@@ -1,7 +1,12 @@
+mod signers;
+
 use std::collections::BTreeMap;
 
-use flotilla_aws::flotilla::{
-    DeleteScanGate, GateAcceptance, ListScanGates, ListScanGatesInput, PutScanGate, ScanGate, ScanGateInput,
+use flotilla_aws::{
+    flotilla::{
+        DeleteScanGate, DeleteScanGateInput, GateAcceptance, ListScanGates, ListScanGatesInput, PutScanGate, ScanGate,
+    },
+    validate::InvalidParameter,
 };
 use flotilla_base::Timestamp;
 
@@ -26,6 +31,10 @@ pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
         property("IgnoreUnfixed", Shape::Flag, Change::InPlace).or(Default::Json("false")),
         property("ReportOnly", Shape::Flag, Change::InPlace).or(Default::Json("false")),
         property("Acceptances", Shape::Set(&ACCEPTANCE), Change::InPlace),
+        // A template from before there were signers must not remove those that were added by hand.
+        property("Signers", Shape::Set(&signers::SIGNER), Change::InPlace).or(Default::Anything),
+        property("TrustedRoot", Shape::Document, Change::InPlace).or(Default::Anything),
+        property("ReportUnsigned", Shape::Flag, Change::InPlace).or(Default::Json("false")),
     ],
     identity: Identity::Named("Scope"),
     attributes: &["Ref"],
@@ -39,7 +48,7 @@ impl ResourceHandler for Gates {
         Box::pin(async {
             let gates = session.call_all::<ListScanGates>(ListScanGatesInput { next_token: None }).await?.gates;
             let live = |gate: &ScanGate| LiveResource {
-                properties: properties(gate),
+                properties: properties(gate).into_iter().chain(signers::live_properties(gate)).collect(),
                 attributes: only_ref(&gate.repository_name),
             };
             Ok(gates.iter().map(|gate| (gate.repository_name.clone(), live(gate))).collect())
@@ -57,11 +66,26 @@ impl ResourceHandler for Gates {
         {
             live.properties.insert("Acceptances".to_owned(), spelled.clone());
         }
+        // A gate without a severity has this switch off, whatever its default is.
+        if text(wanted, "Severity").as_deref() == Some(ScanGate::NO_SEVERITY) && !wanted.contains_key("RefuseUnchecked")
+        {
+            live.properties.insert("RefuseUnchecked".to_owned(), true.into());
+        }
+        signers::spell_as_wanted(wanted, &mut live.properties);
         Box::pin(async { Ok(()) })
     }
 
     fn check(&self, id: &str, wanted: &Properties) -> Checked {
-        PutScanGate::check(&input(id, wanted))
+        let gate = input(id, wanted);
+        // Without this rule, a forgotten `Severity` would silently remove the gate's check of findings.
+        if gate.severity.is_empty() {
+            return Err(InvalidParameter::new(
+                "Severity",
+                "must be given; NONE leaves only the demand for a signature",
+            ));
+        }
+        signers::check(wanted)?;
+        PutScanGate::check(&gate)
     }
 
     fn create<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
@@ -73,20 +97,20 @@ impl ResourceHandler for Gates {
     }
 
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
-        Box::pin(async move {
-            session.call::<DeleteScanGate>(&ScanGateInput { repository_name: id.to_owned() }).await.map(drop)
-        })
+        Box::pin(async move { session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(id)).await.map(drop) })
     }
 }
 
 fn input(scope: &str, wanted: &Properties) -> ScanGate {
+    let severity = text(wanted, "Severity").unwrap_or_default();
     ScanGate {
         repository_name: scope.to_owned(),
-        severity: text(wanted, "Severity").unwrap_or_default(),
         acceptances: Some(acceptances(wanted)),
-        refuse_unchecked: member(wanted, "RefuseUnchecked").or(Some(true)),
+        refuse_unchecked: member(wanted, "RefuseUnchecked").or(Some(severity != ScanGate::NO_SEVERITY)),
         ignore_unfixed: member(wanted, "IgnoreUnfixed").or(Some(false)),
         report_only: member(wanted, "ReportOnly").or(Some(false)),
+        signatures: signers::demand(wanted),
+        severity,
         ..ScanGate::default()
     }
 }
