@@ -8,7 +8,7 @@ use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 
 use crate::{
-    Access, Caller, Decision, Permit, Prefetch, Pull, ServiceError,
+    Access, Caller, Decision, DescribedSignatures, Permit, Prefetch, Pull, ServiceError,
     access::{MissingPermission, PULL, RequestedContent},
     servable::Servable,
 };
@@ -70,6 +70,7 @@ pub struct Explanation {
     pub digest: Option<Digest>,
     /// Whether the stored image could be pulled without its upstream.
     pub is_complete: Option<bool>,
+    pub signatures: DescribedSignatures,
 }
 
 /// The pull to explain.
@@ -165,7 +166,32 @@ impl Explain {
                 });
             }
         }
-        Ok(Explanation { repository: Some(target.repository), steps, is_complete, ..examined })
+        let signatures = match examined.digest {
+            Some(digest) if self.servable.check_key(&target.repository).await.is_ok() => {
+                self.signatures(permit, &target.repository, &digest).await?
+            }
+            _ => DescribedSignatures::default(),
+        };
+        Ok(Explanation { repository: Some(target.repository), steps, is_complete, signatures, ..examined })
+    }
+
+    /// Verifies the stored signatures of an image and of the indexes that list it, whether a gate demands one or not.
+    ///
+    /// # Errors
+    /// Fails if the repository's key closes it, or if the state cannot be read.
+    pub async fn signatures(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+    ) -> Result<DescribedSignatures, ServiceError> {
+        self.servable.check_key(repository).await?;
+        let mut names = self.servable.spellings(repository);
+        {
+            let visibility = self.access.visibility(permit)?;
+            names.retain(|name| name == repository || visibility.shows(name));
+        }
+        self.servable.gates.signatures(&names, digest).await
     }
 
     /// Adds the decision of the repository's gates to the step that has `allowed` the pull.
@@ -186,12 +212,19 @@ impl Explain {
                 allowed.text += ", and bypasses a gate that refuses it";
             }
             (Some(refusal), _) => {
-                let hint = "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them";
+                let hint = match (refusal.is_about_signatures, refusal.is_temporary()) {
+                    (true, true) => "a pull waits for managed signing, and fetches a cached image's signatures",
+                    (true, false) => "sign the image, or add its signer with `flotilla repository gate`",
+                    _ => "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them",
+                };
                 return Ok(ExplainedStep::failed(Step::Decision, refusal.reason, hint));
             }
             (None, Some(report)) => allowed.text += &format!(", but {}", report.reason),
             (None, None) if gates.cover(repository) => {
                 allowed.text += "; a gate may still refuse an image that has no scan yet";
+            }
+            (None, None) if digest.is_none() && gates.demand_signature(repository) => {
+                allowed.text += "; a gate checks its signatures once it is stored";
             }
             (None, None) => {}
         }

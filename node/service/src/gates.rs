@@ -4,28 +4,35 @@
 //! Each condition of a gate has a module that returns its [`Objection`]. All the rest is common to the conditions:
 //! finding the gates, waiting, reporting, and exempting callers.
 
+mod admission;
 mod findings;
 mod metrics;
 mod settings;
+mod signatures;
 
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, Timestamp};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{document::GateCondition, scan::Severity};
-use flotilla_runtime::{Clock, Published, TtlCache};
+use flotilla_runtime::{Clock, Published, Tasks, TtlCache};
 use flotilla_state::View;
 use prometheus_client::registry::Registry;
-use tokio::time::{Instant, timeout_at};
+use tokio::{sync::Semaphore, time::Instant};
 
 pub(crate) use self::findings::Acceptances;
-use self::{findings::FindingsCheck, metrics::Metrics};
+pub use self::signatures::{DescribedSignature, DescribedSignatures, SignatureStatus};
+use self::{
+    findings::FindingsCheck,
+    metrics::Metrics,
+    signatures::{Answer, DESCRIBE_WAIT, SignatureCheck},
+};
 use crate::{
     Caller, Configuration, Parts, Permit, ServedManifest, ServiceError, access::PolicyEngine, proposer::Proposer,
     scans::blobs::ScanBlobs,
 };
 
-/// How long after its start a pull still waits for a scan. containerd gives up after 30 s without an answer.
+/// How long after its start a pull still waits for a scan or a signature. containerd gives up after 30 s.
 pub(crate) const PULL_WAIT: Duration = Duration::from_secs(25);
 
 const CACHE_CAPACITY: usize = 4_096;
@@ -33,8 +40,14 @@ const CACHE_CAPACITY: usize = 4_096;
 /// How long a decision is reused while the state does not change. An acceptance can expire meanwhile.
 const DECISION_TTL: Duration = Duration::from_secs(1);
 
-/// A gate that only reports logs each image at most once in this time.
-const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+/// Maximum number of images that are remembered as signed.
+const MAX_SIGNED: usize = 16_384;
+
+/// How long an image is remembered as signed. A certificate can expire meanwhile.
+const SIGNED_TTL: Duration = Duration::from_secs(60);
+
+/// Maximum number of pulls whose report waits for signatures. Further pulls are reported at once.
+const MAX_LATE_REPORTS: usize = 64;
 
 /// The reason why a gate does not let an image pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +55,7 @@ pub struct Objection {
     pub kind: ObjectionKind,
     /// The text for the caller.
     pub reason: String,
+    pub is_about_signatures: bool,
     /// The image, or one of the images of an index.
     image: Digest,
     /// Whether only the request for that image is refused, because a client may want another image of the index.
@@ -59,6 +73,8 @@ pub enum ObjectionKind {
     Postponed,
     /// The image cannot be checked.
     Unchecked,
+    /// The image has no trusted signature.
+    Unsigned,
     Vulnerable,
 }
 
@@ -68,6 +84,17 @@ pub struct Decision {
     pub refusal: Option<Objection>,
     /// The objection of a gate that only reports.
     pub report: Option<Objection>,
+    /// Whether a check was cut short, so that another caller must not be given this decision.
+    is_hurried: bool,
+}
+
+/// The memory that an image has met the signature conditions of its gates. Unlike a [`Decision`], it outlasts the log
+/// entries that cannot change that, so that other clients' pushes do not slow pulls.
+#[derive(Clone, Copy)]
+struct Signed {
+    trust_since: LogIndex,
+    /// Whether the gates have no other conditions.
+    is_enough: bool,
 }
 
 /// The manifest about which a condition is asked.
@@ -79,15 +106,23 @@ struct Subject<'a> {
     /// The manifest of a pull. Without a majority, the state may not have it.
     served: Option<&'a ServedManifest>,
     now: Timestamp,
+    /// The end of the wait for signatures to be verified.
+    refuse_by: Instant,
+    /// The same for a condition that only reports.
+    report_by: Instant,
 }
 
 pub struct Gates {
     clock: Clock,
+    tasks: Tasks,
     view: Published<View>,
     policy: Arc<PolicyEngine>,
     proposer: Proposer,
     configuration: Configuration,
     findings: FindingsCheck,
+    signatures: SignatureCheck,
+    signed: TtlCache<(Name, Digest), Signed>,
+    late_reports: Arc<Semaphore>,
     decisions: TtlCache<(Name, Digest), (LogIndex, Arc<Decision>)>,
     reported: TtlCache<(Name, Digest, String), ()>,
     metrics: Metrics,
@@ -103,11 +138,15 @@ impl Gates {
     ) -> Self {
         Self {
             clock: parts.host.clock.clone(),
+            tasks: parts.host.tasks.clone(),
             view: parts.view.clone(),
             policy,
             configuration: Configuration::new(parts, proposer.clone()),
             findings: FindingsCheck::new(parts, blobs, proposer.clone()),
             proposer,
+            signatures: SignatureCheck::new(parts),
+            signed: TtlCache::new(MAX_SIGNED),
+            late_reports: Arc::new(Semaphore::new(MAX_LATE_REPORTS)),
             decisions: TtlCache::new(CACHE_CAPACITY),
             reported: TtlCache::new(CACHE_CAPACITY),
             metrics: Metrics::register(registry),
@@ -116,7 +155,7 @@ impl Gates {
 
     /// Returns the decision about a stored image, without changing anything.
     pub(crate) async fn decide(&self, repository: &Name, digest: &Digest) -> Result<Decision, ServiceError> {
-        self.evaluate(&self.subject(self.view.load(), repository, digest, None)).await
+        self.evaluate(&self.subject(self.view.load(), repository, digest)).await
     }
 
     /// Returns the objection that the repository's gates would have if they began at `severity` and refused unchecked
@@ -131,95 +170,66 @@ impl Gates {
         digest: &Digest,
         severity: Severity,
     ) -> Result<(Option<Objection>, Decision), ServiceError> {
-        let subject = self.subject(self.view.load(), repository, digest, None);
+        let subject = self.subject(self.view.load(), repository, digest);
         let objection = self.findings.at_severity(&subject, severity).await?;
         objection.iter().for_each(|objection| self.findings.request_scan(&subject.view, objection));
         Ok((objection, self.evaluate(&subject).await?))
     }
 
-    /// Enforces the decision about a pull. Waits until `deadline` while a check is pending.
-    ///
-    /// # Errors
-    /// `Gated` if a gate objects.
-    pub(crate) async fn admit(
+    /// Verifies the signatures of a stored image in the repositories `names`, which are spellings of the first.
+    pub(crate) async fn signatures(
         &self,
-        caller: &Caller,
-        repository: &Name,
-        served: &ServedManifest,
-        deadline: Instant,
-    ) -> Result<(), ServiceError> {
-        let applies = |objection: &&Objection| !objection.spares_index;
-        loop {
-            let view = self.view.load();
-            let decision = self.cached_decision(&view, repository, served).await?;
-            let Some(objection) = decision.refusal.as_ref().filter(applies) else {
-                if let Some(objection) = decision.report.as_ref().filter(applies) {
-                    self.metrics.count("reported");
-                    self.log_report(repository, objection);
-                }
-                return Ok(());
-            };
-            if self.is_exempt(caller, repository)? {
-                self.metrics.count("bypassed");
-                return Ok(());
-            }
-            self.findings.request_scan(&view, objection);
-            if objection.kind != ObjectionKind::Pending || Instant::now() >= deadline {
-                self.metrics.count(if objection.is_temporary() { "postponed" } else { "refused" });
-                return Err(ServiceError::Gated(Box::new(objection.clone())));
-            }
-            let (mut published, seen) = (self.view.clone(), view.scans_since);
-            let next_look = deadline.min(Instant::now() + DECISION_TTL);
-            if let Ok(None) = timeout_at(next_look, published.wait_until(|view| view.scans_since != seen)).await {
-                return Err(ServiceError::Gated(Box::new(objection.clone())));
-            }
-        }
+        names: &[Name],
+        digest: &Digest,
+    ) -> Result<DescribedSignatures, ServiceError> {
+        Box::pin(self.signatures.describe(&self.view.load(), names, digest)).await
     }
 
+    /// Returns whether a gate that needs scans covers the repository.
     pub(crate) fn cover(&self, repository: &Name) -> bool {
         self.view.load().is_gated(repository)
+    }
+
+    pub(crate) fn demand_signature(&self, repository: &Name) -> bool {
+        let view = self.view.load();
+        view.documents.gates_of(&view.rules.spellings(repository)).iter().any(|gate| gate.signature().is_some())
     }
 
     pub(crate) fn is_exempt(&self, caller: &Caller, repository: &Name) -> Result<bool, ServiceError> {
         Ok(self.policy.authorizer(caller)?.bypasses_gates(repository)?)
     }
 
-    fn subject<'a>(
-        &self,
-        view: Arc<View>,
-        repository: &Name,
-        digest: &Digest,
-        served: Option<&'a ServedManifest>,
-    ) -> Subject<'a> {
-        Subject { names: view.rules.spellings(repository), view, digest: *digest, served, now: self.clock.now() }
-    }
-
-    async fn cached_decision(
-        &self,
-        view: &Arc<View>,
-        repository: &Name,
-        served: &ServedManifest,
-    ) -> Result<Arc<Decision>, ServiceError> {
-        let key = (repository.clone(), served.digest);
-        if let Some((_, decision)) = self.decisions.get(&key).filter(|(applied, _)| *applied == view.applied) {
-            return Ok(decision);
-        }
-        let subject = self.subject(view.clone(), repository, &served.digest, Some(served));
-        let decision = Arc::new(Box::pin(self.evaluate(&subject)).await?);
-        self.decisions.put(key, (view.applied, decision.clone()), DECISION_TTL);
-        Ok(decision)
+    fn subject(&self, view: Arc<View>, repository: &Name, digest: &Digest) -> Subject<'static> {
+        let (names, now, by) = (view.rules.spellings(repository), self.clock.now(), Instant::now() + DESCRIBE_WAIT);
+        Subject { view, names, digest: *digest, served: None, now, refuse_by: by, report_by: by }
     }
 
     async fn evaluate(&self, subject: &Subject<'_>) -> Result<Decision, ServiceError> {
         let (mut decision, repository) = (Decision::default(), &subject.names[0]);
-        for gate in subject.view.documents.gates_of(&subject.names) {
+        let (key, trust_since) = ((repository.clone(), subject.digest), subject.view.trust_since);
+        let was_signed = self.signed.get(&key).is_some_and(|signed| signed.trust_since == trust_since);
+        let gates = subject.view.documents.gates_of(&subject.names);
+        let mut is_signed = !was_signed && gates.iter().any(|gate| gate.signature().is_some());
+        for gate in &gates {
             for condition in &gate.conditions {
+                let mut is_report_only = gate.is_report_only;
                 let objection = match condition {
                     GateCondition::Findings(condition) => self.findings.objection(subject, condition).await?,
-                    GateCondition::Signature(_) => None,
+                    GateCondition::Signature(_) if was_signed => None,
+                    GateCondition::Signature(condition) => {
+                        is_report_only |= condition.is_report_only;
+                        let deadline = if is_report_only { subject.report_by } else { subject.refuse_by };
+                        let answer = self.signatures.answer(subject, &gate.scope, condition, deadline).await?;
+                        is_signed &= matches!(answer, Answer::Signed);
+                        decision.is_hurried |= matches!(answer, Answer::Unfinished(_));
+                        match answer {
+                            Answer::Signed | Answer::Exempt => None,
+                            Answer::Objects(objection) | Answer::Unfinished(objection) => Some(objection),
+                        }
+                    }
                 };
                 let Some(mut objection) = objection else { continue };
-                let (verb, strongest) = match gate.is_report_only {
+                let (verb, strongest) = match is_report_only {
                     true => ("would refuse", &mut decision.report),
                     false => ("refuses", &mut decision.refusal),
                 };
@@ -230,15 +240,11 @@ impl Gates {
                 objection.replace_weaker(strongest);
             }
         }
-        Ok(decision)
-    }
-
-    fn log_report(&self, repository: &Name, Objection { image, reason, .. }: &Objection) {
-        let key = (repository.clone(), *image, reason.clone());
-        if self.reported.get(&key).is_none() {
-            self.reported.put(key, (), REPORT_INTERVAL);
-            tracing::warn!(%repository, digest = %image, reason, "a gate that only reports would have refused a pull");
+        if is_signed {
+            let is_enough = gates.iter().all(|gate| gate.findings().is_none());
+            self.signed.put(key, Signed { trust_since, is_enough }, SIGNED_TTL);
         }
+        Ok(decision)
     }
 }
 
@@ -249,8 +255,33 @@ impl Objection {
     }
 
     fn replace_weaker(self, strongest: &mut Option<Self>) {
-        if strongest.as_ref().is_none_or(|other| other.kind < self.kind) {
+        // An objection that spares the index must not hide one that refuses it.
+        let strength = |objection: &Self| (!objection.spares_index, objection.kind);
+        if strongest.as_ref().is_none_or(|other| strength(other) < strength(&self)) {
             *strongest = Some(self);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_objection_that_spares_an_index_does_not_hide_one_that_refuses_it() {
+        let objection = |kind, spares_index: bool| Objection {
+            kind,
+            reason: String::new(),
+            is_about_signatures: !spares_index,
+            image: Digest::Sha256([0; 32]),
+            spares_index,
+            needs_scan_in: None,
+        };
+        let (sparing, refusing) = (objection(ObjectionKind::Unchecked, true), objection(ObjectionKind::Pending, false));
+        for (first, second) in [(&sparing, &refusing), (&refusing, &sparing)] {
+            let mut strongest = Some(first.clone());
+            second.clone().replace_weaker(&mut strongest);
+            assert_eq!(strongest.as_ref(), Some(&refusing));
         }
     }
 }

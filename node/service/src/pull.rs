@@ -3,6 +3,7 @@
 //! [`Pull`] is the entry point. It maps a requested name to a repository, and can fall back to another name for that
 //! repository (its alias). It leaves the rest to these parts:
 //!
+//! - [`SignatureFetcher`] fetches and keeps the signatures of cached images.
 //! - [`ListFetcher`] lists tags and referrers.
 //! - [`ManifestResolver`] resolves tags and digests to manifests.
 //! - [`BlobProver`] opens blobs, and obtains proofs for them.
@@ -10,8 +11,8 @@
 //! - [`Importer`] records an upstream's manifest in the replicated state.
 //! - [`PullContext`] holds the handles that all parts share.
 //!
-//! Each part owns its caches, and uses only parts that are listed after it. Only [`Pull`] uses [`BlobProver`]. All ask
-//! [`Servable`] what a repository may serve.
+//! Each part owns its caches, and uses only parts that are listed after it. Only [`Pull`] and
+//! [`SignatureFetcher`] use [`BlobProver`]. All ask [`Servable`] what a repository may serve.
 //!
 //! Invariants (the numbers refer to `docs/invariants.md`):
 //! - A repository serves a blob only with a link or a proof (invariant 6).
@@ -36,6 +37,7 @@ mod priority;
 mod provisional;
 mod refresh;
 mod served;
+mod signatures;
 #[cfg(test)]
 mod tests;
 mod typed_host;
@@ -68,6 +70,7 @@ pub use self::{
 pub(crate) use self::{
     lists::tag_of,
     manifest::{PullEvent, PullEventKind},
+    signatures::{Occasion, SignatureFetch, SignatureFetcher},
 };
 use crate::{
     Parts, Permit, PullCounter, RequestedContent, ServiceError,
@@ -94,6 +97,7 @@ pub struct Pull {
     manifests: Arc<ManifestResolver>,
     blobs: Arc<BlobProver>,
     lists: Arc<ListFetcher>,
+    signatures: Arc<SignatureFetcher>,
     mismapped: TtlCache<String, ()>,
     counter: Arc<PullCounter>,
 }
@@ -113,13 +117,14 @@ impl Pull {
         let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
         let blobs = Arc::new(BlobProver::new(context.clone(), provisional.clone()));
         let manifests = ManifestResolver::start(parts, context.clone(), importer.clone(), provisional);
-        let lists = Arc::new(ListFetcher::new(context.clone(), importer, manifests.clone()));
+        let lists = Arc::new(ListFetcher::new(context.clone(), importer.clone(), manifests.clone()));
+        let signatures = SignatureFetcher::new(parts, context.clone(), importer, blobs.clone(), lists.clone());
         if context.config.isolated_pulls == IsolatedPulls::Refuse {
             let listener = context.clone();
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
         let mismapped = TtlCache::new(MAX_MISMAPPED_HOSTS);
-        Arc::new(Self { context, manifests, blobs, lists, mismapped, counter })
+        Arc::new(Self { context, manifests, blobs, lists, signatures, mismapped, counter })
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -253,7 +258,7 @@ impl Pull {
     /// # Errors
     /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. Before it says so, this
     ///   node catches up with the leader, so that it cannot miss a recent push (invariant 13 in `docs/invariants.md`).
-    /// - `Gated` if a gate objects. The pull first waits for a scan that the gate needs.
+    /// - `Gated` if a gate objects. The pull first waits for a scan or a signature that the gate needs.
     /// - An upstream error if the fetch fails.
     /// - `Limited` if the caller has reached a rate limit.
     ///
@@ -268,7 +273,7 @@ impl Pull {
         self.manifest_within(permit, target, reference, PULL_WAIT).await
     }
 
-    /// Like [`Pull::manifest`], but waits for a scan only until `wait` has passed.
+    /// Like [`Pull::manifest`], but waits for a gate only until `wait` has passed.
     pub(crate) async fn manifest_within(
         &self,
         permit: Permit<'_>,
@@ -289,9 +294,10 @@ impl Pull {
                 Box::pin(self.own_or_alias(target, own, of_alias)).await
             }
         };
+        let gates = &self.context.servable.gates;
         let served = match served {
-            Ok(manifest) if self.context.view.load().documents.has_gates() => {
-                Box::pin(self.context.servable.gates.admit(permit.caller(), &target.repository, &manifest, deadline))
+            Ok(manifest) if !gates.is_known_to_pass(&target.repository, &manifest.digest) => {
+                Box::pin(gates.admit(permit.caller(), target, &manifest, &self.signatures, deadline))
                     .await
                     .map(|()| manifest)
             }

@@ -13,7 +13,7 @@ use flotilla_runtime::{Clock, Published, TtlCache};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 
-use self::blocks::Blocks;
+pub(crate) use self::blocks::Blocks;
 use crate::{DataKeys, Gates, Parts, ServiceError, settings::rules::content::allows_push};
 
 const NAMED_LINKS_CAPACITY: usize = 16_384;
@@ -54,6 +54,11 @@ impl Servable {
     pub(crate) fn target(&self, repository: &Name) -> Target {
         let view = self.view.load();
         unless_offline(&view, view.rules.resolve(repository))
+    }
+
+    /// Returns the repository's name, followed by its other spelling if it has one.
+    pub(crate) fn spellings(&self, repository: &Name) -> Vec<Name> {
+        self.view.load().rules.spellings(repository)
     }
 
     /// Checks that the repository's KMS key, if it has one, allows pulls and pushes.

@@ -12,9 +12,10 @@ use serde::Serialize;
 use crate::{
     StateHash, Tables,
     format::{
-        self, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, KEY_APPLIED, KEY_CONSENSUS,
-        KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REMOTE_DELETIONS, REPLICATION_QUEUE, REPOSITORIES, REPOSITORY_USAGE,
-        RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS, TEMPLATES, VOTERS,
+        self, ARCHIVED_IMAGES, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, IMAGES,
+        KEY_APPLIED, KEY_CONSENSUS, KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REMOTE_DELETIONS, REPLICATION_QUEUE,
+        REPOSITORIES, REPOSITORY_USAGE, RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS, TAGS_BY_DIGEST, TEMPLATES,
+        VOTERS,
     },
 };
 
@@ -47,6 +48,8 @@ pub struct Changes {
     pub replication: bool,
     /// Whether the queue of scans or the state of a scanner changed.
     pub scans: bool,
+    /// Whether an image was deleted or archived, or an attachment lost its tag.
+    pub withdrawals: bool,
     /// Blobs that may have to be copied to more nodes. A blob is listed when it is pushed, when it is first added to a
     /// repository, or when one more region must keep it.
     pub blobs: Vec<Digest>,
@@ -118,6 +121,9 @@ impl<'a> Overlay<'a> {
                 self.changes.repositories |= table == REPOSITORIES;
                 self.changes.summaries.insert((table, key.clone()));
             }
+            IMAGES => self.changes.withdrawals |= value.is_none(),
+            ARCHIVED_IMAGES => self.changes.withdrawals = true,
+            TAGS_BY_DIGEST => self.changes.withdrawals |= value.is_none() && ends_with_attachment_tag(&key),
             EVENTS => self.changes.events = true,
             NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES => self.changes.cluster = true,
             _ => {}
@@ -171,6 +177,10 @@ impl Rows for Overlay<'_> {
 
 fn is_watched(document_key: &[u8]) -> bool {
     Family::ALL.iter().any(|family| document_key.first() == Some(&(*family as u8)) && family.is_watched())
+}
+
+fn ends_with_attachment_tag(key: &[u8]) -> bool {
+    key.rsplit(|byte| *byte == 0).next().is_some_and(|tag| tag.starts_with(b"sha256-") || tag.starts_with(b"sha512-"))
 }
 
 /// Appends a pending write to `page`, unless it is a deletion or the page is full.

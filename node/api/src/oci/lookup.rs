@@ -13,8 +13,9 @@ use http::{HeaderMap, Method, header, request};
 use super::endpoint::Endpoint;
 use crate::AppState;
 
-/// How the `User-Agent` of clients begins that read an image's manifest before they sign it, with a token for pulls.
-const SIGNERS: [&str; 2] = ["cosign/", "notation/"];
+/// The beginnings of the `User-Agent` of clients that read a manifest, with a token for pulls, before they sign it or
+/// list it in an index. The last is `docker manifest`; docker's engine names itself otherwise.
+const SIGNERS: [&str; 3] = ["cosign/", "notation/", "Docker-Client/"];
 /// Clients that send a HEAD for a manifest only to pull it, and for a blob only to push it.
 const ENGINES: [&str; 4] = ["docker/", "skopeo/", "containers/", "Buildah/"];
 /// Clients besides containerd that send their login only after a 401.

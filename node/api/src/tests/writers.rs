@@ -47,7 +47,7 @@ pub(super) async fn assert_only_writers_find(world: &World, repository: &str, ta
     let push = bearer(world, &[&root], repository, "pull,push").await;
     let anonymous_push = bearer(world, &[], repository, "pull,push").await;
     let reader_push = bearer(world, &[&reader], repository, "*").await;
-    let requests: [(&str, &[&str], u16); 19] = [
+    let requests: [(&str, &[&str], u16); 21] = [
         ("HEAD", &[&root, CONTAINERD_PUSH], 200),
         ("HEAD", &[&push, CONTAINERD_PUSH], 200),
         ("HEAD", &[&root, CRANE], 200),
@@ -55,6 +55,8 @@ pub(super) async fn assert_only_writers_find(world: &World, repository: &str, ta
         ("GET", &[&root, COSIGN], 200),
         ("GET", &[&pull, COSIGN], 200),
         ("GET", &[&push, SKOPEO], 200),
+        ("GET", &[&root, "User-Agent: Docker-Client/28.2.2 (linux)"], 200),
+        ("GET", &[&root, "User-Agent: docker/28.2.2 UpstreamClient(Docker-Client/28.2.2)"], 403),
         ("HEAD", &[CONTAINERD_PUSH], 401),
         ("HEAD", &[], 403),
         ("HEAD", &[&root, CONTAINERD_PULL], 403),

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ImageSignature;
 use crate::{
     operation::operation,
     shape::shapes,
@@ -38,6 +39,8 @@ shapes! {
         repository_name: String,
         /// The tag or digest.
         reference: String,
+        + /// The digest of the stored manifest, if there is one.
+        image_digest: String,
         /// The steps in the order of a pull. Steps that depend on a failed step are skipped.
         steps: Vec<ExplainedStep>,
         /// The blobs and child manifests that the stored manifest refers to.
@@ -46,6 +49,10 @@ shapes! {
         complete: bool,
         + /// The first step that fails.
         failed_step: PullStep,
+        + /// The signatures of the stored image and of the indexes that list it; absent if there are none.
+        signatures: Vec<ImageSignature>,
+        + /// Why the image may have more signatures than are listed.
+        signature_gap: String,
     }
 
     ExplainedStep {

@@ -1,5 +1,7 @@
 use clap::Args;
-use flotilla_aws::flotilla::{BlobState, ExplainImage, ExplainImageInput, ExplainImageOutput, PullStep, StepOutcome};
+use flotilla_aws::flotilla::{
+    BlobState, ExplainImage, ExplainImageInput, ExplainImageOutput, ImageSignature, PullStep, StepOutcome,
+};
 use flotilla_base::ByteLen;
 
 use crate::{
@@ -71,6 +73,26 @@ fn text(explained: &ExplainImageOutput) -> String {
         };
         text.push_str(&format!("{:17}{}  {}  {state}\n", "", plain(&blob.digest), ByteLen(blob.size_bytes)));
     }
+    let signatures = explained.signatures.iter().flatten();
+    text.extend(signatures.map(|signature| format!("{:<17}{}\n", "signature", plain(&describe(signature, explained)))));
+    text.extend(explained.signature_gap.iter().map(|gap| format!("{:<17}{}\n", "signature", plain(gap))));
+    text
+}
+
+/// Describes a signature. Anybody can write a name into one, so an unverified name is marked as a claim.
+fn describe(signature: &ImageSignature, explained: &ExplainImageOutput) -> String {
+    let ImageSignature { signer, signed_digest, .. } = signature;
+    let words = |text: &str| text.to_lowercase().replace('_', " ");
+    let mut text = format!("{} ({})", words(&signature.status), words(&signature.format));
+    match signature.status.as_str() {
+        "TRUSTED" | "VALID" => text += &format!(", by {signer}"),
+        _ if signer.is_empty() => {}
+        _ => text += &format!(", claims to be by {signer}"),
+    }
+    if explained.image_digest.as_ref() != Some(signed_digest) {
+        text += &format!(", on the index {signed_digest}");
+    }
+    text.extend(signature.reason.iter().map(|reason| format!(": {reason}")));
     text
 }
 
@@ -110,6 +132,24 @@ mod tests {
         assert_eq!(
             shown,
             "mapping   ok     what\ndecision  FAILS  what\n                 do this\nblobs     -      what\n"
+        );
+    }
+
+    #[test]
+    fn only_a_verified_signer_is_printed_as_the_signer() {
+        let signature = |status: &str, signed_digest: &str, reason: Option<&str>| ImageSignature {
+            status: status.into(),
+            format: "COSIGN_TAG".into(),
+            signer: "key 1".into(),
+            signed_digest: signed_digest.into(),
+            reason: reason.map(str::to_owned),
+            ..Default::default()
+        };
+        let signatures = Some(vec![signature("TRUSTED", "b", None), signature("UNTRUSTED", "a", Some("why"))]);
+        assert_eq!(
+            text(&ExplainImageOutput { image_digest: Some("a".into()), signatures, ..Default::default() }),
+            "signature        trusted (cosign tag), by key 1, on the index b\n\
+             signature        untrusted (cosign tag), claims to be by key 1: why\n"
         );
     }
 

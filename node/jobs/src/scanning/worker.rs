@@ -135,7 +135,7 @@ impl Worker {
     async fn refresh_databases(&mut self) -> Result<(), RunError> {
         let (parts, view) = (&self.parts, self.parts.view.load());
         // Nothing is downloaded until scanning is used.
-        let is_used = view.documents.has_gates() || !view.tables().image_scans(None, 1)?.is_empty();
+        let is_used = view.documents.has_findings_gates() || !view.tables().image_scans(None, 1)?.is_empty();
         let (Some(Ok(scanner)), true) = (&mut self.scanner, is_used) else { return Ok(()) };
         self.vulnerabilities.refresh(parts, scanner, view.tables().queued_scans()? > 0).await;
         if self.wants_java || self.java.tagged(parts).is_some() {

@@ -170,6 +170,11 @@ impl Documents {
         self.all::<Gate>().next().is_some() || self.all::<ScanGate>().next().is_some()
     }
 
+    /// Returns whether any gate needs scans.
+    pub fn has_findings_gates(&self) -> bool {
+        self.all::<Gate>().any(|(_, gate)| gate.findings().is_some()) || self.all::<ScanGate>().next().is_some()
+    }
+
     pub fn gate(&self, scope: &str) -> Option<Cow<'_, Gate>> {
         self.get(scope).map(Cow::Borrowed).or_else(|| Some(Cow::Owned(self.get::<ScanGate>(scope)?.into())))
     }

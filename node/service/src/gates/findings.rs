@@ -156,7 +156,14 @@ impl FindingsCheck {
                 }
                 let needs_scan_in = needs_scan.then(|| image.repository.clone());
                 let spares_index = kind != ObjectionKind::Vulnerable;
-                objections.push(Objection { kind, reason, image: image.digest, spares_index, needs_scan_in });
+                objections.push(Objection {
+                    kind,
+                    reason,
+                    is_about_signatures: false,
+                    image: image.digest,
+                    spares_index,
+                    needs_scan_in,
+                });
             }
             let are_all_alike = is_whole
                 && objections.len() == images.len()

@@ -53,7 +53,7 @@ impl Scans {
         }
         scanners.sort_by(|a, b| a.0.cmp(&b.0));
         let is_used = view.documents.only::<Scanning>().is_some_and(|scanning| !scanning.rules.is_empty())
-            || view.documents.has_gates()
+            || view.documents.has_findings_gates()
             || view.templates.iter().any(|template| template.settings.scan_on_push)
             || !view.tables().image_scans(None, 1)?.is_empty();
         warnings.retain(|_| is_used);

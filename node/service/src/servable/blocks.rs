@@ -60,7 +60,7 @@ struct BlockedBlob {
 }
 
 impl Blocks {
-    pub(super) fn new(clock: Clock, view: Published<View>) -> Self {
+    pub(crate) fn new(clock: Clock, view: Published<View>) -> Self {
         Self { clock, view, blocked_set: Mutex::default() }
     }
 

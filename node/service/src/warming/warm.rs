@@ -24,7 +24,11 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, access::PULL};
+use crate::{
+    Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError,
+    access::PULL,
+    pull::{Occasion, SignatureFetch},
+};
 
 /// How long one call works before it reports its progress, unless the caller asks for less.
 const TIME_PER_CALL: Duration = Duration::from_secs(5);
@@ -151,7 +155,8 @@ impl Warmer {
         else {
             return Ok(WarmProgress { is_delayed: true, ..warmed });
         };
-        warmed.digest = Some(image.digest);
+        let digest = image.digest;
+        warmed.digest = Some(digest);
         let mut contents = Contents::new();
         let collected = timeout_at(deadline, self.collect_blobs(permit, target, image, platforms, &mut contents)).await;
         // The list of blobs may be incomplete, if time ran out or the caller reached a rate limit.
@@ -169,7 +174,10 @@ impl Warmer {
         warmed.fetched_bytes = stored_bytes.saturating_sub(stored_before);
         warmed.nodes.push(NodeWarmProgress { name: self.name(self.node), stored_bytes, failure: local.failure });
         warmed.is_delayed = is_delayed || local.is_delayed;
-        warmed.is_done = is_collected && local.is_complete;
+        // A failure must not keep a stored image from being warmed while its upstream is down.
+        let signatures =
+            self.pull.signatures().fetch(permit.caller, target, &digest, Occasion::Warming, Some(deadline));
+        warmed.is_done = is_collected && local.is_complete && signatures.await != SignatureFetch::UnderWay;
         if *everywhere {
             let others = self.copy_to_other_nodes(&contents, warmed.is_done.then_some(deadline)).await;
             warmed.is_done &= others.iter().all(|node| node.stored_bytes >= warmed.bytes);

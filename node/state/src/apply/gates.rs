@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::document::{DocumentId, Gate, ScanGate, ScanType};
+use flotilla_registry::document::{Document, DocumentId, Gate, ScanGate, ScanType};
 
 use super::Applier;
 use crate::{
@@ -17,8 +17,8 @@ use crate::{
 const MAX_FORMER_COUNTS: usize = 4;
 
 impl Applier<'_, '_> {
-    /// Returns whether a gate may cover the repository. The name is tried with and without `library/`, whatever its
-    /// upstream is, because a scan too many does no harm.
+    /// Returns whether a gate that needs scans may cover the repository. The name is tried with and without
+    /// `library/`, whatever its upstream is, because a scan too many does no harm.
     pub(super) fn may_be_gated(&self, name: &Name) -> Result<bool, StoreError> {
         if !self.meta.has_scan_details() {
             return Ok(false);
@@ -28,8 +28,10 @@ impl Applier<'_, '_> {
         let (short, long) = (format!("{parent}{last}"), format!("{parent}library/{last}"));
         let scopes = BTreeSet::from_iter([name.as_str(), &short, &long].into_iter().flat_map(Gate::scopes_of));
         for id in scopes.into_iter().flat_map(gate_ids) {
-            if self.tables().document(&id)?.is_some() {
-                return Ok(true);
+            match self.tables().document(&id)?.map(|record| record.document) {
+                Some(Document::Gate(gate)) if gate.signature().is_some() && gate.findings().is_none() => {}
+                Some(_) => return Ok(true),
+                None => {}
             }
         }
         Ok(false)

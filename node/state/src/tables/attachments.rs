@@ -85,7 +85,10 @@ impl Tables<'_> {
             let starts_here = route.as_ref().map_or(Ok(true), |route| self.starts_here(route, repository, digest))?;
             Ok(starts_here && self.is_unqueued(repository, digest, region)?)
         };
+        // A signature that is still being written is due as well.
+        let mut is_being_signed = self.is_being_signed(repository, image)?;
         for (digest, is_attachment) in self.dependents(repository, image)? {
+            is_being_signed |= self.is_being_signed(repository, &digest)?;
             state = match (state, self.valid_replication(repository, &digest, region)?.map(|record| record.state)) {
                 (ReplicationState::Failed(_), _) => break,
                 (_, Some(other)) if other != ReplicationState::Complete => other,
@@ -93,7 +96,7 @@ impl Tables<'_> {
                 _ => state,
             };
         }
-        Ok(Some(state))
+        Ok(Some(if is_being_signed && state == ReplicationState::Complete { ReplicationState::Waiting } else { state }))
     }
 
     pub(crate) fn is_unqueued(&self, repository: &Name, image: &Digest, region: &str) -> Result<bool, StoreError> {

@@ -5,4 +5,5 @@ pub(super) mod completeness;
 pub(super) mod deleted;
 pub(crate) mod explain;
 pub(super) mod layers;
+mod signatures;
 pub(super) mod warming;

@@ -1,7 +1,11 @@
-//! Samples of the records and operations that level 12 added.
+//! Samples of the records and operations that level 12 added, and of a gate that demands a signature.
 
 use flotilla_registry::{
-    document::{Acceptance, Document, FindingsCondition, Gate, GateCondition, Vex, VexStatement},
+    Glob,
+    document::{
+        Acceptance, Document, FindingsCondition, Gate, GateCondition, SignatureCondition, TrustedSigner, Vex,
+        VexStatement,
+    },
     event::{EventKind, FindingEvent},
     scan::{Finding, Package, Severity},
 };
@@ -61,4 +65,19 @@ pub(super) fn gate_records(fixtures: &mut Fixtures) {
     let event = FindingEvent { repository, digest, tags: vec![], os: None, pushed_at: START, finding, is_closed: true };
     fixtures.record("event-finding-group", &EventKind::FindingGroup(Box::new(event), vec![Package::default()]));
     gate_ops().iter().for_each(|op| fixtures.operation(op));
+    signature_gate(fixtures);
+}
+
+fn signature_gate(fixtures: &mut Fixtures) {
+    let signers = vec![
+        TrustedSigner::Profile("p".into()),
+        TrustedSigner::Key(vec![1]),
+        TrustedSigner::Authority { certificates: vec![vec![2]], subject: Some(Glob("s".into())) },
+        TrustedSigner::Keyless { issuer: "i".into(), subject: Glob("*".into()) },
+    ];
+    let condition = SignatureCondition { signers, trusted_root: Some("{}".into()), is_report_only: true };
+    let conditions = vec![GateCondition::Signature(condition)];
+    let document = Document::from(Gate { scope: "a/".into(), is_report_only: false, conditions });
+    fixtures.record("signature-gate", &document);
+    assert_eq!(Op::PutDocument { expect_revision: 0, document: Box::new(document) }.properties().level, 16);
 }

@@ -188,6 +188,10 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
         (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because of its vulnerabilities");
     const UNCHECKED: FailureReason =
         (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because no scan has checked it");
+    const UNSIGNED: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because it has no trusted signature");
+    const UNVERIFIED: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because its signatures cannot be read now");
     const THROTTLED: FailureReason =
         (failure::UPSTREAM_TOO_MANY_REQUESTS, "The upstream registry limits the rate of requests");
     const UNAVAILABLE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The upstream registry is not available");
@@ -220,6 +224,8 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
         ServiceError::Blocked { .. } => Ok(BLOCKED),
         ServiceError::Gated(objection) => match objection.kind {
             ObjectionKind::Vulnerable => Ok(VULNERABLE),
+            ObjectionKind::Unsigned => Ok(UNSIGNED),
+            ObjectionKind::Postponed if objection.is_about_signatures => Ok(UNVERIFIED),
             ObjectionKind::Unchecked | ObjectionKind::Postponed => Ok(UNCHECKED),
             // Fail the call, so that the client retries it and does not wait again for each further image.
             ObjectionKind::Pending => Err(error),

@@ -14,6 +14,7 @@ use flotilla_registry::{
 };
 use flotilla_service::{Caller, ExplainRequest, Step, StepResult};
 
+use super::signatures::signature_shape;
 use crate::aws::{
     Call, Failure, Handle,
     image_name::{ImageName, reference},
@@ -50,13 +51,17 @@ impl Handle for ExplainImage {
         let mut steps = vec![listener_step(&call, namespace, input.mirror)];
         steps.extend(explained.steps.into_iter().map(step_shape));
         let failed = steps.iter().find(|step| step.outcome == StepOutcome::Failed).map(|step| step.step);
+        let signatures: Vec<_> = explained.signatures.signatures.into_iter().map(signature_shape).collect();
         Ok(ExplainImageOutput {
             repository_name: explained.repository.map(|name| name.to_string()),
             reference: reference.to_string(),
+            image_digest: explained.digest.map(|digest| digest.to_string()),
             steps,
             blobs: explained.blobs.into_iter().map(blob_shape).collect(),
             complete: explained.is_complete,
             failed_step: failed,
+            signatures: Some(signatures).filter(|signatures| !signatures.is_empty()),
+            signature_gap: explained.signatures.gap.map(str::to_owned),
         })
     }
 }
