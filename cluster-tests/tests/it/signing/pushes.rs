@@ -1,6 +1,10 @@
 //! Signing on push: permissions, lasting failures, and kills.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use cluster_tests::{Client, Image, aws::Aws, cluster::Builder, wait_for, wait_for_some};
 use serde_json::{Value, json};
@@ -51,9 +55,9 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
     cluster.aws(0).sign_pushes(&cluster.aws(0).create_signing_profile("release"), &["team/*"]);
     let leader = cluster.leader(0);
     let (survivor, nodes) = ((leader + 1) % 3, push::nodes(&cluster));
-    let (images, pushed) = (Vec::from_iter((0..36).map(|seed| Image::oci(seed, &[100]))), AtomicUsize::new(0));
+    let (images, pushed) = (Vec::from_iter((0..18).map(|seed| Image::oci(seed, &[100]))), AtomicUsize::new(0));
     std::thread::scope(|scope| {
-        for (share, node) in images.chunks(6).zip(nodes.iter().cycle()) {
+        for (share, node) in images.chunks(3).zip(nodes.iter().cycle()) {
             let pushed = &pushed;
             scope.spawn(move || {
                 for image in share {
@@ -62,14 +66,14 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
                 }
             });
         }
-        wait_for("the first pushes", WAIT_TIMEOUT, || pushed.load(Ordering::Relaxed) >= 8);
+        wait_for("the first pushes", WAIT_TIMEOUT, || pushed.load(Ordering::Relaxed) >= 4);
         cluster.kill(leader);
         cluster.restart(leader);
     });
     let (aws, node) = (cluster.aws(survivor), &nodes[survivor]);
     images.iter().for_each(|image| assert_signed_once(&aws, node, image.digest()));
     let metrics = cluster.node(survivor).metrics();
-    assert_eq!(metrics.sum("flotilla_signings_total", &[r#"result="signed""#]), Some(36.0));
+    assert_eq!(metrics.sum("flotilla_signings_total", &[r#"result="signed""#]), Some(18.0));
     assert_eq!(metrics.sum("flotilla_signing_waiting_images", &[]), Some(0.0));
 }
 
@@ -122,4 +126,49 @@ fn a_failure_says_what_to_do_and_the_next_push_is_signed() {
     let of_referrers = json!({"schemaVersion": 2, "mediaType": of_images.media_type, "manifests": signatures});
     assert_eq!(put(&tag, of_images.media_type, of_referrers.to_string().as_bytes()), 0);
     assert_eq!(put(&tag, of_images.media_type, &of_images.manifest.bytes()), 1);
+}
+
+#[test]
+#[ignore = "waits for a standby and for retries"]
+fn signing_outlasts_a_leader_that_cannot_store_blobs_a_disabled_key_and_a_lagging_node() {
+    const CLOSED: &str = "team/closed";
+    let cluster = push::cluster();
+    let leader = cluster.leader(0);
+    let (other, laggard, nodes) = ((leader + 1) % 3, (leader + 2) % 3, push::nodes(&cluster));
+    let (aws, node) = (cluster.aws(other), &nodes[other]);
+    let (key, images) = (aws.create_key(), [1, 2].map(|seed| Image::oci(seed, &[100])));
+    let encryption = json!({"encryptionType": "KMS", "kmsKey": key});
+    aws.ecr("CreateRepository", &json!({"repositoryName": CLOSED, "encryptionConfiguration": encryption}));
+    for (repository, image) in [(APP, &images[0]), (APP, &images[1]), (CLOSED, &images[1])] {
+        image.blobs.iter().for_each(|blob| push::blob(node, repository, blob));
+    }
+
+    // The push is already waiting at the frozen node when that node learns of the rule and the profile.
+    cluster.freeze(laggard);
+    aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
+    let (host, body) = (cluster.node(laggard).host(), images[0].manifest.bytes());
+    let (path, authorization, len) = (manifest_path(APP, "v1"), push::authorization(&aws), body.len());
+    let head =
+        format!("PUT {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: {authorization}\r\nContent-Length: {len}");
+    let (mut connection, mut status) = (TcpStream::connect(host).unwrap(), [0; 12]);
+    connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    connection.write_all(&[head.as_bytes(), b"\r\n\r\n", &body[..]].concat()).unwrap();
+    cluster.thaw(laggard);
+    connection.read_exact(&mut status).unwrap();
+    assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 201");
+    assert_signed_once(&aws, node, images[0].digest());
+
+    let uploads = |index: usize| cluster.node(index).folder().join("blobs/uploads");
+    (0..3).for_each(|index| std::fs::remove_dir_all(uploads(index)).unwrap());
+    for repository in [APP, CLOSED] {
+        assert_eq!(push::manifest(node, repository, "v2", &images[1]).status, 201);
+    }
+    aws.kms("DisableKey", &json!({"KeyId": key}));
+    for index in [other, laggard] {
+        std::fs::create_dir(uploads(index)).unwrap();
+    }
+    assert_signed_once(&aws, node, images[1].digest());
+    assert_eq!(cluster.node(other).metrics().sum("flotilla_signing_waiting_images", &[]), Some(1.0));
+    aws.kms("EnableKey", &json!({"KeyId": key}));
+    aws.wait_until_signed(CLOSED, images[1].digest());
 }

@@ -226,7 +226,7 @@ async fn scanning_is_configurable_but_scans_are_reported_as_failed() {
 }
 
 #[tokio::test]
-async fn signing_is_configurable_but_reported_as_failed() {
+async fn a_signing_rule_may_name_a_missing_profile_and_gives_a_cached_image_no_status() {
     let world = with_image().await;
     for code in [
         failure::<GetSigningConfiguration>(&world, &NoInput {}).await.code,
@@ -238,11 +238,7 @@ async fn signing_is_configurable_but_reported_as_failed() {
     let put = format!(r#"{{"signingConfiguration": {{"rules": [{{"signingProfileArn": "{profile}"}}]}}}}"#);
     let put = world.call::<PutSigningConfiguration>(&input::<PutSigningConfiguration>(&put)).await.unwrap();
     let status = world.call::<DescribeImageSigningStatus>(&image("v1")).await.unwrap();
-    assert_eq!(status.signing_statuses.len(), 1);
-    assert_eq!(
-        (&status.signing_statuses[0].signing_profile_arn, status.signing_statuses[0].status.as_str()),
-        (&profile, "FAILED")
-    );
+    assert!(status.signing_statuses.is_empty(), "{status:?}");
     let deleted = world.call::<DeleteSigningConfiguration>(&NoInput {}).await.unwrap();
     assert_eq!(deleted.signing_configuration, put.signing_configuration);
 }

@@ -129,6 +129,10 @@ impl ManagedSigning {
             Ok(_) => return Ok(Err(SigningFailure::Canceled)),
             Err(failure) => return Ok(Err(failure)),
         };
+        // Each attempt without a majority would leave two blobs that nothing refers to.
+        if self.push.proposer.is_isolated() {
+            return Err(ServiceError::NotNow("this node reaches no majority".into()));
+        }
         self.push.servable.check_key(repository).await?;
         let artifacts = match self.profiles.sign(profile, subject) {
             Ok(artifacts) => artifacts,
