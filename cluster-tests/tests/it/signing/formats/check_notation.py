@@ -8,7 +8,7 @@ import hashlib
 import json
 import re
 import sys
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from common import DER, MANIFEST, USAGES, digest
 from cryptography import x509
@@ -55,7 +55,7 @@ root.verify_directly_issued_by(root)
 assert leaf.subject != root.subject and leaf.serial_number != root.serial_number
 for certificate, is_authority, usage in ((leaf, False, "digital_signature"), (root, True, "key_cert_sign")):
     assert certificate.signature_hash_algorithm.name == "sha384"
-    for time in (signed_at, datetime.now(timezone.utc)):
+    for time in (signed_at, datetime.now(UTC)):
         assert certificate.not_valid_before_utc <= time <= certificate.not_valid_after_utc
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     assert constraints.critical and constraints.value.ca == is_authority
