@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -86,10 +85,9 @@ pub(crate) fn read_bundle(layer: &[u8]) -> Result<Signature, Invalid> {
     let chain = material.get("certificate").into_iter().chain(items(&material["x509CertificateChain"]["certificates"]));
     let chain = chain.map(|certificate| bytes("certificate", &certificate["rawBytes"])).collect::<Result<_, _>>()?;
     let fingerprint = bytes("hint", &material["publicKey"]["hint"]).ok().and_then(|hint| hint.try_into().ok());
-    let logged_at = material["tlogEntries"][0]["integratedTime"].as_str().and_then(|seconds| seconds.parse().ok());
     let value = bytes("signature", &signature["sig"])?;
     let proof = proof(dsse_message(&payload), value, fingerprint, chain, Evidence { bundle, signed: image })?;
-    Ok(Signature { digest: image, signed_at: time(logged_at), expires_at: None, proof })
+    Ok(Signature { digest: image, expires_at: None, proof })
 }
 
 /// Reads one layer of a `.sig` tag. The layer is the signed content, and its annotations hold everything else.
@@ -109,12 +107,11 @@ pub(crate) fn read_tagged(annotations: &BTreeMap<String, String>, layer: &[u8]) 
     }
     let member = |name| annotation(name).and_then(|text| serde_json::from_str::<Value>(text).ok());
     let (entry, timestamp) = (member("dev.sigstore.cosign/bundle"), member("dev.sigstore.cosign/rfc3161timestamp"));
-    let logged_at = entry.as_ref().and_then(|entry| entry["Payload"]["integratedTime"].as_u64());
     let signed = sha256(layer);
     let evidence =
         Evidence { bundle: to_bundle(value, &signed, &chain, entry, timestamp), signed: Digest::Sha256(signed) };
     let proof = proof(layer.to_vec(), decode("signature", &BASE64_STANDARD, value)?, None, chain, evidence)?;
-    Ok(Signature { digest: image, signed_at: time(logged_at), expires_at: None, proof })
+    Ok(Signature { digest: image, expires_at: None, proof })
 }
 
 /// Puts the annotations of a `.sig` tag into a bundle, which is the only form that Sigstore's verifier reads.
@@ -170,8 +167,4 @@ fn items(array: &Value) -> &[Value] {
 
 fn bytes(part: &str, text: &Value) -> Result<Vec<u8>, Invalid> {
     decode(part, &BASE64_STANDARD, text.as_str().ok_or_else(|| Invalid::because(format!("its {part} is missing")))?)
-}
-
-fn time(seconds: Option<u64>) -> Option<Timestamp> {
-    seconds.filter(|seconds| *seconds > 0)?.checked_mul(1000).map(Timestamp)
 }

@@ -159,11 +159,11 @@ fn check(Parts { headers, payload, chain, message, value }: Parts) -> Result<Sig
         let time = header(name).as_str().and_then(Timestamp::from_rfc3339);
         time.ok_or_else(|| Invalid::because(format!("its header {name} is not a time")))
     };
+    time(time_header)?;
     let expires_at = headers.contains_key(EXPIRY).then(|| time(EXPIRY)).transpose()?;
     let payload: Value = json("payload", &payload)?;
     Ok(Signature {
         digest: digest(payload["targetArtifact"]["digest"].as_str().unwrap_or_default())?,
-        signed_at: Some(time(time_header)?),
         expires_at,
         proof: Proof::Certified { key, chain, evidence: None },
     })

@@ -13,7 +13,6 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Signature {
     pub(crate) digest: Digest,
-    pub(crate) signed_at: Option<Timestamp>,
     /// The end of validity that the signer chose.
     pub(crate) expires_at: Option<Timestamp>,
     pub(crate) proof: Proof,
@@ -73,11 +72,6 @@ impl Signature {
 
     pub fn signed_digest(&self) -> Digest {
         self.digest
-    }
-
-    /// Returns the signing time that the signature claims. cosign states none unless it used a transparency log.
-    pub fn signed_at(&self) -> Option<Timestamp> {
-        self.signed_at
     }
 
     /// Names the signer as the signature does, in short and printable text.
