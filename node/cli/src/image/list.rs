@@ -85,6 +85,8 @@ fn text(images: &[ListedImage], children: &Children, now: Timestamp) -> String {
 
 fn row(image: &ListedImage, tags: Option<String>, platform: Option<String>, now: Timestamp) -> [String; 7] {
     let ListedImage { detail, complete } = image;
+    // Without this note, a signature looks like an untagged image that can be deleted.
+    let subject = detail.subject_manifest_digest.as_deref().map(|it| format!("attached to {}", short_digest(it)));
     [
         tags,
         Some(short_digest(&detail.image_digest)),
@@ -92,7 +94,7 @@ fn row(image: &ListedImage, tags: Option<String>, platform: Option<String>, now:
         Some(age(detail.image_pushed_at, now)),
         detail.last_recorded_pull_time.map(|then| age(then, now)),
         complete.map(yes_no),
-        platform,
+        platform.or(subject),
     ]
     .map(|cell| cell.unwrap_or_else(|| "-".into()))
 }
@@ -118,7 +120,10 @@ mod tests {
             last_recorded_pull_time: Some(9_999_990.0),
             ..image("sha256:0123456789abcdef0123", 9_992_800.0)
         };
+        let signature =
+            ImageDetail { subject_manifest_digest: Some("sha256:ff".into()), ..image("sha256:ee", 8_999_999.0) };
         let images = [
+            ListedImage { detail: signature, complete: None },
             ListedImage { detail: image("sha256:ff", 9_000_000.0), complete: None },
             ListedImage { detail: tagged, complete: Some(true) },
         ];
@@ -126,7 +131,8 @@ mod tests {
             text(&images, &Children::new(), now),
             "TAGS         DIGEST               SIZE      AGE  LAST PULL  COMPLETE  PLATFORM\n\
              latest,1.27  sha256:0123456789ab  67.7 MiB  2h   10s        yes       -\n\
-             -            sha256:ff            -         11d  -          -         -\n"
+             -            sha256:ff            -         11d  -          -         -\n\
+             -            sha256:ee            -         11d  -          -         attached to sha256:ff\n"
         );
     }
 
