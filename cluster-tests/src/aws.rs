@@ -205,6 +205,41 @@ impl Aws {
         }
     }
 
+    /// Creates a signing profile, and returns its ARN.
+    ///
+    /// # Panics
+    /// If the call fails.
+    #[track_caller]
+    pub fn create_signing_profile(&self, name: &str) -> String {
+        let body = json!({"platformId": "Notation-OCI-SHA384-ECDSA"}).to_string();
+        let (path, json) = (format!("/signing-profiles/{name}"), [("Content-Type", "application/json")]);
+        let answer = self.send("signer", ["PUT", &path, ""], &json, body.as_bytes()).expect("an answer");
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()["arn"].as_str().expect("an ARN").to_owned()
+    }
+
+    /// Makes the profile with this ARN sign the pushes to the repositories that match one of `filters`.
+    #[track_caller]
+    pub fn sign_pushes(&self, profile: &str, filters: &[&str]) {
+        let filters: Vec<_> = filters.iter().map(|it| json!({"filter": it, "filterType": "WILDCARD_MATCH"})).collect();
+        let rules = json!([{"signingProfileArn": profile, "repositoryFilters": filters}]);
+        self.ecr("PutSigningConfiguration", &json!({"signingConfiguration": {"rules": rules}}));
+    }
+
+    /// Waits until the image's first signing status is `COMPLETE`.
+    ///
+    /// # Panics
+    /// If the signing fails, or takes two minutes.
+    #[track_caller]
+    pub fn wait_until_signed(&self, repository: &str, digest: &str) {
+        let input = json!({"repositoryName": repository, "imageId": {"imageDigest": digest}});
+        crate::wait_for("the image to be signed", Duration::from_secs(120), || {
+            let status = self.try_ecr("DescribeImageSigningStatus", &input).unwrap_or_default();
+            assert_ne!(status["signingStatuses"][0]["status"], "FAILED", "{status}");
+            status["signingStatuses"][0]["status"] == "COMPLETE"
+        });
+    }
+
     /// Sends a signed `POST /`.
     ///
     /// # Errors

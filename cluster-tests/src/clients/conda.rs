@@ -1,6 +1,10 @@
 //! Wrappers for cosign and Helm, which Debian does not package. Each runs with its own home folder.
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use serde_json::json;
 use tempfile::TempDir;
@@ -67,7 +71,18 @@ impl Cosign {
 
     /// Returns the command that verifies the signature of `image`, whether it is stored as a referrer or under a tag.
     pub fn verify(&self, image: &str) -> Command {
-        self.command(&["verify", "--key=cosign.pub", "--insecure-ignore-tlog", "--trusted-root=root.json", image])
+        self.verify_with(&self.public_key(), image)
+    }
+
+    /// Like [`Cosign::verify`], but with the public key in the file `key`.
+    pub fn verify_with(&self, key: &Path, image: &str) -> Command {
+        let mut command = self.command(&["verify", "--insecure-ignore-tlog", "--trusted-root=root.json", "--key"]);
+        command.arg(key).arg(image);
+        command
+    }
+
+    pub fn public_key(&self) -> PathBuf {
+        self.home.path().join("cosign.pub")
     }
 }
 

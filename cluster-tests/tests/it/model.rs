@@ -13,6 +13,7 @@ mod operations;
 mod plan;
 mod reference;
 mod run;
+mod signing;
 mod site;
 
 use std::{collections::BTreeMap, env, io::Write, thread};

@@ -17,6 +17,7 @@ use super::{
     faults::blob_files,
     plan::FAR_NODE,
     reference::{KeyState, Model, Verdict},
+    signing,
     site::{REMOTE_ACCOUNT, Site},
 };
 use crate::support::common::{blob_path, manifest_path};
@@ -29,6 +30,7 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
         ensure(found == expected, || format!("{key} is {found:?}, not {expected:?}"))?;
     }
     (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
+    signing::compare(node, model)?;
     usage(node, model)?;
     remote_queue(node, model)?;
     [node, &site.through_agent(node)]
@@ -76,6 +78,9 @@ fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt 
             details["imagePushedAt"].as_f64().unwrap() < now + 3600.0,
             "an image is dated in the future: {details}"
         );
+        if signing::is_signature(details) {
+            continue;
+        }
         let item = model.catalogue.items.iter().position(|item| details["imageDigest"] == item.image.digest());
         let item = item.unwrap_or_else(|| panic!("{name} has an image that no step has pushed: {details}"));
         let tags = details["imageTags"].as_array().into_iter().flatten().map(|tag| tag.as_str().unwrap().to_owned());
@@ -100,16 +105,15 @@ fn uses(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
 
 /// Checks that the pushed bytes of each prefix equal a recount of the images that the node lists.
 fn usage(node: &Node, model: &Model<'_>) -> Attempt {
-    let mut blobs = BTreeMap::<String, BTreeMap<&str, u64>>::new();
+    let mut blobs = BTreeMap::<String, BTreeMap<String, u64>>::new();
     for name in REPOSITORIES.iter().filter(|repository| !repository.is_private).map(|repository| repository.name) {
         let described = node.ecr("DescribeImages", &json!({"repositoryName": name}))?;
         let images = described["imageDetails"].as_array().unwrap();
         let is_listed = |item: &&Item| images.iter().any(|details| details["imageDigest"] == item.image.digest());
         let pushed = model.catalogue.items.iter().filter(|item| !item.is_upstream()).filter(is_listed);
-        for blob in pushed.flat_map(|item| &item.image.blobs) {
-            let prefix = format!("{}/", name.split('/').next().unwrap());
-            blobs.entry(prefix).or_default().insert(blob.digest(), blob.len());
-        }
+        let of_prefix = blobs.entry(format!("{}/", name.split('/').next().unwrap())).or_default();
+        of_prefix.extend(pushed.flat_map(|item| &item.image.blobs).map(|blob| (blob.digest().to_owned(), blob.len())));
+        of_prefix.extend(images.iter().filter(|details| signing::is_signature(details)).flat_map(signing::blobs));
     }
     let prefixes = node.flotilla("DescribeUsage", &json!({}))?["prefixes"].take();
     ["plain/", "secret/", "docker-hub/", "private/"].into_iter().try_for_each(|prefix| {

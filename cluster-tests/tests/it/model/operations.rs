@@ -15,6 +15,7 @@ use super::{
     compare,
     plan::{FAR_NODE, Hiccup, Operation},
     reference::{KeyState, Model, Verdict},
+    signing,
     site::{FAR_REGION, LOGIN, PRIVATE_HOST, REMOTE_ACCOUNT, REMOTE_HOST, Site, eventually},
 };
 use crate::support::{
@@ -54,6 +55,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
             site.upstreams[usize::from(repository.is_private)].put(name, &tag, &item.image);
         }
     }
+    signing::prepare(&node);
     node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
     if site.scans {
         let database = "flotilla-scanning/trivy-db";
@@ -74,8 +76,9 @@ pub fn write_scratch(node: &Node, seed: u64) -> Attempt {
 pub fn is_predictable(node: &Node, operation: &Operation) -> Attempt<bool> {
     let Operation::Lifecycle { repository, .. } = operation else { return Ok(true) };
     let described = node.ecr("DescribeImages", &json!({"repositoryName": REPOSITORIES[*repository].name}))?;
-    let images = described["imageDetails"].as_array().unwrap();
-    Ok(images.iter().map(|image| image["imagePushedAt"].to_string()).collect::<BTreeSet<_>>().len() == images.len())
+    let images = described["imageDetails"].as_array().unwrap().iter().filter(|image| !signing::is_signature(image));
+    let times: Vec<_> = images.map(|image| image["imagePushedAt"].to_string()).collect();
+    Ok(BTreeSet::from_iter(&times).len() == times.len())
 }
 
 /// Makes the upstream fail the next request of an import.
