@@ -11,6 +11,7 @@
 //! - `migration`: the same for a migration from another registry.
 //! - `crowd`: many nodes or agents that pull at once, each behind its own slow link, and their cost when idle.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
+//! - `signing`: pulls through a gate that demands a signature, and signed pushes, relative to those without.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
 //! - `backup`: the backup of a large layer, relative to `dd` on the same disk.
 //! - `bucket`: pushes and reads with a bucket in MinIO, relative to docker-registry on the same MinIO.
@@ -48,6 +49,7 @@ mod regions;
 mod remotes;
 mod scanning;
 mod servers;
+mod signing;
 mod table;
 mod warm;
 mod weigh;
@@ -62,7 +64,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 17] = [
+const ALL: [(&str, &[(&str, Case)]); 18] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("pull-log", &[("manifests", pull_log::manifests)]),
@@ -75,6 +77,7 @@ const ALL: [(&str, &[(&str, Case)]); 17] = [
     ("migration", migration::CASES),
     ("crowd", crowd::CASES),
     ("scanning", scanning::CASES),
+    ("signing", signing::CASES),
     ("encryption", encryption::CASES),
     ("backup", backup::CASES),
     ("bucket", &[("blobs", bucket::blobs)]),

@@ -17,6 +17,7 @@ pub struct Pusher {
     /// The server's base URL, which is stripped from absolute `Location` headers.
     origin: String,
     authorization: Option<String>,
+    repository: &'static str,
 }
 
 impl Pusher {
@@ -26,7 +27,12 @@ impl Pusher {
     /// Fails if the connection cannot be opened.
     pub fn new(client: &Client, authorization: Option<String>) -> io::Result<Self> {
         let connection = client.clone().with_timeout(TIMEOUT).connect()?;
-        Ok(Self { connection, origin: format!("http://{}", client.address()), authorization })
+        Ok(Self { connection, origin: format!("http://{}", client.address()), authorization, repository: REPOSITORY })
+    }
+
+    /// Pushes to `repository` instead of [`REPOSITORY`].
+    pub fn to(self, repository: &'static str) -> Self {
+        Self { repository, ..self }
     }
 
     /// Uploads a blob with POST, PATCH and PUT.
@@ -36,7 +42,7 @@ impl Pusher {
     pub fn blob(&mut self, blob: &Content) -> io::Result<()> {
         const BYTES: &str = "application/octet-stream";
         let nothing = Content::from_bytes("");
-        let begun = self.request("POST", &format!("/v2/{REPOSITORY}/blobs/uploads/"), BYTES, &nothing, 202)?;
+        let begun = self.request("POST", &format!("/v2/{}/blobs/uploads/", self.repository), BYTES, &nothing, 202)?;
         let sent = self.request("PATCH", &self.location(&begun)?, BYTES, blob, 202)?;
         let upload = self.location(&sent)?;
         let separator = if upload.contains('?') { '&' } else { '?' };
@@ -60,7 +66,7 @@ impl Pusher {
     /// # Errors
     /// See [`Pusher::blob`].
     pub fn manifest(&mut self, tag: &str, image: &Image) -> io::Result<()> {
-        let path = format!("/v2/{REPOSITORY}/manifests/{tag}");
+        let path = format!("/v2/{}/manifests/{tag}", self.repository);
         self.request("PUT", &path, image.media_type, &image.manifest, 201)?;
         Ok(())
     }
