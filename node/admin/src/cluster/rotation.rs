@@ -15,9 +15,7 @@ use flotilla_peer::{Health, Peers};
 use flotilla_registry::{
     Refusal,
     access::AccessKey,
-    document::{DocumentId, HttpAuthority, NextHttpAuthority},
-    event::{Connection, EventRule},
-    kms::KmsKey,
+    document::{DocumentId, Family, HttpAuthority, ProfileStatus, SigningProfile},
     secret,
 };
 use flotilla_runtime::{Host, Published};
@@ -155,6 +153,7 @@ impl Rotation {
                             `flotilla ca rotate --clients` even if you had begun before";
                 warnings.push(text.to_owned());
             }
+            warnings.extend(exposed_profiles(&rotation.view.load()));
             let renewed = rotation.rotate_after_compromise(permit).await;
             if let Err(error) = &renewed {
                 let error = causes(error);
@@ -256,13 +255,16 @@ impl Rotation {
     }
 
     async fn reencrypt_documents(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
-        let view = self.view.load();
-        let rules = view.documents.all::<EventRule>().map(|(_, rule)| DocumentId::of::<EventRule>(rule.name.clone()));
-        let connections = view.documents.all::<Connection>().map(|(record, _)| record.document.id());
-        let keys = view.documents.all::<KmsKey>().map(|(record, _)| record.document.id());
-        // The next authority comes first, because it may be copied over the current one at any moment.
-        let authorities = [DocumentId::of::<NextHttpAuthority>(""), DocumentId::of::<HttpAuthority>("")];
-        let encrypted: Vec<DocumentId> = rules.chain(connections).chain(keys).chain(authorities).collect();
+        let mut encrypted = Vec::new();
+        for family in Family::ALL.into_iter().filter(|family| family.is_watched()) {
+            for mut record in self.view.load().tables().documents(family, None, family.limit())? {
+                if record.document.encrypted_mut().is_some() {
+                    encrypted.push(record.document.id());
+                }
+            }
+        }
+        // The next authority may be copied over the current one at any moment, so the current one also comes last.
+        encrypted.push(DocumentId::of::<HttpAuthority>(""));
         let mut reencrypted = 0;
         for document in encrypted {
             reencrypted += u64::from(self.reencrypt_document(permit, &document, id).await?);
@@ -404,4 +406,18 @@ impl Rotation {
         names.extend(silent);
         names
     }
+}
+
+/// Returns a warning that names the signing profiles whose keys a removed node may have held.
+fn exposed_profiles(view: &View) -> Option<String> {
+    let profiles = view.documents.all::<SigningProfile>().map(|(_, profile)| profile);
+    // A canceled profile counts too, because gates still trust its key.
+    let trusted = profiles.filter(|profile| !matches!(profile.status, ProfileStatus::Revoked(_)));
+    let names = trusted.map(|profile| profile.name.as_str()).collect::<Vec<_>>().join(", ");
+    (!names.is_empty()).then(|| {
+        format!(
+            "the node may have the keys of these signing profiles: {names}; sign with new profiles, and run \
+             `aws signer revoke-signing-profile` for these"
+        )
+    })
 }

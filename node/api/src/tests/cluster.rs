@@ -268,6 +268,18 @@ async fn a_join_token_from_the_api_admits_a_node() {
 }
 
 #[tokio::test]
+async fn removing_a_compromised_node_names_the_exposed_signing_profiles() {
+    let world = World::new(false).await;
+    found_authority(&world).await;
+    let profile = serde_json::json!({ "profileName": "release", "platformId": flotilla_aws::signer::PLATFORM_ID });
+    world.json(flotilla_aws::Service::Signer, "PutSigningProfile", profile).await;
+    let (text, _) = token(&world, false).await;
+    join(&world, &NodeKey::generate().unwrap(), "n2", 8, &text).await;
+    let removed = world.call::<RemoveNode>(&RemoveNodeInput { node: "n2".into(), compromised: true }).await.unwrap();
+    assert!(removed.warnings.iter().any(|warning| warning.contains("signing profiles: release;")), "{removed:?}");
+}
+
+#[tokio::test]
 async fn join_requests_are_approved_or_refused_by_fingerprint() {
     let world = World::new(false).await;
     found_authority(&world).await;
