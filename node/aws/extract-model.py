@@ -14,7 +14,7 @@ import sys
 
 import botocore.session
 
-SERVICES = ["cloudwatch", "ecr", "events", "iam", "kms", "secretsmanager", "sts"]
+SERVICES = ["cloudwatch", "ecr", "events", "iam", "kms", "secretsmanager", "signer", "sts"]
 
 
 def item(shape):

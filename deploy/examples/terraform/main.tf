@@ -32,6 +32,7 @@ provider "aws" {
   endpoints {
     ecr            = var.endpoint
     secretsmanager = var.endpoint
+    signer         = var.endpoint
     sts            = var.endpoint
   }
 }

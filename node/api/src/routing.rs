@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use flotilla_aws::signer::rest;
 use flotilla_runtime::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::Incoming;
@@ -57,19 +58,22 @@ impl AppState {
         if (path == "/v2" || path.starts_with("/v2/")) && is_registry {
             return oci::serve(self, &context, request).await;
         }
-        if console::wants(self, &context, &request) {
+        let is_for_signer = rest::is_spoken(request.headers());
+        if !is_for_signer && console::wants(self, &context, &request) {
             return match is_read {
                 true => Box::pin(console::serve(self, &context, request)).await,
                 false => self.submit_form(context, request).await,
             };
         }
         // The mirror and admin listeners do not serve the AWS API.
-        if matches!(context.listener_kind, ListenerKind::Mirror | ListenerKind::Admin) && !is_read {
+        if matches!(context.listener_kind, ListenerKind::Mirror | ListenerKind::Admin) && (is_for_signer || !is_read) {
             return operations::not_found(&context);
         }
+        // Accept any path, because AWS clients post to the path of their configured endpoint URL.
+        if is_for_signer || request.method() == Method::POST {
+            return Box::pin(aws::serve(self, &context, request)).await;
+        }
         match *request.method() {
-            // Accept any path, because AWS clients post to the path of their configured endpoint URL.
-            Method::POST => Box::pin(aws::serve(self, &context, request)).await,
             Method::GET | Method::HEAD => operations::serve(self, &context, &request),
             _ => {
                 context.log.update(|fields| fields.api = "http");

@@ -15,10 +15,11 @@ pub enum Service {
     Sts,
     Kms,
     CloudWatch,
+    Signer,
 }
 
 impl Service {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Ecr,
         Self::Events,
         Self::Flotilla,
@@ -27,6 +28,7 @@ impl Service {
         Self::Sts,
         Self::Kms,
         Self::CloudWatch,
+        Self::Signer,
     ];
 
     /// Returns the part of `X-Amz-Target` before the dot.
@@ -40,6 +42,8 @@ impl Service {
             Self::Sts => "AWSSecurityTokenServiceV20110615",
             Self::Kms => "TrentService",
             Self::CloudWatch => "GraniteServiceVersion20100801",
+            // AWS's clients send no target to Signer, so only Flotilla's clients use this one.
+            Self::Signer => "Signer_20170825",
         }
     }
 
@@ -55,6 +59,7 @@ impl Service {
             Self::Sts => "sts",
             Self::Kms => "kms",
             Self::CloudWatch => "monitoring",
+            Self::Signer => "signer",
         }
     }
 

@@ -17,9 +17,12 @@ pub(crate) fn namespace(service: Service) -> &'static str {
         Service::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",
         Service::Sts => "https://sts.amazonaws.com/doc/2011-06-15/",
         Service::CloudWatch => "http://monitoring.amazonaws.com/doc/2010-08-01/",
-        Service::Ecr | Service::Events | Service::Flotilla | Service::Kms | Service::SecretsManager => {
-            "https://ecr.amazonaws.com/doc/2015-09-21/"
-        }
+        Service::Ecr
+        | Service::Events
+        | Service::Flotilla
+        | Service::Kms
+        | Service::SecretsManager
+        | Service::Signer => "https://ecr.amazonaws.com/doc/2015-09-21/",
     }
 }
 

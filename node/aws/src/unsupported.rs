@@ -6,7 +6,7 @@
 use serde_json::Value;
 
 use crate::{
-    Service::{self, Ecr, Events},
+    Service::{self, Ecr, Events, Signer},
     validate::{Checked, InvalidParameter},
 };
 
@@ -26,6 +26,7 @@ pub(crate) fn members(service: Service, operation: &str) -> &'static [&'static s
             "Targets.DeadLetterConfig",
             "Targets.RetryPolicy",
         ],
+        (Signer, "PutSigningProfile") => &["signingMaterial", "overrides", "signingParameters"],
         _ => &[],
     }
 }

@@ -110,6 +110,8 @@ pub struct Action(pub &'static str);
 impl Action {
     /// Exempts a caller's pulls from gates. No wildcard allows it, because gates must hold for administrators too.
     pub const BYPASS_GATE: Self = Self("flotilla:BypassGate");
+    /// Lets a profile sign the caller's pushes.
+    pub const SIGN_PAYLOAD: Self = Self("signer:SignPayload");
 }
 
 /// The resource on which an action is performed.
@@ -131,6 +133,8 @@ pub enum Resource {
     Role(String),
     /// All repositories below a prefix, taken together.
     Prefix(crate::Prefix),
+    /// A signing profile, by its name.
+    SigningProfile(String),
 }
 
 #[cfg(test)]

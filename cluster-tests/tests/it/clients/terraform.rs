@@ -71,6 +71,12 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
     assert_eq!(templated["imageTagMutability"], "MUTABLE", "the provider always sends its own default");
     assert!(templated["tags"].as_array().unwrap().contains(&template["resourceTags"][0]), "{templated}");
 
+    let profiles = || {
+        let listed = aws.try_call("signer", "Signer_20170825.ListSigningProfiles", &json!({}));
+        listed.unwrap()["profiles"].take()
+    };
+    assert_eq!(profiles()[1]["tags"], json!({"b": "2", "project": "cache"}));
+
     // Add a key and policies outside of Terraform. Destroying then succeeds only if `force_destroy` and
     // `force_detach_policies` work.
     let policy = "PolicyArn=arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryPowerUser";
@@ -90,4 +96,8 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
     assert_eq!(aws.kms("ListAliases", &own)["Aliases"], json!([]));
     assert_eq!(aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]));
     assert_eq!(aws.ecr("DescribePullThroughCacheRules", &json!({}))["pullThroughCacheRules"], json!([]));
+    assert_eq!(profiles(), json!([]));
+    // Unlike at AWS, the name of a destroyed profile can be used again.
+    tofu(&["apply", "-auto-approve", "-target=aws_signer_signing_profile.release"]);
+    assert_eq!(profiles()[0]["profileName"], "tf_release");
 }

@@ -17,6 +17,7 @@ provider "aws" {
     kms            = var.endpoint
     events         = var.endpoint
     logs           = var.endpoint
+    signer         = var.endpoint
   }
 }
 data "aws_caller_identity" "me" {}
@@ -227,6 +228,22 @@ resource "aws_iam_policy_attachment" "push" {
   roles      = [aws_iam_role.deploy.name]
   users      = var.v2 ? [] : [aws_iam_user.ci.name]
 }
+resource "aws_signer_signing_profile" "release" {
+  name        = "tf_release"
+  platform_id = "Notation-OCI-SHA384-ECDSA"
+  tags        = var.v2 ? { b = "2" } : { a = "1" }
+  signature_validity_period {
+    value = 5
+    type  = "YEARS"
+  }
+}
+resource "aws_signer_signing_profile" "generated" { platform_id = "Notation-OCI-SHA384-ECDSA" }
+resource "aws_signer_signing_profile_permission" "ci" {
+  profile_name = aws_signer_signing_profile.release.name
+  action       = "signer:SignPayload"
+  principal    = var.v2 ? aws_iam_role.deploy.arn : aws_iam_user.ci.arn
+}
+data "aws_signer_signing_profile" "release" { name = aws_signer_signing_profile.release.name }
 resource "aws_ecr_account_setting" "m" {
   name  = "REGISTRY_POLICY_SCOPE"
   value = "V2"

@@ -12,7 +12,9 @@ use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, Permit, ServiceError};
 use parking_lot::Mutex;
 
-use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, Reply, cloudwatch, events, kms, secrets};
+use super::{
+    AwsError, Call, Failure, Handle, OpenTo, Payload, Reply, cloudwatch, events, kms, secrets, signing_profiles,
+};
 use crate::{
     AppState,
     http::{ListenerKind, RequestContext},
@@ -64,6 +66,8 @@ impl Row {
             Service::CloudWatch => cloudwatch::rename_error,
             Service::Events => events::rename_error,
             Service::Kms => kms::rename_error,
+            Service::Signer if self.name.ends_with("Resource") => signing_profiles::rename_tag_error,
+            Service::Signer => signing_profiles::rename_error,
             _ => return reply,
         };
         Box::pin(async move { reply.await.map_err(rename_error) })

@@ -1,7 +1,7 @@
-//! The wire formats of AWS operations: JSON, Query (form-encoded requests with XML replies), and CBOR.
+//! The wire formats of AWS operations: JSON, Query (form-encoded requests with XML replies), CBOR and REST-JSON.
 
 use bytes::Bytes;
-use flotilla_aws::{ErrorCode, Service, cbor, flotilla::STREAM_MEDIA_TYPE, json, query};
+use flotilla_aws::{ErrorCode, Service, cbor, flotilla::STREAM_MEDIA_TYPE, json, query, signer::rest};
 use flotilla_base::RequestId;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request};
 
@@ -16,10 +16,15 @@ pub(super) enum Protocol {
     Query,
     /// Only CloudWatch speaks it. Its bodies are translated to and from JSON here.
     Cbor,
+    /// Only Signer speaks it.
+    Rest,
 }
 
 const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; \
     all other metrics are at /metrics";
+
+const SIGNER_HINT: &str =
+    "Only Signer's operations on signing profiles are served here; images are signed when they are pushed";
 
 /// `cdk deploy` reads its bootstrap version from Systems Manager before it calls CloudFormation, so this is the error
 /// that its user sees.
@@ -50,6 +55,9 @@ impl Protocol {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         if headers.get(cbor::PROTOCOL_HEADER).is_some_and(|name| name == cbor::PROTOCOL) {
             return Self::Cbor;
+        }
+        if rest::is_spoken(headers) {
+            return Self::Rest;
         }
         let form = headers
             .get(header::CONTENT_TYPE)
@@ -100,6 +108,13 @@ impl Protocol {
                     cbor::decode(body).map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
                 Ok((row, Payload::Json(json::encode(&input).into())))
             }
+            Self::Rest => {
+                let read = rest::read(&head.method, &head.uri, body)
+                    .map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
+                let (name, input) = read.ok_or_else(|| unknown(SIGNER_HINT))?;
+                let row = Row::find(table, Service::Signer, name).ok_or_else(|| unknown(SIGNER_HINT))?;
+                Ok((row, Payload::Json(input.into())))
+            }
         }
     }
 
@@ -128,13 +143,14 @@ impl Protocol {
 
     pub(super) fn failure(self, error: &AwsError, request: RequestId) -> Response<Body> {
         let body = match self {
-            Self::Json => error.body(),
+            Self::Json | Self::Rest => error.body(),
             // Use STS's XML namespace even for IAM errors. That is harmless, because clients read only the error code.
             Self::Query => query::error(Service::Sts, error.code(), error.message(), &request.to_string()).into_bytes(),
             Self::Cbor => cbor::error(error.code(), error.message()),
         };
         let status = match self {
             Self::Query if error.retry_after().is_none() => error.code().query_status(),
+            Self::Rest => rest::status(error.code(), error.status()),
             _ => error.status(),
         };
         let mut response = self.respond(status, body);
@@ -142,6 +158,11 @@ impl Protocol {
             && let Ok(value) = HeaderValue::try_from(cbor::query_error(error.code()))
         {
             response.headers_mut().insert(cbor::QUERY_ERROR_HEADER, value);
+        }
+        if self == Self::Rest
+            && let Ok(value) = HeaderValue::try_from(error.code().0)
+        {
+            response.headers_mut().insert(rest::ERROR_HEADER, value);
         }
         if let Some(after) = error.retry_after() {
             response
@@ -156,6 +177,7 @@ impl Protocol {
         *response.status_mut() = status;
         let media_type = match self {
             Self::Json => JSON,
+            Self::Rest => HeaderValue::from_static("application/json"),
             Self::Query => HeaderValue::from_static(query::CONTENT_TYPE),
             Self::Cbor => {
                 response.headers_mut().insert(cbor::PROTOCOL_HEADER, HeaderValue::from_static(cbor::PROTOCOL));

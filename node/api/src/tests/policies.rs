@@ -284,6 +284,7 @@ fn universal_input() -> Value {
     let of_flotilla = json!({
         "image": "own/app:v1", "images": ["own/app:v1"], "warmingId": "1f", "robotName": "robot", "enabled": false,
         "accessKeyId": "AKIA0000000000000000", "backupId": "0", "node": "n1", "weight": 1, "migrationId": "1f",
+        "profileName": "ci", "platformId": "Notation-OCI-SHA384-ECDSA",
     });
     let mut all = json!({
         "repositoryName": "own/app", "resourceArn": format!("arn:aws:ecr:us-east-1:{ACCOUNT}:repository/own/app"),
@@ -397,6 +398,9 @@ async fn only_a_caller_who_may_import_is_shown_the_upstreams_lists() {
     let reader = user(&world, "reader", policy_set("", &["AmazonEC2ContainerRegistryReadOnly"])).await.basic();
     let (image, _) = world.upstream.put_image("a/b", "v1", b"layer");
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 200);
+    // The import's own search for signatures must not store the list below.
+    let (name, mut view) = ("quay/a/b".parse().unwrap(), world.consensus.view());
+    view.wait_until(|view| view.tables().signature_fetch(&name, &image).unwrap().is_some()).await.unwrap();
     let signature = digest_of(b"signature").to_string();
     let index = json!({ "schemaVersion": 2, "manifests": [{ "digest": signature }] }).to_string();
     world.upstream.put(format!("/v2/a/b/referrers/{image}"), "application/json", index.as_bytes());

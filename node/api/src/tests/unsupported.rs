@@ -15,6 +15,7 @@ fn every_served_operation_of_aws_is_in_its_model() {
         (Iam, include_str!("../../../aws/src/iam/model.json")),
         (Kms, include_str!("../../../aws/src/kms/model.json")),
         (Service::SecretsManager, include_str!("../../../aws/src/secretsmanager/model.json")),
+        (Service::Signer, include_str!("../../../aws/src/signer/model.json")),
         (Service::Sts, include_str!("../../../aws/src/sts/model.json")),
     ];
     for (service, name, _) in crate::aws::operations().filter(|(service, ..)| *service != Service::Flotilla) {

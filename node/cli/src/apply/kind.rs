@@ -15,6 +15,7 @@ mod principal;
 mod registry;
 pub(super) mod repository;
 mod secret;
+pub(super) mod signing_profile;
 
 use std::collections::BTreeMap;
 
@@ -84,6 +85,7 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &key::KIND,
     &alias::KIND,
     &secret::KIND,
+    &signing_profile::KIND,
     &repository::KIND,
     // A prefix's gate precedes the cache rules, so that no image is pulled before it holds.
     &gate::KIND,

@@ -46,6 +46,9 @@ fn identify(
     let Some(property) = kind.identity.property() else { return Ok(scope.context.account.clone()) };
     let generated = match kind.identity {
         Identity::Named(_) | Identity::Registry | Identity::Assigned => None,
+        Identity::Generated(..) if kind.name == super::kind::signing_profile::KIND.name => {
+            Some(generate_name(scope.stack, logical_id).replace(|c: char| !c.is_ascii_alphanumeric(), "_"))
+        }
         Identity::Generated(_, prefix) => Some(format!("{prefix}{}", generate_name(scope.stack, logical_id))),
     };
     match (wanted.get(property), generated) {

@@ -148,7 +148,7 @@ async fn check_own_file(session: &Session, file: &Path) -> Result<(), CliError> 
     }
 }
 
-fn write_certificate(path: &Path, certificate: &str) -> Result<(), CliError> {
+pub(crate) fn write_certificate(path: &Path, certificate: &str) -> Result<(), CliError> {
     if !is_special_file(path) {
         return atomic_file::put(&atomic_file::resolve_links(path.to_owned()), certificate, MODE);
     }

@@ -7,10 +7,11 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Repository,
     access::{Action, Resource},
+    document::SigningProfile,
     kms::KmsKey,
     policy::{
-        ConditionContext, Evaluation, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request, ResourceScope,
-        Subject, SubjectKind, Tags,
+        ConditionContext, DecidingStatement, Evaluation, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request,
+        ResourceScope, Subject, SubjectKind, Tags,
     },
 };
 use flotilla_state::View;
@@ -131,6 +132,15 @@ impl Authorizer<'_> {
         })
     }
 
+    /// Returns whether `profile` may sign the caller's pushes.
+    pub(crate) fn may_sign_with(&self, profile: &SigningProfile) -> Result<bool, StoreError> {
+        let (action, on) = (Action::SIGN_PAYLOAD, Resource::SigningProfile(profile.name.clone()));
+        let policy_result = self.evaluate_for_profile(action, &profile.name, Some(profile), &NO_TAGS);
+        self.with_requester(None, |requester| {
+            decide(requester, &policy_result, &self.access_request(action.0, Cause::Call, &on)).is_ok()
+        })
+    }
+
     /// Decides for each action, in order, whether it is allowed, and passes the decision to the callback `about`. As
     /// soon as `about` returns `Some`, stops and returns that value.
     pub(super) fn decide<T>(
@@ -201,6 +211,12 @@ impl Authorizer<'_> {
             }
             Resource::KeyAlias(name) => self.key_facts(name, None, false),
             Resource::Role(arn) => ResourceFacts { arn: arn.clone(), ..any_resource(ResourceScope::One) },
+            // These decisions depend on the profile's tags and permissions, so they are not cached.
+            Resource::SigningProfile(name) => {
+                let profile = self.view.documents.get::<SigningProfile>(name);
+                let decisions = actions.iter().map(|it| self.evaluate_for_profile(*it, name, profile, request_tags));
+                return Ok(Arc::new(CachedEvaluation { snapshot, repositories_since, decisions: decisions.collect() }));
+            }
             // The ARN ends with the prefix's slash, so a pattern matches it if it covers everything below.
             Resource::Prefix(prefix) => {
                 let arn = format!("arn:aws:ecr::{account_id}:repository/{}", prefix.beginning());
@@ -239,6 +255,7 @@ impl Authorizer<'_> {
             Resource::KeyAlias(name) => (6, name.as_str()),
             Resource::Role(arn) => (7, arn.as_str()),
             Resource::Prefix(prefix) => (8, prefix.as_str()),
+            Resource::SigningProfile(name) => (9, name.as_str()),
         };
         // Include the kind of principal, so that a cached decision is not reused after the kind has changed. For
         // example, an ARN is `Unknown` at first, and becomes `Robot` when a robot with that name is created. Creating a
@@ -285,6 +302,33 @@ impl Authorizer<'_> {
         let facts = KeyFacts { policy: key.map(|key| self.engine.key_policy(&key.policy)), is_via_ecr };
         let tags = Some(key.map_or(&NO_TAGS, |key| &key.tags));
         ResourceFacts { arn, tags, policy: None, reach: ResourceScope::One, key: Some(facts) }
+    }
+
+    /// Evaluates the caller's policies for a signing profile. If none applies, the profile's permissions can allow
+    /// signing.
+    fn evaluate_for_profile(
+        &self,
+        action: Action,
+        name: &str,
+        profile: Option<&SigningProfile>,
+        request_tags: &Tags,
+    ) -> PolicyDecision {
+        let arn = SigningProfile::arn_of(name, "", &self.snapshot.settings().account_id);
+        let tags = Some(profile.map_or(&NO_TAGS, |profile| &profile.tags));
+        let about = ResourceFacts { arn, tags, policy: None, reach: ResourceScope::One, key: None };
+        let decision = self.evaluate(action.0, &about, request_tags).decision;
+        let own_arn =
+            if let ResolvedPrincipal::Iam(member) = &self.resolved { &member.arn } else { &self.caller.principal.0 };
+        let permission = profile.and_then(|profile| profile.permissions.iter().find(|(_, arn)| *arn == own_arn));
+        match (decision, permission) {
+            (PolicyDecision::NoMatch, Some((id, _))) if action == Action::SIGN_PAYLOAD => {
+                PolicyDecision::Allowed(DecidingStatement {
+                    policy: "profile's permissions".into(),
+                    statement: id.as_str().into(),
+                })
+            }
+            (decision, _) => decision,
+        }
     }
 
     fn evaluate(&self, action: &str, about: &ResourceFacts<'_>, request_tags: &Tags) -> Evaluation {

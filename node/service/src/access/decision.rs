@@ -11,7 +11,7 @@ mod tests;
 use flotilla_oci::Name;
 use flotilla_registry::{
     Glob, Prefix,
-    access::Resource,
+    access::{Action, Resource},
     policy::{DecidingStatement, PolicyDecision},
 };
 
@@ -162,6 +162,8 @@ pub(crate) enum Denial {
     Private,
     #[error("anonymous callers may not create repositories")]
     Create,
+    #[error("neither a policy nor a permission of the profile allows it")]
+    Signing,
 }
 
 impl Denial {
@@ -195,6 +197,7 @@ impl Denial {
             Self::Credential => "`flotilla rule set PREFIX --anonymous` opens it to everybody; or sign in",
             Self::Private => "content fetched with a credential stays closed to anonymous callers; sign in",
             Self::Create => "set access.anonymous.create_repositories, or pull the image once after signing in",
+            Self::Signing => "name the principal with `aws signer add-profile-permission`",
         }
     }
 }
@@ -222,6 +225,14 @@ pub(super) fn decide<'a>(
     match (requester, request.on) {
         (Requester::Root, _) => Ok(AllowReason::Root),
         (Requester::Unknown, _) => Err(Denial::Principal),
+        (Requester::Iam | Requester::Robot { expired: false, .. }, Resource::SigningProfile(_))
+            if request.action == Action::SIGN_PAYLOAD.0 =>
+        {
+            match policy_result {
+                PolicyDecision::Allowed(ruling) => Ok(AllowReason::Statement(ruling)),
+                _ => Err(Denial::Signing),
+            }
+        }
         (Requester::Iam, _) => match policy_result {
             PolicyDecision::Allowed(ruling) => Ok(AllowReason::Statement(ruling)),
             _ if implied_by_rule => Ok(AllowReason::Rule),

@@ -129,8 +129,8 @@ impl Handle for SimulatePolicy {
     }
 }
 
-/// Actions that have no operation of their own: a pull or a replication rule performs them implicitly.
-const IMPLICIT_ACTIONS: [&str; 2] = ["ecr:BatchImportUpstreamImage", "ecr:ReplicateImage"];
+/// Actions that have no operation of their own: a pull, a push or a replication rule performs them implicitly.
+const IMPLICIT_ACTIONS: [&str; 3] = ["ecr:BatchImportUpstreamImage", "ecr:ReplicateImage", Action::SIGN_PAYLOAD.0];
 
 /// Looks up an action by name, ignoring case.
 ///
@@ -142,15 +142,21 @@ fn action(operations: &[Row], name: &str) -> Result<Action, InvalidParameter> {
     found.ok_or_else(|| InvalidParameter::new("action", "is not a known action, such as ecr:BatchGetImage"))
 }
 
-/// Parses the resource of a simulated request: `*`, an ARN, or a repository name.
+/// Parses the resource of a simulated request: `*`, an ARN, or the name of a repository or signing profile.
 ///
 /// # Errors
 /// Fails if the ARN or name is invalid.
 fn resource_of(action: Action, text: &str) -> Result<Resource, InvalidParameter> {
-    let unknown = || InvalidParameter::new("resource", "is not a repository, a secret or *");
+    let unknown = || InvalidParameter::new("resource", "is not a repository, a secret, a signing profile or *");
     match text {
         "*" if action.0.starts_with("ecr:") => Ok(Resource::Registry),
         "*" => Ok(Resource::Cluster),
+        profile if action.0.starts_with("signer:") => {
+            let path = profile.split_once(":/signing-profiles/").map_or(profile, |(_, path)| path);
+            let name = path.split('/').next().unwrap_or_default();
+            flotilla_aws::signer::check_name(name).map_err(|_| unknown())?;
+            Ok(Resource::SigningProfile(name.to_owned()))
+        }
         arn if arn.starts_with("arn:") => match RepositoryArn::parse(arn) {
             Some(arn) => repository("resource", &arn.name).map(Resource::Repository),
             None => {

@@ -7,12 +7,13 @@ use serde_json::json;
 const REGISTRY_READS: [&str; 2] = ["ecr:GetAuthorizationToken", "flotilla:DescribeRepositorySettings"];
 
 /// The actions with which a reader pulls and browses.
-const READS: [&str; 18] = [
+const READS: [&str; 19] = [
     "ecr:BatchCheckLayerAvailability",
     "ecr:BatchGetImage",
     "ecr:BatchGetRepositoryScanningConfiguration",
     "ecr:DescribeImageReplicationStatus",
     "ecr:DescribeImageScanFindings",
+    "ecr:DescribeImageSigningStatus",
     "ecr:DescribeImages",
     "ecr:DescribeRepositories",
     "ecr:GetDownloadUrlForLayer",
