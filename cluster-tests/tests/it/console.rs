@@ -13,6 +13,7 @@ mod refusals;
 mod remotes;
 pub(crate) mod sessions;
 mod sign_on;
+mod signing;
 mod stale;
 mod teams;
 mod usage;

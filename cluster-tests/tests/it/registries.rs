@@ -4,4 +4,4 @@ mod cloudwatch_cbor;
 mod migration_engine;
 mod moving_in;
 mod remotes;
-mod sending;
+pub(crate) mod sending;

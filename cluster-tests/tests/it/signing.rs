@@ -1,1 +1,10 @@
 //! Signing profiles, signing on push, and gates that demand a signature.
+
+mod cached;
+mod following;
+mod gate;
+mod formats;
+mod main_job;
+mod profiles;
+mod pushes;
+mod settings;

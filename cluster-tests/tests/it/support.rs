@@ -6,4 +6,5 @@ pub(crate) mod damage;
 pub(crate) mod private_upstream;
 pub(crate) mod push;
 pub(crate) mod runbook;
+pub(crate) mod signatures;
 pub(crate) mod webhook;

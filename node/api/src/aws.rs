@@ -1,8 +1,9 @@
 //! The AWS API. For each request, it looks up the operation in `table`, verifies the signature and runs the handler.
 //!
-//! The same code serves two wire protocols:
+//! The same code serves three wire protocols:
 //! - JSON, for ECR, CloudWatch, EventBridge, KMS, Secrets Manager and Flotilla's own operations.
 //! - AWS Query with XML responses, for IAM, STS and CloudWatch.
+//! - REST-JSON, for Signer.
 //!
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
 //! resource.
@@ -23,6 +24,7 @@ mod protocol;
 mod secrets;
 mod shapes;
 mod signer;
+mod signing_profiles;
 mod source_settings;
 mod sts;
 mod table;

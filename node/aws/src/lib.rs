@@ -30,6 +30,7 @@ pub mod query;
 mod required;
 pub mod secretsmanager;
 mod shape;
+pub mod signer;
 pub mod sigv4;
 pub mod sts;
 mod unsupported;

@@ -75,6 +75,10 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Quota(QuotaCommand),
 
+    /// Signing profiles: list them, or export a public key
+    #[command(subcommand)]
+    Signing(crate::registry::signing::SigningCommand),
+
     /// Other registries to which replication rules send images
     #[command(subcommand)]
     Remote(crate::registry::remote::RemoteCommand),

@@ -14,4 +14,5 @@ pub(crate) mod repository;
 mod repository_list;
 pub(crate) mod rule;
 mod setting_options;
+pub(crate) mod signing;
 pub(crate) mod template;

@@ -108,6 +108,7 @@ pub(crate) async fn execute(
         ClientCommand::Lifecycle(command) => lifecycle::run(command, &session()?, environment).await,
         ClientCommand::InUse(command) => in_use::run(command, &session()?, environment).await,
         ClientCommand::Quota(command) => quota::run(command, &session()?).await,
+        ClientCommand::Signing(command) => crate::registry::signing::run(command, &session()?, environment).await,
         ClientCommand::Remote(command) => Box::pin(crate::registry::remote::run(command, options, environment)).await,
         ClientCommand::Replication(command) => replication::run(command, &session()?).await,
         ClientCommand::Migrate(options) => Box::pin(migration::migrate(options, &session()?)).await,

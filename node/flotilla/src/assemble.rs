@@ -14,9 +14,9 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
-    Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub,
+    Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, SigningParts,
     spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job, spawn_migration_job, spawn_retention_job,
-    spawn_scanning_jobs, spawn_warming_job, spawn_watermark_eviction,
+    spawn_scanning_jobs, spawn_signing_job, spawn_warming_job, spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
@@ -270,8 +270,11 @@ pub async fn assemble(
     });
     admin.reports.set_conversion_source(Arc::new(move || conversion.report()));
     admin.reports.set_backlog_source(replica_progress_source(host, &replicas));
-    // A drill's node must leave the sources, the remotes and the bucket of the running cluster alone.
+    // A drill's node must leave the sources, the remotes and the bucket of the running cluster alone. It signs
+    // nothing either, because it only checks what the backup has.
     if !config.upstream.is_drill {
+        let (group, signing) = (consensus.clone(), services.signing.clone());
+        spawn_signing_job(SigningParts { host: host.clone(), node, view: view.clone(), group, signing }, &mut registry);
         spawn_migration_job(host, consensus.clone(), services.migrations.clone());
         let (group, outbound) = (consensus.clone(), services.outbound.clone());
         Remotes::start(RemotesParts { host: host.clone(), view: view.clone(), group, outbound }, &mut registry);

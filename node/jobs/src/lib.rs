@@ -1,6 +1,6 @@
 //! A node's background jobs: replica repair, scrubbing, cross-region replication, uploads to the bucket, eviction,
-//! garbage collection, lifecycle policies, cache warming, scanning, encrypting stored blobs and event delivery. Start
-//! reading at [`Replicas`], the repair job.
+//! garbage collection, lifecycle policies, cache warming, scanning, signing, encrypting stored blobs and event
+//! delivery. Start reading at [`Replicas`], the repair job.
 //!
 //! Most jobs read a page of records, plan with pure functions and then execute the plan. A job can be interrupted
 //! anywhere, because the next run finds the remaining work.
@@ -33,6 +33,7 @@ mod replication;
 mod retention;
 mod run_error;
 mod scanning;
+mod signing;
 #[cfg(test)]
 mod tests;
 mod warming;
@@ -56,4 +57,5 @@ pub use repair::{
 pub use replication::{Replication, ReplicationParts};
 pub use retention::spawn_retention_job;
 pub use scanning::{ScanningParts, spawn_scanning_jobs};
+pub use signing::{SigningParts, spawn_signing_job};
 pub use warming::spawn_warming_job;

@@ -48,7 +48,7 @@ pub use self::{
     replication_filters::{ReplicationFilter, TagFilter},
     requester::Requester,
     secret_policy::SecretPolicy,
-    signing_profile::{ProfileStatus, Revocation, SIGNING_KEY_PURPOSE, SigningProfile},
+    signing_profile::{ProfileStatus, Revocation, SIGNING_KEY_PURPOSE, SigningProfile, Validity},
     stack::{Stack, StackResource},
     vex::{Vex, VexImage, VexStatement},
     warming::{FailedImage, Warming, WarmingEnd, WarmingImage},

@@ -37,6 +37,7 @@ mod scans;
 mod servable;
 mod services;
 mod settings;
+mod signing_profiles;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_machine;
 mod traffic;
@@ -71,7 +72,7 @@ pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
 pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
 pub use flotilla_consensus::DisasterRecoveryError;
 pub use flotilla_fleet::FleetOverview;
-pub use gates::{Decision, Gates, Objection, ObjectionKind};
+pub use gates::{Decision, DescribedSignature, DescribedSignatures, Gates, Objection, ObjectionKind, SignatureStatus};
 pub use iam::{
     policies::PolicyTexts,
     principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
@@ -96,7 +97,7 @@ pub use pull::{
 };
 pub use pull_counts::PullCounter;
 pub use pull_log::{LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull};
-pub use push::{NewManifest, Push, PushError, Pushed};
+pub use push::{ManagedSigning, NewManifest, Push, PushError, Pushed};
 pub use scans::{
     NotStarted, SCANNER_WAIT, Scans,
     blobs::ScanBlobs,
@@ -119,6 +120,7 @@ pub use settings::{
     stacks::{StackSummary, Stacks, StoredStack},
     templates::Templates,
 };
+pub use signing_profiles::Profiles;
 pub use traffic::TrafficCounter;
 pub use warming::{
     background::{BackgroundWarmer, StoredWarming, WarmingRequest},

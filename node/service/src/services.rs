@@ -5,8 +5,8 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
-    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Migrations, Outbound,
-    Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Remotes,
+    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning, Migrations, Outbound,
+    Parts, PolicyTexts, Prefetch, Principals, Profiles, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Remotes,
     Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates,
     Warmer, limits::Limits, migration::MigrationServices, proposer::Proposer, servable::Servable,
 };
@@ -26,6 +26,8 @@ pub struct Services {
     pub keys: Arc<Keys>,
     pub prefetch: Arc<Prefetch>,
     pub push: Arc<Push>,
+    pub profiles: Arc<Profiles>,
+    pub signing: Arc<ManagedSigning>,
     pub migrations: Arc<Migrations>,
     pub rules: Arc<Rules>,
     pub secrets: Secrets,
@@ -84,6 +86,7 @@ impl Services {
         let configuration = Configuration::new(parts, proposer.clone());
         let warm = Arc::new(Warmer::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
+        let profiles = Arc::new(Profiles::new(parts, proposer.clone()));
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         let push = Arc::new(Push::new(parts, access.clone(), servable.clone(), pull.clone(), proposer.clone()));
         let migrating = MigrationServices {
@@ -94,6 +97,8 @@ impl Services {
             servable: servable.clone(),
         };
         Arc::new(Self {
+            signing: Arc::new(ManagedSigning::new(push.clone(), profiles.clone())),
+            profiles,
             gates,
             remotes: Remotes::new(parts, rules.clone(), configuration.clone()),
             agents: Agents::new(parts, pull.clone(), servable.clone(), registry),

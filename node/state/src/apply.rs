@@ -11,6 +11,7 @@ mod config;
 mod deduplication;
 mod deletion;
 mod events;
+mod following;
 mod foreign_layers;
 mod gates;
 mod grades;
@@ -29,6 +30,7 @@ mod referrers;
 mod replication;
 mod repositories;
 mod scans;
+mod signing;
 mod sizes;
 mod time;
 mod undelete;
@@ -259,7 +261,10 @@ impl Applier<'_, '_> {
             Op::ArchiveImage { repository, digest, archived } => self.archive_image(&repository, &digest, archived),
             Op::CreateRepositoryOnPush { name } => self.create_on_push(name),
             Op::PushBlob(push) => self.push_blob(*push),
-            Op::PushImage(push) => self.push_image(*push, None),
+            Op::PushImage(push) => self.push_and_sign(*push, None),
+            Op::PushImageToSign { push, request } => self.push_and_sign(*push, Some(&request)),
+            Op::FinishSigning(finish) => self.finish_signing(*finish),
+            Op::KeepSignatures(keep) => self.keep_signatures(*keep),
             Op::ReceiveImage { push, arrival } => self.receive_image(*push, &arrival),
             Op::RecordEvents(events) => self.record_events(events),
             Op::DeliverEvents { rule, below } => self.deliver_events(rule, below),

@@ -476,6 +476,17 @@ pub enum Op {
         /// The deletions that the remote cannot or will not make. They count as dropped.
         given_up: Vec<u64>,
     },
+
+    // The following operations need level 16.
+    /// Stores a pushed image, and queues it for the profiles of the signing rules that match its repository. Such a
+    /// repository refuses [`Op::PushImage`].
+    PushImageToSign {
+        push: Box<PushImage>,
+        request: crate::SigningRequest,
+    },
+    /// Stores an image's signatures by one profile, or their failure. Refused unless the image still waits for them.
+    FinishSigning(Box<crate::FinishSigning>),
+    KeepSignatures(Box<crate::KeepSignatures>),
 }
 
 /// The initial values of a new cluster.

@@ -25,7 +25,8 @@ use crate::{ScanPriority, WaitingImage};
 ///
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
-/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `events`, `event-counts` and `queued-scans`.
+/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `events`, `event-counts`, `queued-scans` and
+/// `signing-counts`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
@@ -189,9 +190,15 @@ pub(crate) const REMOTE_DELETIONS: Table = Table(75);
 pub(crate) const REMOTE_DELETION_NUMBERS: Table = Table(76);
 /// queue's name → `DeletionCounts`. The row is absent if both are 0.
 pub(crate) const REMOTE_DELETION_COUNTS: Table = Table(77);
+/// name, digest → `Vec<SigningRecord>`, sorted by profile
+pub(crate) const SIGNINGS: Table = Table(78);
+/// name, digest → nothing. Indexes the rows of [`SIGNINGS`] that wait.
+pub(crate) const SIGNING_QUEUE: Table = Table(79);
+/// name, digest → `FetchedSignatures`
+pub(crate) const SIGNATURE_FETCHES: Table = Table(80);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 78] = [
+pub const TABLES: [Table; 81] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -270,6 +277,9 @@ pub const TABLES: [Table; 78] = [
     REMOTE_DELETIONS,
     REMOTE_DELETION_NUMBERS,
     REMOTE_DELETION_COUNTS,
+    SIGNINGS,
+    SIGNING_QUEUE,
+    SIGNATURE_FETCHES,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
@@ -283,6 +293,7 @@ pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";
 pub(crate) const KEY_EVENT_COUNTS: &[u8] = b"event-counts";
 pub(crate) const KEY_QUEUED_SCANS: &[u8] = b"queued-scans";
+pub(crate) const KEY_SIGNING_COUNTS: &[u8] = b"signing-counts";
 pub(crate) const KEY_TOTAL: &[u8] = b"total";
 
 /// The format version of rows.

@@ -34,6 +34,8 @@ mod recent_blobs;
 mod records;
 mod refounding;
 mod repository_names;
+mod signature_fetches;
+mod signing;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -83,7 +85,14 @@ pub use records::{
 };
 pub use refounding::Refounding;
 pub use repository_names::{RepositoryNames, RepositorySummary};
-pub use tables::Tables;
+pub use signature_fetches::{FetchedSignatures, KeepSignatures};
+pub use signing::{
+    FinishSigning, SigningCounts, SigningFailure, SigningPermission, SigningRecord, SigningRequest, SigningState,
+};
+pub use tables::{
+    Tables,
+    following::{holds_signatures, is_signature_type},
+};
 pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};
 pub use usage::{RepositoryUsage, Usage, WorstFinding};
 pub use view::View;

@@ -1,7 +1,13 @@
 //! Properties of each operation. The matches have no wildcard arm, so a new operation does not compile until it is
 //! classified here.
 
-use flotilla_registry::{Settings, document::Family, event::EventKind, repository::Encryption, template::Scenario};
+use flotilla_registry::{
+    Settings,
+    document::{Document, Family},
+    event::EventKind,
+    repository::Encryption,
+    template::Scenario,
+};
 
 use self::{
     Survives::{Crash, Disaster},
@@ -140,7 +146,10 @@ impl Op {
             Self::Condemn(_) => (5, OwnNode, Crash),
             Self::ForgetCached(_) => (5, OwnNode, Crash),
             Self::ImportNewTag { .. } => (5, OwnNode, Crash),
-            Self::PutDocument { document, .. } => of_document(document.id().family),
+            Self::PutDocument { document, .. } => match &**document {
+                Document::Gate(gate) if gate.signature().is_some() => (16, AllNodes, Disaster),
+                other => of_document(other.id().family),
+            },
             Self::DeleteDocument { id, .. } => of_document(id.family),
             Self::PutRepositoryPolicy { .. } => (5, AllNodes, Disaster),
             Self::PutLifecyclePolicy { .. } => (5, OwnNode, Disaster),
@@ -187,6 +196,9 @@ impl Op {
             Self::SaveMigration(_) => (15, OwnNode, Crash),
             Self::MakePrivate { .. } => (15, AllNodes, Disaster),
             Self::FinishRemoteDeletions { .. } => (15, OwnNode, Crash),
+            Self::PushImageToSign { push, .. } => (16, all_nodes_if(push.tag.is_some()), Disaster),
+            Self::KeepSignatures(_) => (16, OwnNode, Crash),
+            Self::FinishSigning(_) => (16, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

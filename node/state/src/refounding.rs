@@ -16,7 +16,7 @@ use flotilla_base::{
 use flotilla_registry::{
     NodeRecord, Settings,
     access::AccessKey,
-    document::{BackupHistory, BucketUse, Document, DocumentId, DocumentRecord, Family, HttpAuthority},
+    document::{BackupHistory, BucketUse, Document, DocumentId, DocumentRecord, Family, HttpAuthority, ProfileStatus},
     kms::{KeyManager, KeyState, KmsKey},
     secret::Secret,
 };
@@ -61,6 +61,16 @@ impl Refounding {
             // authority is created when a node first needs one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
             DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::NextHttpAuthority as u8)) => None,
+            // A profile without its private key counts as canceled, so its signatures stay valid.
+            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::SigningProfile as u8)) => {
+                let mut record: DocumentRecord = decode_row(table, &row)?;
+                if let Document::SigningProfile(profile) = &mut record.document
+                    && matches!(profile.status, ProfileStatus::Active(_))
+                {
+                    profile.status = ProfileStatus::Canceled;
+                }
+                Some(encode_row(&record))
+            }
             // The new cluster has made no backup yet.
             DOCUMENTS if key.first() == Some(&(Family::BackupHistory as u8)) => {
                 let mut record: DocumentRecord = decode_row(table, &row)?;

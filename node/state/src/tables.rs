@@ -4,6 +4,7 @@ mod cluster;
 mod deleted;
 mod documents;
 mod events;
+pub(crate) mod following;
 pub(crate) mod remotes;
 mod replication;
 mod scans;

@@ -42,6 +42,9 @@ pub struct View {
     pub replication_since: LogIndex,
     /// The log index at which the queue of scans or the state of a scanner last changed.
     pub scans_since: LogIndex,
+    /// The log index of the last change that can have cost an image its trusted signature: of a document or a cache
+    /// rule, or the deletion or archiving of an image. Pushes and pulls do not advance it.
+    pub trust_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
     pub recent_blobs: Arc<RecentBlobs>,
@@ -51,8 +54,14 @@ pub struct View {
 }
 
 impl View {
-    /// Returns whether a gate covers the repository.
+    /// Returns whether a gate that needs scans covers the repository.
     pub fn is_gated(&self, repository: &Name) -> bool {
+        self.documents.has_gates()
+            && self.documents.gates_of(&self.rules.spellings(repository)).iter().any(|gate| gate.findings().is_some())
+    }
+
+    /// Returns whether any gate covers the repository.
+    pub fn has_gate(&self, repository: &Name) -> bool {
         self.documents.has_gates() && !self.documents.gates_of(&self.rules.spellings(repository)).is_empty()
     }
 
@@ -67,6 +76,7 @@ impl View {
             repositories_since: tables.applied()?.unwrap_or_default(),
             replication_since: tables.applied()?.unwrap_or_default(),
             scans_since: tables.applied()?.unwrap_or_default(),
+            trust_since: tables.applied()?.unwrap_or_default(),
             meta: tables.meta()?,
             rules: Arc::new(tables.rules()?),
             templates: Arc::new(tables.templates()?),
@@ -116,6 +126,9 @@ impl View {
         }
         if changes.scans {
             next.scans_since = applied;
+        }
+        if changes.documents || changes.rules || changes.withdrawals {
+            next.trust_since = applied;
         }
         if changes.events {
             next.events = tables.event_range()?;

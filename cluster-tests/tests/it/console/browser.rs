@@ -141,6 +141,7 @@ fn fill_with_markup(cluster: &Cluster) -> (&'static str, String) {
     cluster.node(0).run(&["key", "disable", &disabled]);
     let accepted = json!([{"id": "CVE-2020-1", "reason": MARKUP}]);
     aws.flotilla("PutScanGate", &json!({"repositoryName": "other/", "severity": "HIGH", "acceptances": accepted}));
+    super::signing::fill_with_markup(cluster, MARKUP);
     let everywhere = json!({"destinations": [{"region": "us-east-1", "registryId": "000000000000"}]});
     let elsewhere = Aws { region: "any-1".to_owned(), ..aws.clone() };
     elsewhere.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [everywhere]}}));
@@ -162,6 +163,7 @@ fn fill_with_markup(cluster: &Cluster) -> (&'static str, String) {
     wait_for("the scan to end", WAIT_TIMEOUT, || {
         aws.try_ecr("DescribeImageScanFindings", &id).is_ok_and(|it| it["imageScanStatus"]["status"] == "COMPLETE")
     });
+    aws.wait_until_signed(repository, image.digest());
     cluster.node(0).run(&["image", "block", &format!("{repository}@{}", image.digest()), "--reason", MARKUP]);
     (repository, image.digest().to_owned())
 }

@@ -6,7 +6,7 @@ use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Refusal,
     access::Resource,
-    document::{DocumentId, Family},
+    document::{DocumentId, Family, SigningProfile},
 };
 use flotilla_service::{Caller, PushError, ServiceError};
 use flotilla_transfer::TransferError;
@@ -166,6 +166,7 @@ impl AwsError {
             Resource::Key { reference, .. } if reference.contains(['/', ':']) => reference.clone(),
             Resource::Key { reference, .. } => format!("arn:aws:kms:{region}:{account_id}:key/{reference}"),
             Resource::KeyAlias(name) => format!("arn:aws:kms:{region}:{account_id}:{name}"),
+            Resource::SigningProfile(name) => SigningProfile::arn_of(name, region, account_id),
             Resource::Role(arn) => arn.clone(),
             Resource::Prefix(prefix) => format!("arn:aws:ecr:{region}:{account_id}:repository/{}*", prefix.beginning()),
             Resource::Registry | Resource::Cluster => "*".to_owned(),

@@ -7,10 +7,10 @@ use flotilla_aws::{
         CheckFindings, CheckImageReference, CheckImages, CheckRemote, CreateAccessKey, CreateAccountKey, CreateBackup,
         CreateCacheRule, CreateConsoleLink, CreateJoinToken, CreateRobot, DeleteAccessKey, DeleteEventRule,
         DeleteImageReporter, DeleteMigration, DeleteRemote, DeleteRobot, DeleteScanGate, DeleteStack, DeleteTeam,
-        DeleteVexDocument, DescribeCache, DescribeCacheRuleOptions, DescribeImageContent, DescribeMigrations,
+        DeleteVexDocument, DescribeCache, DescribeCacheRuleOptions, DescribeImageContent, DescribeImageSignatures, DescribeMigrations,
         DescribeQuotas, DescribeRemotes, DescribeReplication, DescribeRepositoryScanning, DescribeRepositorySettings,
         DescribeSignIn, DescribeUpstreams, DescribeUsage, DescribeWarmings, DrainNode, EvictCache, ExplainImage,
-        ExportHttpAuthority, FinalizeUpgrade, FindLayers, FindVulnerableImages, FinishBackup,
+        ExportHttpAuthority, ExportSigningProfile, FinalizeUpgrade, FindLayers, FindVulnerableImages, FinishBackup,
         FinishHttpAuthorityRotation, GetImageSbom, GetRecoveryStatus, GetScanGate, GetStack, GetStatus, GetTraffic,
         GetUpgradeStatus, HoldBackupTurn, ListAccessKeys, ListAssumableRoles, ListAuditRecords, ListBlockedImages,
         ListDeletedImages, ListEventRules, ListEvents, ListFindings, ListImageReporters, ListImageUses,
@@ -22,7 +22,7 @@ use flotilla_aws::{
         RunLifecycle, SearchRepositories, SetMaintenance, SimulatePolicy, StartHttpAuthorityRotation, StartMigration,
         StartScrub, StartWarming, TestEventRule, UnblockImage, UpdateAccessKey, WarmImage,
     },
-    iam, kms, secretsmanager, sts,
+    iam, kms, secretsmanager, signer, sts,
 };
 
 use super::dispatch::{Row, row};
@@ -303,6 +303,7 @@ pub(crate) const TABLE: &[Row] = &[
     row::<ListScannedImages>(),
     row::<SearchRepositories>(),
     row::<DescribeImageContent>(),
+    row::<DescribeImageSignatures>(),
     row::<DescribeUpstreams>(),
     row::<DescribeRepositoryScanning>(),
     row::<PutScanGate>(),
@@ -337,6 +338,18 @@ pub(crate) const TABLE: &[Row] = &[
     row::<kms::UpdateAlias>(),
     row::<kms::DeleteAlias>(),
     row::<kms::ListAliases>(),
+    row::<signer::PutSigningProfile>(),
+    row::<signer::GetSigningProfile>(),
+    row::<signer::ListSigningProfiles>(),
+    row::<signer::CancelSigningProfile>(),
+    row::<signer::RevokeSigningProfile>(),
+    row::<signer::AddProfilePermission>(),
+    row::<signer::RemoveProfilePermission>(),
+    row::<signer::ListProfilePermissions>(),
+    row::<signer::TagResource>(),
+    row::<signer::UntagResource>(),
+    row::<signer::ListTagsForResource>(),
+    row::<ExportSigningProfile>(),
     row::<cloudwatch::ListMetrics>(),
     row::<cloudwatch::GetMetricStatistics>(),
     row::<cloudwatch::GetMetricData>(),
@@ -416,6 +429,7 @@ mod tests {
             "ListScannedImages",
             "SearchRepositories",
             "DescribeImageContent",
+            "DescribeImageSignatures",
             "DescribeRepositoryScanning",
             "CheckFindings",
         ];
@@ -429,6 +443,11 @@ mod tests {
             // These are steps of a backup, so that the policies which allowed backups before them still suffice.
             if matches!(row.name, "HoldBackupTurn" | "FinishBackup") {
                 assert_eq!(row.action.0, "flotilla:CreateBackup");
+                continue;
+            }
+            // A profile's public key is a part of its description.
+            if row.name == "ExportSigningProfile" {
+                assert_eq!(row.action.0, "signer:GetSigningProfile");
                 continue;
             }
             let service = row.service.signing_name().replace("monitoring", "cloudwatch");

@@ -49,6 +49,8 @@ shapes! {
 
     DescribeImageSignaturesOutput {
         signatures: Vec<ImageSignature>,
+        + /// Why the image may have more signatures than are listed.
+        gap: String,
     }
 
     ImageSignature {

@@ -44,7 +44,10 @@ pub fn of(op: &Op) -> String {
             format!("repository/{repository}@{digest}")
         }
         Op::PushBlob(push) => tagged(&push.repository, None),
-        Op::PushImage(push) | Op::ReceiveImage { push, .. } => tagged(&push.repository, push.tag.as_ref()),
+        Op::PushImage(push) | Op::ReceiveImage { push, .. } | Op::PushImageToSign { push, .. } => {
+            tagged(&push.repository, push.tag.as_ref())
+        }
+        Op::FinishSigning(finish) => format!("repository/{}@{}", finish.repository, finish.digest),
         Op::ImportImage(import) | Op::ImportNewTag { import, .. } => {
             tagged(&import.repository, import.tag.as_ref().map(|update| &update.tag))
         }
@@ -88,6 +91,7 @@ pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),
         Op::Join(_) | Op::Rejoin { .. } => Some((Log::Changes, "flotilla:Join")),
+        Op::FinishSigning(finish) if finish.result.is_ok() => Some((Log::Changes, "signer:SignPayload")),
         Op::PutAuthority(_) => Some((Log::Changes, "flotilla:RotateAuthority")),
         _ => None,
     }
@@ -99,6 +103,7 @@ pub(super) fn of_resource(resource: &Resource) -> String {
         Resource::Repository(name) => format!("repository/{name}"),
         Resource::Secret(name) => format!("secret/{name}"),
         Resource::Key { reference, .. } | Resource::KeyAlias(reference) => format!("KMS-key/{reference}"),
+        Resource::SigningProfile(name) => format!("signing-profile/{name}"),
         Resource::Role(arn) => arn.clone(),
         Resource::Prefix(prefix) => format!("repository/{}*", prefix.beginning()),
         _ => String::new(),

@@ -13,6 +13,9 @@ mod remote_deletions;
 mod remotes;
 mod samples;
 mod scans;
+mod signature_fetches;
+mod signing;
+mod signing_profiles;
 mod usage;
 
 use std::{collections::BTreeMap, fmt::Debug, time::Duration};
@@ -41,6 +44,9 @@ use self::{
     remotes::remote_documents,
     samples::*,
     scans::{scan_ops, scan_records},
+    signature_fetches::{keep_signatures, signature_fetch_records},
+    signing::{signing_ops, signing_records},
+    signing_profiles::signing_profile_records,
     usage::usage_records,
 };
 use crate::{
@@ -292,6 +298,9 @@ fn record_encodings_match_the_stored_fixtures() {
     arrival_records(&mut fixtures);
     migration_records(&mut fixtures);
     remote_deletion_records(&mut fixtures);
+    signing_profile_records(&mut fixtures);
+    signing_records(&mut fixtures);
+    signature_fetch_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -346,6 +355,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, vec![receive_image()]].concat();
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
+    let ops = [ops, signing_ops(), vec![keep_signatures()]].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -357,7 +367,8 @@ fn operations_keep_their_numbers() {
             81..84 => 12,
             84 => 13,
             85..90 => 14,
-            _ => 15,
+            90..94 => 15,
+            _ => 16,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -402,7 +413,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..78).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..81).collect::<Vec<u8>>());
 }
 
 #[test]

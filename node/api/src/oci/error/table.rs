@@ -92,14 +92,20 @@ impl OciError {
 
 fn from_objection(objection: &Objection) -> OciError {
     let denied = || OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, objection.reason.clone());
+    // containerd repeats a request after 429, but not after 503.
+    let later = || {
+        OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, objection.reason.clone())
+            .retry_after(Duration::from_secs(5))
+    };
+    let signers = "flotilla explain shows who signed the image; flotilla repository gate shows the trusted signers";
     match objection.kind {
-        // containerd repeats a request after 429, but not after 503.
-        ObjectionKind::Pending | ObjectionKind::Postponed => {
-            OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, objection.reason.clone())
-                .retry_after(Duration::from_secs(5))
-                .reason("scan-pending")
-                .hint("flotilla image scan --wait waits for the scan; flotilla status shows the scanners")
+        ObjectionKind::Pending | ObjectionKind::Postponed if objection.is_about_signatures => {
+            later().reason("signature-pending").hint(signers)
         }
+        ObjectionKind::Pending | ObjectionKind::Postponed => later()
+            .reason("scan-pending")
+            .hint("flotilla image scan --wait waits for the scan; flotilla status shows the scanners"),
+        ObjectionKind::Unsigned => denied().reason("unsigned").hint(signers),
         ObjectionKind::Unchecked => denied()
             .reason("unchecked")
             .hint("flotilla image scan shows why; flotilla repository gate can accept unsupported images"),
