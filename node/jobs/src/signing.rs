@@ -81,7 +81,7 @@ impl SigningParts {
             }
             drop(current);
             tokio::select! {
-                Some((repository, has_progress)) = running.next() => turns.end(repository, has_progress, Instant::now()),
+                Some((repository, has_moved)) = running.next() => turns.end(repository, has_moved, Instant::now()),
                 Some(_) = view.changed(), if leads => {}
                 () = sleep(CHECK_INTERVAL) => {}
             }
