@@ -208,6 +208,13 @@ fn an_image_shows_its_signers_and_its_signatures_stay_out_of_the_list() {
     let listed = |query: &str| words(&page(&member, &format!("/repository?name={APP}{query}")));
     let signatures = ["", "&untagged=on", "&attached=on"].map(|query| listed(query).matches("Signature").count());
     assert_eq!(signatures, [0, 0, 2], "{}", listed("&attached=on"));
+    // A signature's tag must not hide an image that was pushed by its digest.
+    let [untagged, signature] = [2, 3].map(|seed| Image::oci(seed, &[10]));
+    root.ecr("CreateRepository", &json!({"repositoryName": "other"}));
+    push::image(&node, "other", untagged.digest(), &untagged);
+    push::image(&node, "other", &format!("{}.sig", untagged.digest().replace(':', "-")), &signature);
+    let other = page(&admin, "/repository?name=other");
+    assert!(other.contains(untagged.digest()) && !other.contains(signature.digest()), "{}", words(&other));
 
     root.sign_pushes(&arn.replace("release", "missing"), &["team/*"]);
     let unsigned = Image::oci(1, &[10]);

@@ -116,7 +116,7 @@ fn verification(cx: &Context<'_>, profile: &SigningProfile) -> Html {
     let image = shell_quote(&format!("{}/REPOSITORY:TAG", cx.request.host));
     let verify = format!("cosign verify --key {}.pub --insecure-ignore-tlog {image}", profile.profile_name);
     let text = "Download the public key first. The command skips the transparency log, because no log has these \
-                signatures.";
+                signatures. Without internet access, cosign also needs `--trusted-root`.";
     card("Verify an image", None, paragraph(text) + command(&verify))
 }
 
