@@ -121,11 +121,12 @@ fn a_failure_says_what_to_do_and_the_next_push_is_signed() {
         settled(&aws, answer.header("docker-content-digest").unwrap()).len()
     };
     let signature = root.get(&manifest_path(APP, signatures[0]["digest"].as_str().unwrap())).text();
-    assert_eq!(put("copy", image.media_type, signature.as_bytes()), 0);
     let (tag, of_images) = (image.digest().replace(':', "-"), Image::index(vec![image.clone()]));
+    assert_eq!(put(&format!("{tag}.sig"), image.media_type, signature.as_bytes()), 0);
     let of_referrers = json!({"schemaVersion": 2, "mediaType": of_images.media_type, "manifests": signatures});
     assert_eq!(put(&tag, of_images.media_type, of_referrers.to_string().as_bytes()), 0);
     assert_eq!(put(&tag, of_images.media_type, &of_images.manifest.bytes()), 1);
+    assert_eq!(put("ordinary", image.media_type, signature.as_bytes()), 1, "a gate demands a signature here");
 }
 
 #[test]

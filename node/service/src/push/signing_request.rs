@@ -2,7 +2,7 @@
 //! session may have ended by then.
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::Manifest;
+use flotilla_oci::{MANIFEST_LIMIT, Manifest};
 use flotilla_registry::{
     document::{Signing, SigningProfile},
     image::named_by_tag,
@@ -27,7 +27,9 @@ impl Push {
         if arns.is_empty() {
             return Ok(None);
         }
-        if is_metadata(bytes) || is_index_of_attachments(view.tables(), push, bytes)? {
+        // A gate exempts nothing under an ordinary tag, so even metadata needs a signature there.
+        let has_ordinary_tag = push.tag.as_ref().is_some_and(|tag| named_by_tag(tag).is_none());
+        if !has_ordinary_tag && (is_metadata(bytes) || is_index_of_attachments(view.tables(), push, bytes)?) {
             return Ok(Some(SigningRequest::Metadata));
         }
         let engine = self.access.policy_engine();
@@ -62,10 +64,15 @@ fn is_index_of_attachments(tables: Tables<'_>, push: &PushImage, bytes: &[u8]) -
     }
     let Ok(index) = Manifest::parse(Some(&push.media_type.0), bytes) else { return Ok(false) };
     let named = push.tag.as_ref().and_then(named_by_tag);
+    // An index can list one large child many times, so only this many bytes are parsed in all.
+    let mut left = MANIFEST_LIMIT.0;
     for child in &index.children {
         let is_attachment = match tables.image(&push.repository, &child.digest)? {
             Some(image) if named.is_some() && image.subject == named => true,
-            Some(_) => tables.manifest_bytes(&child.digest)?.is_some_and(|bytes| is_metadata(&bytes)),
+            Some(_) => tables.manifest_bytes(&child.digest)?.is_some_and(|bytes| {
+                left = left.saturating_sub(bytes.len() as u64);
+                left > 0 && is_metadata(&bytes)
+            }),
             // Another node has just stored the child, so only the tag tells what the index is for.
             None => named.is_some(),
         };
