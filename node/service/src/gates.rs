@@ -105,6 +105,8 @@ struct Subject<'a> {
     digest: Digest,
     /// The manifest of a pull. Without a majority, the state may not have it.
     served: Option<&'a ServedManifest>,
+    /// Whether the pull named a tag that is not an attachment's. The state may lack that tag too.
+    is_by_ordinary_tag: bool,
     now: Timestamp,
     /// The end of the wait for signatures to be verified.
     refuse_by: Instant,
@@ -123,7 +125,8 @@ pub struct Gates {
     signatures: SignatureCheck,
     signed: TtlCache<(Name, Digest), Signed>,
     late_reports: Arc<Semaphore>,
-    decisions: TtlCache<(Name, Digest), (LogIndex, Arc<Decision>)>,
+    /// The recent decisions, also by [`Subject::is_by_ordinary_tag`].
+    decisions: TtlCache<(Name, Digest, bool), (LogIndex, Arc<Decision>)>,
     reported: TtlCache<(Name, Digest, String), ()>,
     metrics: Metrics,
 }
@@ -201,7 +204,16 @@ impl Gates {
 
     fn subject(&self, view: Arc<View>, repository: &Name, digest: &Digest) -> Subject<'static> {
         let (names, now, by) = (view.rules.spellings(repository), self.clock.now(), Instant::now() + DESCRIBE_WAIT);
-        Subject { view, names, digest: *digest, served: None, now, refuse_by: by, report_by: by }
+        Subject {
+            view,
+            names,
+            digest: *digest,
+            served: None,
+            is_by_ordinary_tag: false,
+            now,
+            refuse_by: by,
+            report_by: by,
+        }
     }
 
     async fn evaluate(&self, subject: &Subject<'_>) -> Result<Decision, ServiceError> {

@@ -297,7 +297,7 @@ impl Pull {
         let gates = &self.context.servable.gates;
         let served = match served {
             Ok(manifest) if !gates.is_known_to_pass(&target.repository, &manifest.digest) => {
-                Box::pin(gates.admit(permit.caller(), target, &manifest, &self.signatures, deadline))
+                Box::pin(gates.admit(permit.caller(), target, reference, &manifest, &self.signatures, deadline))
                     .await
                     .map(|()| manifest)
             }

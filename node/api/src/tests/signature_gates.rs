@@ -241,10 +241,9 @@ async fn only_metadata_is_exempt_and_signatures_are_found_under_their_tags() {
         gated.assert_pull("v1", 403, UNSIGNED).await;
     }
 
-    let disguised = changed(&loose, |it| it["config"]["mediaType"] = json!("application/vnd.oci.image.config.v1+json"));
-    let digest = gated.push_artifact("", &disguised).await;
+    // A client may unpack a layer whatever its type is.
     gated.assert_pull(&digest, 200, "").await;
-    gated.push("latest", &disguised.manifest).await;
+    gated.push("latest", &loose.manifest).await;
     gated.assert_pull("latest", 403, UNSIGNED).await;
 }
 

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_oci::{Digest, Name};
-use flotilla_registry::cache_rule::Target;
+use flotilla_oci::{Digest, Name, Reference};
+use flotilla_registry::{cache_rule::Target, image::named_by_tag};
 use flotilla_state::View;
 use tokio::time::{Instant, timeout_at};
 
@@ -38,21 +38,31 @@ impl Gates {
         self: &Arc<Self>,
         caller: &Caller,
         target: &Target,
+        reference: &Reference,
         served: &ServedManifest,
         fetcher: &Arc<SignatureFetcher>,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         let (repository, mut fetch) = (&target.repository, None);
+        let is_by_ordinary_tag = reference.tag().is_some_and(|tag| named_by_tag(tag).is_none());
         loop {
             let (view, now) = (self.view.load(), Instant::now());
-            let decision =
-                self.cached_decision(&view, repository, served, deadline.max(now + MIN_VERIFY_WAIT), now).await?;
+            let decision = self
+                .cached_decision(
+                    &view,
+                    repository,
+                    served,
+                    is_by_ordinary_tag,
+                    deadline.max(now + MIN_VERIFY_WAIT),
+                    now,
+                )
+                .await?;
             let Some(mut objection) = applying(decision.refusal.as_ref()) else {
                 if let Some(objection) = applying(decision.report.as_ref()) {
                     if objection.is_about_signatures {
                         fetcher.begin(caller, &self.policy.target_for_signatures(caller, target)?, &served.digest);
                     }
-                    self.report_when_settled(repository, served, objection);
+                    self.report_when_settled(repository, served, is_by_ordinary_tag, objection);
                 }
                 return Ok(());
             };
@@ -69,7 +79,7 @@ impl Gates {
                     let target = self.policy.target_for_signatures(caller, target)?;
                     fetch = Some(fetcher.ensure(caller, &target, &served.digest, deadline).await);
                     if objection.is_temporary() {
-                        self.decisions.remove(&(repository.clone(), served.digest));
+                        self.decisions.remove(&(repository.clone(), served.digest, is_by_ordinary_tag));
                     }
                     continue;
                 };
@@ -102,15 +112,16 @@ impl Gates {
         view: &Arc<View>,
         repository: &Name,
         served: &ServedManifest,
+        is_by_ordinary_tag: bool,
         refuse_by: Instant,
         report_by: Instant,
     ) -> Result<Arc<Decision>, ServiceError> {
-        let key = (repository.clone(), served.digest);
+        let key = (repository.clone(), served.digest, is_by_ordinary_tag);
         if let Some((_, decision)) = self.decisions.get(&key).filter(|(applied, _)| *applied == view.applied) {
             return Ok(decision);
         }
         let subject = self.subject(view.clone(), repository, &served.digest);
-        let subject = Subject { served: Some(served), refuse_by, report_by, ..subject };
+        let subject = Subject { served: Some(served), is_by_ordinary_tag, refuse_by, report_by, ..subject };
         let decision = Arc::new(Box::pin(self.evaluate(&subject)).await?);
         if !decision.is_hurried {
             self.decisions.put(key, (view.applied, decision.clone()), DECISION_TTL);
@@ -119,7 +130,13 @@ impl Gates {
     }
 
     /// Reports an objection. If an enforcing gate would have waited for signatures, a task does so instead of the pull.
-    fn report_when_settled(self: &Arc<Self>, repository: &Name, served: &ServedManifest, objection: Objection) {
+    fn report_when_settled(
+        self: &Arc<Self>,
+        repository: &Name,
+        served: &ServedManifest,
+        is_by_ordinary_tag: bool,
+        objection: Objection,
+    ) {
         let is_open = |objection: &Objection| objection.is_about_signatures && objection.is_temporary();
         let Some(slot) = is_open(&objection).then(|| self.late_reports.clone().try_acquire_owned().ok()).flatten()
         else {
@@ -130,7 +147,10 @@ impl Gates {
         let settle = async move {
             loop {
                 let view = gates.view.load();
-                let decision = gates.cached_decision(&view, &repository, &served, deadline, deadline).await.ok()?;
+                let decision = gates
+                    .cached_decision(&view, &repository, &served, is_by_ordinary_tag, deadline, deadline)
+                    .await
+                    .ok()?;
                 let objection = applying(decision.report.as_ref())?;
                 if !is_open(&objection) || !gates.wait_for_progress(&view, &objection, deadline).await {
                     gates.report(&repository, &objection);

@@ -224,21 +224,13 @@ fn is_exempt(subject: &Subject<'_>) -> Result<bool, StoreError> {
             return Ok(false);
         }
     }
-    // podman unpacks a layer whatever its type is. So nothing that an engine takes for an image is exempt while it has
-    // a tag under which people would run it.
-    if manifest.blobs.first().is_none_or(|config| may_be_image_config(&config.media_type.0)) {
-        for name in &subject.names {
-            if tables.tags_of(name, &subject.digest)?.iter().any(|tag| named_by_tag(tag).is_none()) {
-                return Ok(false);
-            }
+    // Clients such as podman unpack a layer whatever its type is, so nothing under an ordinary tag is exempt.
+    for name in &subject.names {
+        if tables.tags_of(name, &subject.digest)?.iter().any(|tag| named_by_tag(tag).is_none()) {
+            return Ok(false);
         }
     }
-    Ok(true)
-}
-
-fn may_be_image_config(media_type: &str) -> bool {
-    ["application/vnd.oci.image.", "application/vnd.docker."].iter().any(|prefix| media_type.starts_with(prefix))
-        || ["", "application/octet-stream", "application/json", "text/html"].contains(&media_type)
+    Ok(!subject.is_by_ordinary_tag)
 }
 
 fn name_signers(condition: &SignatureCondition) -> String {
