@@ -34,9 +34,9 @@ use crate::{
     settings::Environment,
 };
 
-/// The annotation of an entry in the archive's index that cosign keeps under [`signature_tag`]. Its value is the digest
-/// of the signed image. The entry has no name, so that `import --to` gives it none.
-pub(super) const SIGNATURE_OF: &str = "dev.flotilla.signature-of";
+/// The annotation of an image's entry in the archive's index that holds the descriptor of the manifest under its
+/// [`signature_tag`]. That manifest has no entry, because skopeo needs a name to choose among several.
+pub(super) const TAGGED_SIGNATURE: &str = "dev.flotilla.tagged-signature";
 
 pub(super) fn signature_tag(image: &Digest) -> String {
     format!("{}.sig", image.as_str().replace(':', "-"))
@@ -157,29 +157,28 @@ impl<'a> Export<'a> {
                 self.docker.push(image);
             }
         }
+        let signature = self.tagged_signature(&name.repository, &top.digest).await?;
+        let described = signature.as_ref().map(|signature| describe(signature, Descriptor::default()));
+        annotations.extend(described.map(|it| (TAGGED_SIGNATURE.to_owned(), serde_json::json!(it).to_string())));
         self.index_entries.push(Descriptor { annotations: Some(annotations), ..describe(&top, descriptor) });
-        let digest = top.digest.clone();
-        self.write_manifest_tree(&name.repository, top).await?;
-        self.tagged_signature(&name.repository, &digest).await
+        for manifest in [top].into_iter().chain(signature) {
+            self.write_manifest_tree(&name.repository, manifest).await?;
+        }
+        Ok(())
     }
 
-    /// Writes the signature that cosign keeps under a tag, if the image has one.
-    async fn tagged_signature(&mut self, repository: &str, image: &Digest) -> Result<(), CliError> {
+    /// Returns the signature that cosign keeps under a tag, if the image has one.
+    async fn tagged_signature(
+        &mut self,
+        repository: &str,
+        image: &Digest,
+    ) -> Result<Option<FetchedManifest>, CliError> {
         let tag = signature_tag(image);
-        match self.registry.has_tag(repository, &tag).await {
-            Ok(true) => {}
-            Ok(false) => return Ok(()),
-            Err(error) => {
-                self.note_missing_signatures(&error);
-                return Ok(());
-            }
+        let is_there = self.registry.has_tag(repository, &tag).await;
+        match is_there.inspect_err(|error| self.note_missing_signatures(error)) {
+            Ok(true) => Ok(Some(self.registry.manifest(repository, &tag).await?)),
+            Ok(false) | Err(_) => Ok(None),
         }
-        let signature = self.registry.manifest(repository, &tag).await?;
-        if !self.written.contains(&signature.digest) {
-            let annotations = Some(BTreeMap::from([(SIGNATURE_OF.to_owned(), image.to_string())]));
-            self.index_entries.push(describe(&signature, Descriptor { annotations, ..Descriptor::default() }));
-        }
-        self.write_manifest_tree(repository, signature).await
     }
 
     /// Writes a manifest and, transitively, its children and referrers. Records their blobs for [`Self::copy_blobs`].

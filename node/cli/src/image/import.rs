@@ -14,7 +14,7 @@ use super::{
     archive::{Layout, LayoutFile},
     digest::Digest,
     error::CopyError,
-    export::{SIGNATURE_OF, signature_tag},
+    export::{TAGGED_SIGNATURE, signature_tag},
     layout::{Descriptor, IMAGE_NAME, Manifest, REF_NAME},
     name::ImageName,
     registry::{RegistryClient, Upload},
@@ -200,13 +200,12 @@ impl<'a> Import<'a> {
             let digest = digest_of(&descriptor)?;
             self.push_children(&repository, &descriptor).await?;
             self.put(&repository, tag.as_deref().unwrap_or(digest.as_str()), &descriptor).await?;
+            self.push_tagged_signature(&repository, &descriptor).await?;
             let image_digest = digest.to_string();
             self.imported.images.push(ImportedImage { repository_name: repository, image_tag: tag, image_digest });
         }
         for descriptor in others {
-            let subject = self.subject_of(&descriptor)?;
-            let signed = descriptor.annotation(SIGNATURE_OF).and_then(Digest::parse).filter(|_| subject.is_none());
-            let repository = match subject.or_else(|| signed.clone()) {
+            let repository = match self.subject_of(&descriptor)? {
                 Some(subject) => {
                     let beside = self.manifests.iter().find(|(_, digest)| *digest == subject);
                     beside.map(|(repository, _)| repository.clone())
@@ -215,32 +214,26 @@ impl<'a> Import<'a> {
             };
             let repository = repository.or_else(|| to.map(|to| to.repository.clone())).unwrap_or_else(|| first.clone());
             self.push_children(&repository, &descriptor).await?;
-            let digest = digest_of(&descriptor)?;
-            let tag = match signed {
-                Some(image) => self.free_signature_tag(&repository, &image, &digest).await?,
-                None => None,
-            };
-            self.put(&repository, tag.as_deref().unwrap_or(digest.as_str()), &descriptor).await?;
+            self.put(&repository, digest_of(&descriptor)?.as_str(), &descriptor).await?;
         }
         Ok(())
     }
 
-    /// Returns cosign's tag for the signatures of `image`, unless that tag holds other signatures, which would be lost.
-    async fn free_signature_tag(
-        &mut self,
-        repository: &str,
-        image: &Digest,
-        signature: &Digest,
-    ) -> Result<Option<String>, CliError> {
-        let tag = signature_tag(image);
+    /// Pushes the signature that the image had under cosign's tag, unless that tag holds other signatures.
+    async fn push_tagged_signature(&mut self, repository: &str, image: &Descriptor) -> Result<(), CliError> {
+        let Some(text) = image.annotation(TAGGED_SIGNATURE) else { return Ok(()) };
+        let signature: Descriptor = serde_json::from_str(text)
+            .map_err(|error| self.layout.error(format!("has a broken annotation {TAGGED_SIGNATURE}: {error}")))?;
+        let tag = signature_tag(&digest_of(image)?);
         // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag then.
         if matches!(self.registry.has_tag(repository, &tag).await, Ok(true))
-            && self.registry.manifest(repository, &tag).await?.digest != *signature
+            && self.registry.manifest(repository, &tag).await?.digest != digest_of(&signature)?
         {
-            self.notes.push(format!("{repository}:{tag} has other signatures, so those of the archive got no tag"));
-            return Ok(None);
+            self.notes.push(format!("{repository}:{tag} has other signatures, so those of the archive are left out"));
+            return Ok(());
         }
-        Ok(Some(tag))
+        self.push_children(repository, &signature).await?;
+        self.put(repository, &tag, &signature).await
     }
 
     fn subject_of(&self, descriptor: &Descriptor) -> Result<Option<Digest>, CliError> {
