@@ -17,8 +17,8 @@ use crate::{
 
 pub(crate) const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 pub(crate) const SIMPLE_SIGNING: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
-pub(crate) const PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
-pub(crate) const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
+pub const PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
+pub const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
 const IN_TOTO: &str = "application/vnd.in-toto+json";
 
 #[derive(Deserialize)]

@@ -20,6 +20,7 @@ mod tests;
 mod trust;
 
 pub use certificate::validity;
+pub use cosign::{PREDICATE, PREDICATE_ANNOTATION};
 pub use envelope::{Envelope, Format, MAX_ENVELOPE_BYTES, MAX_ENVELOPES, envelopes, is_metadata};
 pub use keyless::check_trusted_root;
 pub use signature::{Invalid, Signature};

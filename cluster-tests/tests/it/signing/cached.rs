@@ -75,6 +75,7 @@ fn count_images(aws: &Aws, repository: &str) -> usize {
 }
 
 #[test]
+#[ignore = "takes about five seconds; cluster-tests/run-slow runs it"]
 fn signatures_are_fetched_once_and_outlive_the_upstream_and_the_node_that_fetched_them() {
     let (mut hub, key) = (Upstream::start(), new_key());
     let image = Image::index(vec![Image::oci(1, &[100]), Image::oci_for("arm64", 2, &[100])]);

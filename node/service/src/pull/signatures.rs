@@ -170,7 +170,10 @@ impl SignatureFetcher {
     pub(crate) fn is_due(&self, name: &Name, image: &ImageRecord, occasion: Occasion) -> Result<bool, StoreError> {
         let (view, now) = (self.context.view.load(), self.context.host.clock.now());
         let tables = view.tables();
-        if image.provenance != Provenance::Cached || !view.meta.signs_images() {
+        let last = tables.signature_fetch(name, &image.digest)?;
+        // A cached image counts as pushed once a user tags it. Only its record tells it from one that was built here.
+        let has_upstream = image.provenance == Provenance::Cached || last.is_some() || occasion == Occasion::Refresh;
+        if !has_upstream || !view.meta.signs_images() {
             return Ok(false);
         }
         // An image is most often signed soon after it was published, so a new one is asked about more often.
@@ -182,7 +185,7 @@ impl SignatureFetcher {
             Occasion::Refresh => Duration::ZERO,
         };
         let is_recent = |last: FetchedSignatures| last.at <= now.plus(CLOCK_SKEW) && now.since(last.at) < max_age;
-        if tables.signature_fetch(name, &image.digest)?.is_some_and(is_recent) {
+        if last.is_some_and(is_recent) {
             return Ok(false);
         }
         if matches!(occasion, Occasion::Refusal | Occasion::Report) {

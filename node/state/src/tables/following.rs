@@ -1,5 +1,5 @@
 //! Finds the signatures that *follow* an image: they stay as long as it does, and are deleted with it. From level 16,
-//! these are its managed signatures, and the cached signatures of a cached image.
+//! these are its managed signatures and its cached ones.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Manifest, Name};
@@ -53,12 +53,11 @@ impl Tables<'_> {
         if tags.iter().any(|tag| named_by_tag(tag) != Some(digest)) || !self.meta()?.signs_images() {
             return Ok(None);
         }
-        let Some(image) = self.image(name, &digest)? else { return Ok(None) };
+        if self.image(name, &digest)?.is_none() {
+            return Ok(None);
+        }
         let follows = match is_cached {
-            true => {
-                image.provenance == Provenance::Cached
-                    && self.parsed_manifest(signature)?.as_ref().is_some_and(holds_signatures)
-            }
+            true => self.parsed_manifest(signature)?.as_ref().is_some_and(holds_signatures),
             false => self.managed_signatures(name, &digest)?.contains(&signature.digest),
         };
         Ok(follows.then_some(digest))

@@ -120,6 +120,11 @@ fn signatures_enter_the_archive_after_their_image_and_leave_it_with_that_image()
 fn cached_signatures_expire_only_with_their_image_from_level_16() {
     let expire = |images: &[Digest]| Op::ExpireImages { repository: name(CACHED), images: images.into() };
     let (mut world, attached) = cached(MAX_LEVEL);
+    // A user's tag makes the image a pushed one, which changes nothing for its signatures.
+    for byte in [0, 1] {
+        world.ok(Op::PushBlob(Box::new(world.push_blob(CACHED, blob(byte), 100))));
+    }
+    world.ok(Op::PushImage(Box::new(world.push_image(CACHED, Some("prod"), &app()))));
     world.ok(expire(&attached[..2]));
     assert_eq!(stored(&world, CACHED, attached), [true; 3]);
     world.ok(expire(&[app().digest]));

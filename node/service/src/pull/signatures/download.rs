@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Manifest, Reference, Tag};
 use flotilla_registry::{Refusal, cache_rule::Target, image::Provenance};
-use flotilla_signature::MAX_ENVELOPE_BYTES;
+use flotilla_signature::{MAX_ENVELOPE_BYTES, PREDICATE, PREDICATE_ANNOTATION};
 use flotilla_state::{KeepSignatures, Op, View, holds_signatures, is_signature_type};
 use flotilla_upstream::{FetchedManifest, Priority, SharedPriority, Upstream, UpstreamError};
 use serde_json::Value;
@@ -40,8 +40,6 @@ const LINK_WAIT: Duration = Duration::from_secs(10);
 /// How long a referrer that was not kept is not downloaded again.
 const LEFT_OUT_TTL: Duration = Duration::from_hours(1);
 
-const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
-const SIGNATURE_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 /// The type of an empty config. Some clients and registries list it in place of a referrer's artifact type.
 const EMPTY_TYPE: &str = "application/vnd.oci.empty.v1+json";
 
@@ -99,6 +97,13 @@ impl<'a> Download<'a> {
                 Err(Failure::Refused(Refusal::Moved)) if self.tagged(&tag)? != stored => {}
                 imported => imported?,
             }
+        }
+        // Nothing refers to a replaced manifest, and eviction could not free its durable blobs.
+        if let Some(former) = stored
+            && self.view().tables().tags_of(&self.target.repository, &former)?.is_empty()
+        {
+            let op = Op::ExpireImages { repository: self.target.repository.clone(), images: vec![former] };
+            self.fetcher.context.proposer.propose_as_node(op).await?;
         }
         match self.tagged(&tag)? {
             Some(digest) => self.complete(&digest).await.map(drop),
@@ -321,5 +326,5 @@ fn is_signature(manifest: &Manifest, bytes: &[u8]) -> bool {
 
 /// Returns whether the annotations of a manifest or of its entry describe an attestation, such as an SBOM.
 fn is_attestation(annotated: &Value) -> bool {
-    annotated["annotations"][PREDICATE_ANNOTATION].as_str().is_some_and(|predicate| predicate != SIGNATURE_PREDICATE)
+    annotated["annotations"][PREDICATE_ANNOTATION].as_str().is_some_and(|predicate| predicate != PREDICATE)
 }

@@ -126,6 +126,10 @@ async fn only_signatures_of_the_image_are_kept_and_they_cannot_be_evicted() {
     }
     assert_eq!(fetch(&bench, image, Occasion::Refresh).await, Done);
     assert_eq!(bench.upstream.take_requests().len(), 2, "nothing is downloaded twice, and signatures have none");
+
+    let replacement = put_tagged(&bench, image, "signed again");
+    assert_eq!(fetch(&bench, image, Occasion::Refresh).await, Done);
+    assert_eq!((is_kept(&bench, &tagged), is_kept(&bench, &replacement)), (false, true));
 }
 
 #[tokio::test]
