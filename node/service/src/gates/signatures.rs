@@ -6,7 +6,7 @@ mod verifier;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, MANIFEST_LIMIT, Manifest, Name};
 use flotilla_registry::{document::SignatureCondition, image::named_by_tag};
 use flotilla_signature::{Distrust, describe, is_metadata};
 use flotilla_state::View;
@@ -207,6 +207,7 @@ impl SignatureCheck {
 }
 
 /// Returns whether the subject only describes other images: it is metadata, or an index of stored metadata.
+/// The children of such an index may have as many bytes in all as one manifest.
 fn is_exempt(subject: &Subject<'_>) -> Result<bool, StoreError> {
     let tables = subject.view.tables();
     let bytes = match subject.served {
@@ -217,16 +218,18 @@ fn is_exempt(subject: &Subject<'_>) -> Result<bool, StoreError> {
     if !manifest.media_type.is_index() && !is_metadata(&bytes) || manifest.children.len() > MAX_CANDIDATES {
         return Ok(false);
     }
-    for child in &manifest.children {
-        if tables.image(&subject.names[0], &child.digest)?.is_none()
-            || !tables.manifest_bytes(&child.digest)?.is_some_and(|bytes| is_metadata(&bytes))
-        {
-            return Ok(false);
-        }
-    }
     // Clients such as podman unpack a layer whatever its type is, so nothing under an ordinary tag is exempt.
     for name in &subject.names {
         if tables.tags_of(name, &subject.digest)?.iter().any(|tag| named_by_tag(tag).is_none()) {
+            return Ok(false);
+        }
+    }
+    let mut read = 0;
+    for child in &manifest.children {
+        let bytes = tables.image(&subject.names[0], &child.digest)?.map(|_| tables.manifest_bytes(&child.digest));
+        let Some(bytes) = bytes.transpose()?.flatten() else { return Ok(false) };
+        read += bytes.len() as u64;
+        if read > MANIFEST_LIMIT.0 || !is_metadata(&bytes) {
             return Ok(false);
         }
     }
