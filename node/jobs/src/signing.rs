@@ -33,6 +33,8 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first standby watches a queue before it steps in. Each further one watches that much longer.
 const STANDBY_DELAY: Duration = Duration::from_secs(5);
+/// How long an idle job lets the answer to a push go first. Both need the processors and the disk.
+const HEAD_START: Duration = Duration::from_millis(10);
 /// Time between two checks of the leadership and of the pauses, while images wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -52,6 +54,7 @@ pub fn spawn_signing_job(parts: SigningParts, registry: &mut Registry) {
         let mut view = parts.view.clone();
         let work = async {
             while view.wait_until(has_waiting_images).await.is_some() {
+                sleep(HEAD_START).await;
                 parts.empty_queue().await;
             }
         };

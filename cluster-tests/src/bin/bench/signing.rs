@@ -101,7 +101,7 @@ fn push(program: &Path, effort: Effort, table: &mut Table) {
         }
     }
     let mut row = Row::new("manifest PUT on three nodes".to_owned(), "ms");
-    row.figure("signed", median(&answers[0]), 2, format!(", complete {:.0} ms later", median(&signings)));
+    row.figure("signed", median(&answers[0]), 2, format!("complete {:.0} ms later", median(&signings)));
     row.figure("unsigned", median(&answers[1]), 2, String::new());
     row.compare("signed", "unsigned");
     table.add(row);
