@@ -60,11 +60,6 @@ impl View {
             && self.documents.gates_of(&self.rules.spellings(repository)).iter().any(|gate| gate.findings().is_some())
     }
 
-    /// Returns whether any gate covers the repository.
-    pub fn has_gate(&self, repository: &Name) -> bool {
-        self.documents.has_gates() && !self.documents.gates_of(&self.rules.spellings(repository)).is_empty()
-    }
-
     /// Builds a view from the contents of `store`.
     ///
     /// # Errors

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Encrypted, policy::Tags};
 
-/// The label with which a profile's key is encrypted. The same label is needed to decrypt it.
+/// The label with which a profile's keys are encrypted. The same label is needed to decrypt them.
 pub const SIGNING_KEY_PURPOSE: &str = "signing key";
 
-/// A named key that signs pushed images.
+/// Named keys that sign pushed images.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SigningProfile {
     pub name: String,
-    /// Ten random letters and digits, which tell this key from that of an earlier profile with the same name.
+    /// Ten random letters and digits, which tell these keys from those of an earlier profile with the same name.
     pub version: String,
     pub status: ProfileStatus,
     /// The certificates in DER of Notation's key, of the authority, and of cosign's key.
@@ -58,7 +58,7 @@ impl Default for Validity {
 /// Add new variants only at the end, because these values are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProfileStatus {
-    /// The profile signs with this encrypted PKCS#8 key.
+    /// The profile signs with these encrypted keys.
     Active(Encrypted),
     /// The profile signs no more. Its signatures stay valid.
     #[default]
