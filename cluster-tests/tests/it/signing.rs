@@ -2,8 +2,8 @@
 
 mod cached;
 mod following;
-mod gate;
 mod formats;
+mod gate;
 mod main_job;
 mod profiles;
 mod pushes;

@@ -26,11 +26,7 @@ use clap::Subcommand;
 
 pub(crate) use self::registry::ACCEPT;
 pub use self::{
-    error::CopyError,
-    export::ExportOptions,
-    import::ImportOptions,
-    pull::Puller,
-    pulls::PullsOptions,
+    error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller, pulls::PullsOptions,
     scan::ScanOptions,
 };
 use crate::{

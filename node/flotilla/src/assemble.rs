@@ -14,9 +14,9 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
-    Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, SigningParts,
-    spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job, spawn_migration_job, spawn_retention_job,
-    spawn_scanning_jobs, spawn_signing_job, spawn_warming_job, spawn_watermark_eviction,
+    Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub,
+    SigningParts, spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job, spawn_migration_job,
+    spawn_retention_job, spawn_scanning_jobs, spawn_signing_job, spawn_warming_job, spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};

@@ -5,10 +5,11 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
-    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning, Migrations, Outbound,
-    Parts, PolicyTexts, Prefetch, Principals, Profiles, Pull, PullConfig, PullCounter, PullLog, PullLogConfig, Push, Remotes,
-    Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates,
-    Warmer, limits::Limits, migration::MigrationServices, proposer::Proposer, servable::Servable,
+    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning,
+    Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Pull, PullConfig, PullCounter, PullLog,
+    PullLogConfig, Push, Remotes, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans,
+    Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices, proposer::Proposer,
+    servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.

@@ -105,7 +105,9 @@ async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>
     let mut due =
         select(view, |scan, details| scan.is_due(None, newest) || is_settled(scan) && is_outdated(details)).await?;
     let scanning = view.documents.only::<Scanning>().cloned().unwrap_or_default();
-    if view.documents.has_findings_gates() || scanning.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous) {
+    if view.documents.has_findings_gates()
+        || scanning.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous)
+    {
         let mut after = None;
         loop {
             let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
