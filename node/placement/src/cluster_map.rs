@@ -103,6 +103,12 @@ impl ClusterMap {
         self.epochs.len() <= 1
     }
 
+    /// Returns whether the region has the same ring in all epochs that are still in use.
+    pub fn is_region_settled(&self, region: &str) -> bool {
+        let current = self.ring_members(region);
+        self.epochs.iter().all(|rings| rings.regions.get(region).map_or(&[][..], |ring| ring.members()) == current)
+    }
+
     /// Returns the current nodes sorted by id, including those with weight 0, which own no keys.
     pub fn nodes(&self) -> &[RingNode] {
         self.current().map_or(&[], |rings| &rings.nodes)

@@ -27,4 +27,4 @@ pub use leader::better_leaders;
 pub use owners::{MAX_OWNERS, Owners, RingKey};
 pub use ring::{MAX_WEIGHT, POINTS_PER_WEIGHT, RingNode};
 pub use rollout::{MAX_PARENTS, RELAY_UNIT_BYTES, Rank, Rollout, fan_out};
-pub use voters::{MAX_VOTER_LAG, NodeDisposition, VoterCandidate, choose_voters};
+pub use voters::{MAX_VOTER_LAG, MAX_VOTERS, NodeDisposition, VoterCandidate, choose_voters, voters_for};

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::NodeId;
 
+/// Maximum number of voters. Beyond five, each extra voter slows every write more than it improves safety.
+pub const MAX_VOTERS: usize = 5;
 /// A node must lag fewer than this many log entries to become a voter.
 pub const MAX_VOTER_LAG: u64 = 100;
 /// The smallest number of voters that tolerates the loss of one.
@@ -39,6 +41,11 @@ impl VoterCandidate {
     pub(crate) fn is_ready(&self) -> bool {
         self.alive && self.lag.is_some_and(|lag| lag < MAX_VOTER_LAG)
     }
+}
+
+/// Returns the number of voters that a cluster has if `nodes` nodes can vote.
+pub fn voters_for(nodes: usize) -> usize {
+    round_down_to_odd(nodes.min(MAX_VOTERS))
 }
 
 /// Chooses the nodes that should vote in Raft. Returns `current` if nothing should change.

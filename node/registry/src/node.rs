@@ -23,7 +23,7 @@ pub enum NodeState {
     Draining,
     /// Removed by an operator. Its id is never used again.
     Removed,
-    /// Disappeared without being removed. As with `Removed`, its id is never used again.
+    /// Silent for too long, or left behind by a promotion. It has no share of the ring until it returns.
     Lost,
 }
 
@@ -49,11 +49,12 @@ pub struct Member {
     /// Until this time, the node may be down without its blobs being re-replicated.
     pub maintenance_until: Option<Timestamp>,
     /// The latest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to it.
+    /// For a draining node, the latest one in which it found that the other regions need none of its copies.
     pub placed: u64,
 }
 
 impl NodeState {
-    /// Returns whether the node is removed or lost, so that its id is never used again.
+    /// Returns whether the node is removed or lost, and so takes no part in the cluster's work.
     pub fn is_gone(self) -> bool {
         matches!(self, Self::Removed | Self::Lost)
     }

@@ -15,6 +15,8 @@ use crate::Authority;
 pub struct Cluster {
     /// All nodes, including removed and lost ones, so that their ids cannot be used again.
     pub nodes: BTreeMap<NodeId, ClusterNode>,
+    /// The lost nodes that may resume. It changes only together with a node's record.
+    pub resumable: BTreeSet<NodeId>,
     pub map: ClusterMap,
     pub voters: DesiredVoters,
     /// All certificate authorities in order of id, including retired ones.
@@ -45,6 +47,40 @@ impl Cluster {
     /// Returns the nodes that are neither removed nor lost.
     pub fn present(&self) -> impl Iterator<Item = &ClusterNode> {
         self.nodes.values().filter(|node| !node.record.state.is_gone())
+    }
+
+    /// Returns whether the node is lost, but may return with its id and its log. That holds for a node that was only
+    /// silent, until a promotion happens or another node takes its name.
+    pub fn may_resume(&self, node: NodeId) -> bool {
+        self.resumable.contains(&node)
+    }
+
+    /// Returns whether the other nodes still talk to the node: it is present, or may resume.
+    pub fn admits(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|known| !known.record.state.is_gone()) || self.may_resume(node)
+    }
+
+    /// Returns the lost nodes that the operator still counts on, because no later node has taken their names.
+    pub fn missing(&self) -> impl Iterator<Item = &ClusterNode> {
+        let is_replaced = |lost: &NodeRecord| {
+            let mut namesakes = self.nodes.values().map(|node| &node.record).filter(|other| other.name == lost.name);
+            namesakes.any(|other| !other.state.is_gone() || other.joined_at > lost.joined_at)
+        };
+        self.nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(&node.record))
+    }
+
+    /// Returns whether every node with a share in `region`, or in all regions, has reported that it has its blobs for
+    /// the current ring epoch.
+    pub fn is_placed(&self, region: Option<&str>) -> bool {
+        self.active(region).filter(|node| node.weight() > 0).all(|node| node.placed() >= self.map.epoch())
+    }
+
+    /// Returns whether a draining node has handed over its blobs, so that the cluster no longer needs its disk.
+    ///
+    /// The node does not wait for other regions once it has confirmed that they need none of its copies.
+    pub fn has_handed_over(&self, node: &ClusterNode) -> bool {
+        let has_confirmed = node.placed() >= self.map.epoch() && self.is_placed(Some(&node.record.region));
+        node.is_draining() && (has_confirmed || self.is_placed(None))
     }
 
     /// Returns the active and draining nodes that are marked as disaster recovery nodes.
@@ -98,6 +134,11 @@ impl ClusterNode {
             (NodeState::Active, None) => 1,
             _ => 0,
         }
+    }
+
+    /// Returns the last ring epoch for which the node has reported that its part of the work is done.
+    pub fn placed(&self) -> u64 {
+        self.member.as_ref().map_or(0, |member| member.placed)
     }
 
     pub(crate) fn ring_node(&self) -> RingNode {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 16;
+pub const MAX_LEVEL: u16 = 17;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -127,6 +127,16 @@ impl Meta {
     /// Whether the state keeps signing profiles, the images that they sign, and gates that demand signatures.
     pub fn signs_images(&self) -> bool {
         self.level >= 16
+    }
+
+    /// Whether a node that is lost for its silence may [resume](crate::Cluster::may_resume) under its id.
+    pub fn resumes_lost_nodes(&self) -> bool {
+        self.level >= 17
+    }
+
+    /// Whether each region's ring settles by itself, and unsettled rings never hold up a change.
+    pub fn settles_by_region(&self) -> bool {
+        self.level >= 17
     }
 }
 

@@ -116,8 +116,8 @@ impl Refounding {
                 let (cluster, cluster_epoch) = (Some(self.cluster), Epoch(1));
                 Some(encode_row(&Meta { cluster, cluster_epoch, ring_epoch: 1, ..meta }))
             }
-            // Drop the record of the last disaster recovery promotion, because it refers to nodes of the old cluster.
-            META if key == KEY_PROMOTION => None,
+            // These rows refer to nodes of the old cluster.
+            META if key == KEY_PROMOTION || key == KEY_RESUMABLE => None,
             SETTINGS => {
                 let settings: Settings = decode_row(table, &row)?;
                 Some(encode_row(&Settings { home_region: self.node.region.clone(), ..settings }))

@@ -30,6 +30,7 @@ mod remote_deletions;
 mod remotes;
 mod remotes_random;
 mod replication;
+mod resuming;
 mod retagging;
 mod rings;
 mod robots;

@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::{ClusterMap, RingNode};
@@ -8,8 +8,8 @@ use super::Tables;
 use crate::{
     Authority, Cluster, ClusterNode, DesiredVoters, JoinRequest, JoinToken, Promotion,
     format::{
-        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_PROMOTION, KEY_VOTERS, MEMBERS, META, NODES, RINGS, VOTERS,
-        corrupt, decode_row, node_key, number_key,
+        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, RINGS,
+        VOTERS, corrupt, decode_row, node_key, number_key,
     },
 };
 
@@ -53,6 +53,11 @@ impl Tables<'_> {
         self.row(META, KEY_PROMOTION)
     }
 
+    /// Returns the lost nodes that may resume.
+    pub(crate) fn resumable(&self) -> Result<BTreeSet<NodeId>, StoreError> {
+        Ok(self.row(META, KEY_RESUMABLE)?.unwrap_or_default())
+    }
+
     pub fn desired_voters(&self) -> Result<DesiredVoters, StoreError> {
         Ok(self.row(VOTERS, KEY_VOTERS)?.unwrap_or_default())
     }
@@ -62,7 +67,8 @@ impl Tables<'_> {
     pub fn cluster(&self, before: &Cluster) -> Result<Cluster, StoreError> {
         let nodes = self.cluster_nodes()?;
         let map = self.cluster_map(&before.map, &nodes)?;
-        Ok(Cluster { nodes, map, voters: self.desired_voters()?, authorities: self.authorities()? })
+        let (voters, resumable) = (self.desired_voters()?, self.resumable()?);
+        Ok(Cluster { nodes, resumable, map, voters, authorities: self.authorities()? })
     }
 
     pub(crate) fn cluster_nodes(&self) -> Result<BTreeMap<NodeId, ClusterNode>, StoreError> {

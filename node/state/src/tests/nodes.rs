@@ -26,6 +26,7 @@ fn only_the_listed_node_state_transitions_are_allowed() {
         (Joining, Removed),
         (Active, Removed),
         (Draining, Removed),
+        (Lost, Joining),
         (Lost, Removed),
     ];
     let states = [Joining, Active, Draining, Removed, Lost];

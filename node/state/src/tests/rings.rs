@@ -3,9 +3,9 @@
 
 use flotilla_base::NodeId;
 use flotilla_placement::{ClusterMap, RingKey};
-use flotilla_registry::{NodeState::*, Refusal};
+use flotilla_registry::{NodeRecord, NodeState::*, Refusal};
 
-use crate::{Op, format::RINGS, tests::support::*};
+use crate::{Join, Op, format::RINGS, tests::support::*};
 
 fn epochs(world: &World) -> Vec<u64> {
     let map = world.cluster().map;
@@ -80,8 +80,8 @@ fn an_epoch_settles_when_every_node_with_a_share_has_reported() {
 }
 
 #[test]
-fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
-    let mut world = World::with_join_token();
+fn below_level_17_only_lost_or_removed_nodes_change_a_ring_with_eight_unsettled_epochs() {
+    let mut world = World::with_join_token_at(16);
     for id in 2..=9 {
         world.activate(id);
     }
@@ -118,4 +118,52 @@ fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
     assert_eq!(epochs(&world), [11, 8]);
     world.set_node_state(10, Active).unwrap();
     assert_eq!(epochs(&world), [12, 11, 8]);
+}
+
+fn activate_far(world: &mut World, id: u64) {
+    world.ok(Op::Join(Box::new(Join { record: NodeRecord { region: "far".into(), ..node(id) }, ..join(id, 1) })));
+    world.set_node_state(id, Active).unwrap();
+}
+
+#[test]
+fn a_region_that_never_reports_holds_up_no_other() {
+    let mut world = World::with_join_token();
+    activate_far(&mut world, 50);
+    for id in 2..=20 {
+        world.activate(id);
+        assert!(!world.cluster().map.is_region_settled("local"));
+        let epoch = epochs(&world)[0];
+        (1..=id).for_each(|node| drop(world.placed(node, epoch).unwrap()));
+        let map = world.cluster().map;
+        assert!(map.is_region_settled("local") && !map.is_region_settled("far"));
+        assert_eq!(epochs(&world), [epoch, 1], "only the far region's change may remain");
+    }
+    let epoch = epochs(&world)[0];
+    world.placed(50, epoch).unwrap();
+    assert_eq!(epochs(&world), [epoch]);
+}
+
+#[test]
+fn unsettled_epochs_are_bounded_without_refusing_a_change() {
+    let mut world = World::with_join_token();
+    (50..70).for_each(|id| activate_far(&mut world, id));
+    world.activate(2);
+    world.set_node_state(2, Draining).unwrap();
+    assert_eq!(epochs(&world), [23, 8, 7, 6, 5, 4, 3, 2, 1]);
+}
+
+#[test]
+fn a_drain_needs_all_regions_or_the_confirmation_of_the_draining_node() {
+    for last in [2, 50] {
+        let mut world = World::with_join_token();
+        activate_far(&mut world, 50);
+        world.activate(2);
+        world.set_node_state(2, Draining).unwrap();
+        let epoch = epochs(&world)[0];
+        let is_drained = |world: &World| world.cluster().has_handed_over(&world.cluster().nodes[&NodeId(2)]);
+        world.placed(1, epoch).unwrap();
+        assert!(!is_drained(&world), "the far region may need a copy that only the draining node has");
+        world.placed(last, epoch).unwrap();
+        assert!(is_drained(&world));
+    }
 }

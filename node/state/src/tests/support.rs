@@ -78,6 +78,16 @@ impl World {
         world
     }
 
+    /// Like [`World::with_join_token`], but at an older level, which all nodes would let it leave.
+    pub(crate) fn with_join_token_at(level: u16) -> Self {
+        let mut world = Self::unfounded();
+        world.ok(Op::Found(Box::new(Founding { node: NodeRecord { max_level: level, ..node(1) }, ..founding() })));
+        world.ok(Op::PutNode(Box::new(node(1))));
+        world.ok(Op::PutAuthority(Box::new(authority(1))));
+        world.ok(Op::PutJoinToken(Box::new(JoinToken { uses_left: 100, ..join_token(1) })));
+        world
+    }
+
     pub(crate) fn join(&mut self, id: u64) {
         self.ok(Op::Join(Box::new(join(id, 1))));
     }

@@ -215,6 +215,8 @@ impl Applier<'_, '_> {
     fn admit(&mut self, record: NodeRecord, member: Member) -> Result<Outcome, OpError> {
         let record = NodeRecord { state: NodeState::Joining, joined_at: self.meta.time, ..record };
         let member = Member { placed: 0, maintenance_until: None, ..member };
+        let known = self.tables().nodes()?;
+        self.end_resumable(|id| known.iter().any(|lost| lost.id == id && lost.name == record.name))?;
         self.put(NODES, node_key(record.id), &record)?;
         self.put(MEMBERS, node_key(record.id), &member)?;
         self.forget_gone()?;
@@ -231,6 +233,7 @@ impl Applier<'_, '_> {
             for table in [NODES, MEMBERS, PROCESSES] {
                 self.remove(table, node_key(node))?;
             }
+            self.end_resumable(|id| id == node)?;
         }
         Ok(())
     }

@@ -1,18 +1,18 @@
 //! Changes to nodes after they have joined, and to the set of desired voters.
 //!
-//! A node goes from joining to active to draining to removed, and can become lost at any point before that. A lost or
-//! removed node never becomes active again.
+//! A node goes from joining to active to draining to removed, and can become lost at any point before that. A node that
+//! was lost for its silence may resume, and is then joining again. Any other lost or removed node never returns.
 
 use std::collections::BTreeSet;
 
-use flotilla_base::{NodeId, Timestamp};
+use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_placement::MAX_WEIGHT;
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 
 use crate::{
     ClusterNode, DesiredVoters, Outcome,
     apply::{Applier, OpError},
-    format::{KEY_VOTERS, MEMBERS, NODES, VOTERS, node_key},
+    format::{KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
 };
 
 /// Maximum number of Raft voters. A cluster normally has 1, 3 or 5. The limit is higher to leave room while voters are
@@ -32,6 +32,9 @@ impl Applier<'_, '_> {
             _ if from == to => return Ok(Outcome::Done),
             (Joining, Active) | (Active, Draining) | (Joining | Active | Draining, Lost) => {}
             (Joining | Active | Draining | Lost, Removed) => {}
+            (Lost, Joining) if self.tables().resumable()?.contains(&id) => {
+                self.check_supported_level(record.max_level)?;
+            }
             _ => return Err(Refusal::NodeTransition { node: id, from, to }.into()),
         }
         let mut node = ClusterNode { record, member: self.tables().member(id)? };
@@ -42,7 +45,19 @@ impl Applier<'_, '_> {
             member.weight = 0;
         }
         self.change_node(&node)?;
+        if to == Lost && self.meta.resumes_lost_nodes() {
+            let mut resumable = self.tables().resumable()?;
+            resumable.insert(id);
+            self.put(META, KEY_RESUMABLE.to_vec(), &resumable)?;
+        }
         Ok(Outcome::Done)
+    }
+
+    /// Takes the right to resume from the nodes that `is_ended` selects.
+    pub(in crate::apply) fn end_resumable(&mut self, is_ended: impl Fn(NodeId) -> bool) -> Result<(), StoreError> {
+        let (ended, kept): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+            self.tables().resumable()?.into_iter().partition(|id| is_ended(*id));
+        if ended.is_empty() { Ok(()) } else { self.put(META, KEY_RESUMABLE.to_vec(), &kept) }
     }
 
     /// Writes a node's records, and updates the ring accordingly.
@@ -56,6 +71,9 @@ impl Applier<'_, '_> {
         if node.record.state.is_gone() {
             self.forget_replies(node.id())?;
         }
+        if node.record.state != NodeState::Lost {
+            self.end_resumable(|id| id == node.id())?;
+        }
         Ok(())
     }
 
@@ -64,12 +82,12 @@ impl Applier<'_, '_> {
         id: NodeId,
         until: Option<Timestamp>,
     ) -> Result<Outcome, OpError> {
-        self.change_member(id, |member| member.maintenance_until = until)
+        self.change_member(self.present_node(id)?, |member| member.maintenance_until = until)
     }
 
     pub(in crate::apply) fn set_weight(&mut self, id: NodeId, weight: u32) -> Result<Outcome, OpError> {
         check_weight(weight)?;
-        self.change_member(id, |member| member.weight = weight)
+        self.change_member(self.present_node(id)?, |member| member.weight = weight)
     }
 
     pub(in crate::apply) fn put_certificate(
@@ -79,14 +97,14 @@ impl Applier<'_, '_> {
     ) -> Result<Outcome, OpError> {
         let (spki, authority, serial, not_after) = certificate;
         self.check_authority(authority)?;
-        self.present_node(id)?;
+        let record = self.admitted_node(id)?;
         let nodes = self.tables().cluster_nodes()?;
         let has_pin = |node: &&ClusterNode| node.member.as_ref().is_some_and(|member| member.spki == spki);
         let other = nodes.values().filter(|node| !node.record.state.is_gone() && node.id() != id).find(has_pin);
         if let Some(other) = other {
             return Err(Refusal::NodeExists(other.id()).into());
         }
-        self.change_member(id, |member| {
+        self.change_member(record, |member| {
             *member = Member { spki, authority, serial, certificate_not_after: not_after, ..member.clone() };
         })
     }
@@ -101,7 +119,7 @@ impl Applier<'_, '_> {
         check_addresses(&peer_addresses)?;
         check_addresses(&http_addresses)?;
         self.check_supported_level(max_level)?;
-        let record = NodeRecord { max_level, ..self.present_node(id)? };
+        let record = NodeRecord { max_level, ..self.admitted_node(id)? };
         let member = Member { peer_addresses, http_addresses, ..self.member_or_new(id)? };
         self.put(NODES, node_key(id), &record)?;
         self.put(MEMBERS, node_key(id), &member)?;
@@ -133,9 +151,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    fn change_member(&mut self, id: NodeId, change: impl FnOnce(&mut Member)) -> Result<Outcome, OpError> {
-        let record = self.present_node(id)?;
-        let mut member = self.member_or_new(id)?;
+    fn change_member(&mut self, record: NodeRecord, change: impl FnOnce(&mut Member)) -> Result<Outcome, OpError> {
+        let mut member = self.member_or_new(record.id)?;
         change(&mut member);
         self.change_node(&ClusterNode { record, member: Some(member) })?;
         Ok(Outcome::Done)
@@ -148,6 +165,15 @@ impl Applier<'_, '_> {
             return Err(Refusal::NodeGone(id).into());
         }
         Ok(record)
+    }
+
+    /// Like [`Self::present_node`], but also accepts a node that may resume. Such a node may need a new certificate or
+    /// address before the others can reach it.
+    fn admitted_node(&self, id: NodeId) -> Result<NodeRecord, OpError> {
+        match self.tables().node(id)? {
+            Some(record) if self.tables().resumable()?.contains(&id) => Ok(record),
+            _ => self.present_node(id),
+        }
     }
 
     /// Returns the node's member record. The node that founded the cluster has none at first, so defaults are returned

@@ -33,6 +33,8 @@ impl Applier<'_, '_> {
             self.put(NODES, node_key(lost.id), &lost)?;
             self.forget_replies(lost.id)?;
         }
+        // The log of any other node may have void entries.
+        self.end_resumable(|_| true)?;
         let member = member.map(|member| Member { weight: member.weight.max(1), maintenance_until: None, ..member });
         let survivor = ClusterNode { record: NodeRecord { state: NodeState::Active, ..record }, member };
         self.put(NODES, node_key(id), &survivor.record)?;

@@ -2,15 +2,17 @@
 //!
 //! Whenever the nodes change, a new version of the ring is stored as one row. Versions are numbered, and the number is
 //! called the *epoch*. Blobs then move to their new nodes. Once all have arrived, the version is *settled*, and all
-//! older versions are deleted.
+//! older versions are deleted. Each region settles by itself, so that one that cannot holds up no other.
 //!
 //! Invariant: the newest row lists the nodes that currently own a part of the ring.
 //!
 //! No rows exist until the ring first changes.
 
+use std::collections::BTreeSet;
+
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
-use flotilla_registry::{Member, NodeState, Refusal};
+use flotilla_registry::{Member, Refusal};
 
 use crate::{
     ClusterNode, Outcome,
@@ -39,11 +41,10 @@ struct NextRing {
 impl Applier<'_, '_> {
     /// Computes the new hash ring after a node has changed.
     ///
-    /// Old rings are kept until their blobs have moved. If too many are being kept already, the change is refused.
+    /// Old rings are kept until their blobs have moved. If too many are kept already, the new ring overwrites the
+    /// latest one. That loses no blob: a read or a repair that finds no holder by the rings asks all nodes.
     ///
-    /// Removing or losing a node is allowed even then, because its blobs need new owners. The new ring then overwrites
-    /// the latest ring, so the number of rings does not grow. Reads still find the blobs without the overwritten ring:
-    /// every other node that owned a blob there still owns it in the new ring.
+    /// Below level 17, only the removal or loss of a node may overwrite a ring, and other changes are refused.
     pub(in crate::apply) fn plan_ring_change(&self, changed: &ClusterNode) -> Result<RingChange, OpError> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -60,7 +61,7 @@ impl Applier<'_, '_> {
         let unsettled = rings.len().saturating_sub(1);
         let merged = match rings.last() {
             Some((epoch, _)) if unsettled >= MAX_UNSETTLED_EPOCHS => {
-                if !changed.record.state.is_gone() {
+                if !changed.record.state.is_gone() && !self.meta.settles_by_region() {
                     return Err(Refusal::RingBusy(unsettled as u64).into());
                 }
                 Some(*epoch)
@@ -112,13 +113,55 @@ impl Applier<'_, '_> {
     /// moved yet. Once every node has copied the blobs that one version assigns to it, all earlier versions can go.
     fn settle_rings(&mut self) -> Result<(), StoreError> {
         let nodes = self.tables().cluster_nodes()?;
-        let sharing = nodes.values().filter(|node| node.record.state == NodeState::Active && node.weight() > 0);
-        let placed = sharing.map(|node| node.member.as_ref().map_or(0, |member| member.placed)).min();
-        let epochs: Vec<u64> = self.tables().rings()?.into_iter().map(|(epoch, _)| epoch).collect();
-        let settled = epochs.iter().copied().filter(|epoch| Some(*epoch) <= placed).max();
-        for epoch in epochs.iter().filter(|epoch| Some(**epoch) < settled) {
-            self.remove(RINGS, number_key(*epoch))?;
+        let placed_in = |region: Option<&str>| {
+            let sharing = nodes.values().filter(|node| node.weight() > 0);
+            let of_region = sharing.filter(|node| region.is_none_or(|region| node.record.region == region));
+            of_region.map(ClusterNode::placed).min()
+        };
+        let stored = self.tables().rings()?;
+        let mut rings = stored.clone();
+        rings.drain(..last_up_to(&rings, placed_in(None)));
+        if self.meta.settles_by_region() {
+            // A region without nodes settles only with the whole cluster, to which its blobs have to move.
+            let regions: BTreeSet<&str> = nodes.values().map(|node| node.record.region.as_str()).collect();
+            for region in regions {
+                let settled = last_up_to(&rings, placed_in(Some(region)));
+                forget_region_before(&mut rings, settled, region);
+            }
+            drop_repeated(&mut rings);
+        }
+        for (epoch, before) in &stored {
+            match rings.iter().find(|(kept, _)| kept == epoch) {
+                Some((_, ring)) if ring == before => {}
+                Some((_, ring)) => self.put(RINGS, number_key(*epoch), ring)?,
+                None => self.remove(RINGS, number_key(*epoch))?,
+            }
         }
         Ok(())
     }
+}
+
+/// A ring's epoch and its nodes, sorted by id.
+type StoredRing = (u64, Vec<RingNode>);
+
+/// Returns the position of the last ring whose epoch is at most `placed`, or 0 if there is none.
+fn last_up_to(rings: &[StoredRing], placed: Option<u64>) -> usize {
+    rings.iter().rposition(|(epoch, _)| Some(*epoch) <= placed).unwrap_or(0)
+}
+
+/// Gives `region` the same nodes in all earlier rings as in the one at position `settled`.
+fn forget_region_before(rings: &mut [StoredRing], settled: usize, region: &str) {
+    let (earlier, [(_, settled), ..]) = rings.split_at_mut(settled) else { return };
+    for (_, ring) in earlier {
+        ring.retain(|node| node.region != region);
+        ring.extend(settled.iter().filter(|node| node.region == region).cloned());
+        ring.sort_by_key(|node| node.id);
+    }
+}
+
+/// Drops each ring that has the same nodes as the next one.
+fn drop_repeated(rings: &mut Vec<StoredRing>) {
+    rings.reverse();
+    rings.dedup_by(|(_, earlier), (_, later)| earlier == later);
+    rings.reverse();
 }
