@@ -190,7 +190,11 @@ impl Transfer {
         let mut verified = BTreeMap::new();
         for digest in digests {
             if self.surplus_of(digest) == Some(Surplus::Moved) && self.holds(digest).await.unwrap_or(false) {
-                let keepers = self.other_keepers(digest);
+                let view = self.core.cluster.view.load();
+                let record = view.tables().blob(digest).ok().flatten();
+                let placement = BlobPlacement::of(&view, self.core.cluster.node, digest);
+                let keepers = record.map(|record| placement.successors(&record)).unwrap_or_default();
+                drop(view);
                 let are_intact = self.verify_on(&keepers, digest).await.len() == keepers.len();
                 verified.insert(*digest, are_intact.then_some(keepers));
             }
@@ -299,8 +303,7 @@ impl<'a> BlobPlacement<'a> {
             Some(Surplus::Unreferenced) if is_recent => RemovalDecision::Keep(Removal::TooRecent),
             Some(Surplus::Unreferenced) => RemovalDecision::Delete,
             Some(Surplus::Moved) => {
-                let keepers =
-                    record.map(|record| keepers(self.map, self.bucket, self.digest, record)).unwrap_or_default();
+                let keepers = record.map(|record| self.successors(record)).unwrap_or_default();
                 // Keep the blob if no other node is there to store it.
                 if keepers.is_empty() {
                     RemovalDecision::Keep(Removal::Needed)
@@ -309,6 +312,15 @@ impl<'a> BlobPlacement<'a> {
                 }
             }
         }
+    }
+
+    /// Returns the nodes that must have a moved blob before this node deletes it. If this region has all the copies
+    /// that it needs, a full or silent region elsewhere does not matter.
+    fn successors(&self, record: &BlobRecord) -> Vec<NodeId> {
+        let all = keepers(self.map, self.bucket, self.digest, record);
+        let is_near = |keeper: &NodeId| self.map.region_of(*keeper) == self.map.region_of(self.node);
+        let near: Vec<NodeId> = all.iter().copied().filter(is_near).collect();
+        if near.len() >= DURABLE_COPIES { near } else { all }
     }
 
     fn owns(&self, copies: usize) -> bool {

@@ -73,13 +73,18 @@ pub fn keepers(map: &ClusterMap, bucket: Option<&BucketUse>, digest: &Digest, re
 /// Returns whether the blob is kept permanently by other regions, and not by the region of `node`. The copy on `node`
 /// can then be treated like a cached blob.
 ///
-/// Always returns `false` while blobs are being moved after a change of the hash ring, because the other regions may
-/// not have the blob yet. For example, a lost region may just have been rebuilt with empty nodes. The copy on `node`
-/// could then be the last one.
+/// Returns `false` while the ring of a home region has not settled, because that region may not have the blob yet. For
+/// example, it may just have been rebuilt with empty nodes. Other regions do not matter, so that a full one cannot fill
+/// the disks of all others.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     let region = map.region_of(node).unwrap_or_default();
-    map.is_settled()
-        && record.placement == Placement::Placed
+    let has_other_copies = match &record.placement {
+        Placement::Placed => true,
+        Placement::Copies(copies) => !copies.contains(&node) && !record.homes.is_empty(),
+        Placement::Cached | Placement::Bucket(_) => false,
+    };
+    has_other_copies
+        && record.homes.iter().all(|home| map.is_region_settled(home))
         && replica_requirement(map, None, region, record) != ReplicaRequirement::Durable
 }
 
@@ -201,7 +206,9 @@ mod tests {
         let pushed = pushed_to(&["a"]);
         assert_eq!([1, 3, 5, 6].map(|node| on(node, &pushed)), [false, true, true, false]);
         let under_way = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(2)]), ..pushed.clone() };
-        assert!(!on(3, &under_way), "a copy must stay until the keepers have the blob");
+        assert!(on(3, &under_way), "a keeper without room must not pin the copies of other regions");
+        let second_copy = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(3)]), ..pushed.clone() };
+        assert!(!on(3, &second_copy), "a copy that acknowledged the push must stay until the keepers have the blob");
         let mut keepers = keepers(&map, None, &Digest::Sha256([3; 32]), &pushed);
         keepers.sort_unstable();
         assert_eq!(keepers, [1, 2, 6, 7].map(NodeId));
@@ -214,6 +221,7 @@ mod tests {
         let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &pushed);
         assert!(!may_go(vec![(1, lost.clone())]), "every region must keep a blob whose home is lost");
         assert!(!may_go(vec![(1, lost), (2, again.clone())]), "a copy must stay until the new ring has settled");
+        assert!(may_go(vec![(1, ring_without(&[6])), (2, again.clone())]), "another region's ring must not matter");
         assert!(may_go(vec![(2, again)]));
     }
 }

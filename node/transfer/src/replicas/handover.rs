@@ -164,9 +164,7 @@ impl Transfer {
         let pending: BTreeSet<Digest> = handovers.pending.lock().iter().take(BATCH_SIZE).copied().collect();
         let mut any_confirmed = false;
         for digest in &pending {
-            let keepers = self.other_keepers(digest);
-            let intact = self.verify_on(&keepers, digest).await.len();
-            if intact >= keepers.len().clamp(1, COPIES_FOR_EVICTION) {
+            if self.is_intact_elsewhere(digest).await {
                 handovers.confirmed.put(*digest, (), VERIFICATION_TTL);
                 any_confirmed = true;
             }
@@ -175,6 +173,12 @@ impl Transfer {
             self.core.blobs.reconsider_unevictable();
         }
         handovers.pending.lock().retain(|digest| !pending.contains(digest));
+    }
+
+    /// Returns whether two of the other nodes that must keep the blob, or the only one, have verified their copies.
+    pub async fn is_intact_elsewhere(&self, digest: &Digest) -> bool {
+        let keepers = self.other_keepers(digest);
+        self.verify_on(&keepers, digest).await.len() >= keepers.len().clamp(1, COPIES_FOR_EVICTION)
     }
 
     /// Returns the other nodes that must keep the blob permanently. The list is empty if the blob is only cached.
