@@ -4,9 +4,11 @@
 //!
 //! Start at the `replicas` module, and see `docs/protocols.md#replica-repair`.
 
+pub(crate) mod copy_check;
 pub(crate) mod cross_region_repair;
 pub(crate) mod damage;
 pub(crate) mod drain_verification;
+pub(crate) mod hand_over;
 pub(crate) mod immediate;
 pub(crate) mod plan;
 pub(crate) mod progress;

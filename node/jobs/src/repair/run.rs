@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use flotilla_state::Op;
+use flotilla_state::{ClusterNode, Op};
 use flotilla_transfer::TransferError;
 use tokio::{task::JoinSet, time::Instant};
 
@@ -50,6 +50,9 @@ impl Replicas {
             *progress = RepairProgress { epoch, placed, runs, ..RepairProgress::default() };
         });
         self.transfer.blobs().check_files().await;
+        if self.must_hand_over(epoch) {
+            return self.hand_over(epoch).await;
+        }
         if !self.has_work() {
             // There is nothing to copy, for example because this is the only node. Still check whether any blob that
             // must be kept permanently is missing, so that its loss is reported.
@@ -256,8 +259,8 @@ impl Replicas {
 
     /// Returns whether this node may have blobs to copy. Both of these must hold:
     /// - The hash ring assigns blobs to this node, that is, its weight is above 0.
-    /// - There may be a source to copy from: another node has a weight above 0, blobs are still being moved after a
-    ///   change of the ring, or the cluster has a bucket.
+    /// - There may be a source to copy from: another node has a weight above 0, the cluster waits for this node's
+    ///   report, or it has a bucket.
     fn has_work(&self) -> bool {
         let view = self.view.load();
         let cluster = &view.cluster;
@@ -265,16 +268,17 @@ impl Replicas {
             let mut nodes = cluster.map.nodes().iter().filter(|node| node.weight > 0);
             nodes.any(|node| (node.id == self.node) == is_self)
         };
-        shares(true) && (shares(false) || !cluster.map.is_settled() || view.bucket().is_some())
+        shares(true) && (shares(false) || self.is_awaited(cluster.map.epoch()) || view.bucket().is_some())
     }
 
     /// Returns whether the cluster is waiting for this node to report that it has all its blobs for version `epoch` of
     /// the hash ring.
     pub(crate) fn is_awaited(&self, epoch: u64) -> bool {
-        let cluster = &self.view.load().cluster;
-        let confirmed_epoch =
-            cluster.get(self.node).and_then(|node| node.member.as_ref()).map_or(0, |member| member.placed);
-        confirmed_epoch < epoch && !cluster.map.is_settled()
+        let view = self.view.load();
+        let cluster = &view.cluster;
+        // A drain may wait for this node even though its region's ring has not changed.
+        let is_needed = !cluster.map.is_settled() || view.meta.settles_by_region() && cluster.present().count() > 1;
+        is_needed && cluster.get(self.node).map_or(0, ClusterNode::placed) < epoch
     }
 }
 

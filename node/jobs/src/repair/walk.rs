@@ -20,7 +20,7 @@ use crate::{
 
 /// Number of blob records examined at a time. A larger page would not fit into one query to another node, or into one
 /// Raft command.
-const PAGE_SIZE: usize = 256;
+pub(super) const PAGE_SIZE: usize = 256;
 
 /// One page of the cluster's blob records, reduced to the blobs that this node must store or check.
 #[derive(Default)]
@@ -203,7 +203,7 @@ impl Replicas {
     }
 }
 
-fn is_needed(record: &BlobRecord) -> bool {
+pub(super) fn is_needed(record: &BlobRecord) -> bool {
     !record.condemned && (record.is_durable() || record.links > 0)
 }
 

@@ -1,0 +1,160 @@
+//! Counts the copies of the blobs that this node's region must keep. A new node is ready only once they are complete,
+//! because whoever replaces machines takes the next one away then.
+//!
+//! The copies are counted on all nodes. A lost node's blobs move to every owner, and not only to its replacement.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_peer::Health;
+use flotilla_runtime::{Backoff, Published};
+use flotilla_state::View;
+use flotilla_transfer::keepers;
+use tokio::time::sleep;
+
+use super::walk::{PAGE_SIZE, is_needed};
+use crate::{Replicas, run_error::RunError};
+
+/// The copies that a blob needs even if its region has a single node.
+const MIN_COPIES: usize = 2;
+/// The pauses between two counts of the blobs that lack copies.
+const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
+/// The pause after a walk that could not judge every blob.
+const WALK_PAUSE: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Copies {
+    Enough,
+    /// Only silent nodes could add a copy, so waiting would keep pulls from this node for nothing.
+    Unknown,
+    Lacking,
+}
+
+impl Replicas {
+    /// Returns once every blob that this region must keep has its copies. Until then, tells `report` whenever it finds
+    /// that a blob lacks a copy which can be made (`true`), or that none does (`false`). Cancel safe.
+    pub async fn wait_for_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) {
+        loop {
+            match self.walk_copies(health, report).await {
+                Ok(true) => return,
+                Ok(false) => report(false),
+                Err(error) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(error, "failed to count the copies of this region's blobs");
+                }
+            }
+            sleep(WALK_PAUSE).await;
+        }
+    }
+
+    /// Walks the blob records, and waits at each page until none of its blobs lacks a copy. Returns whether all blobs
+    /// could be judged.
+    async fn walk_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) -> Result<bool, RunError> {
+        let (mut after, mut is_certain) = (None, true);
+        loop {
+            let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+            let mut open: Vec<Digest> = page.into_iter().map(|(digest, _)| digest).collect();
+            let Some(last) = open.last() else { return Ok(is_certain) };
+            after = Some(*last);
+            // Only the blobs that lacked a copy are counted again, so that new pushes cannot prolong the wait.
+            for round in 0.. {
+                let counted = self.count_copies(health, &open).await?;
+                is_certain &= counted.iter().all(|(_, copies)| *copies != Copies::Unknown);
+                open = counted.into_iter().filter(|(_, copies)| *copies == Copies::Lacking).map(|it| it.0).collect();
+                if open.is_empty() {
+                    break;
+                }
+                report(true);
+                sleep(RECOUNT.delay(round.min(10))).await;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Judges those of `digests` that this region must keep.
+    async fn count_copies(
+        &self,
+        health: &Published<Health>,
+        digests: &[Digest],
+    ) -> Result<Vec<(Digest, Copies)>, RunError> {
+        let view = self.view.load();
+        let (mut blobs, mut keeping) = (Vec::new(), Vec::new());
+        for digest in digests {
+            if let Some((len, keepers)) = self.kept_here(&view, digest)? {
+                blobs.push((*digest, len));
+                keeping.push(keepers);
+            }
+        }
+        let cluster = view.cluster.clone();
+        drop(view);
+        let present = cluster.present().map(|node| node.id());
+        let mut answering: BTreeSet<NodeId> = present.filter(|node| !health.load().is_suspect(*node)).collect();
+        let holders = self.transfer.census(&mut answering, &blobs).await;
+        let is_near = |node: NodeId| cluster.map.region_of(node) == cluster.map.region_of(self.node);
+        let have_all_answered = answering.len() == cluster.present().count();
+        let judged = blobs.iter().zip(keeping).zip(holders).map(|(((digest, _), keepers), holders)| {
+            let reachable: Vec<NodeId> = keepers.iter().copied().filter(|node| answering.contains(node)).collect();
+            let (possible, all) = (wanted_copies(&reachable, is_near), wanted_copies(&keepers, is_near));
+            (*digest, judge(holders.len(), possible, all, have_all_answered))
+        });
+        Ok(judged.collect())
+    }
+
+    /// Returns the blob's length and all nodes that must keep it, if one of them is in this node's region.
+    fn kept_here(&self, view: &View, digest: &Digest) -> Result<Option<KeptBlob>, RunError> {
+        let record = view.tables().blob(digest)?.filter(|record| is_needed(record) && !view.is_erased(digest));
+        let Some(record) = record.filter(|record| record.size.is_some()) else { return Ok(None) };
+        let map = &view.cluster.map;
+        let keepers = keepers(map, view.bucket(), digest, &record);
+        let is_kept_here = keepers.iter().any(|keeper| map.region_of(*keeper) == map.region_of(self.node));
+        Ok(is_kept_here.then_some((record.size, keepers)))
+    }
+}
+
+type KeptBlob = (Option<ByteLen>, Vec<NodeId>);
+
+/// Returns the number of copies to wait for. More than two are expected only from this node's region, so that another
+/// one that is full does not keep it waiting.
+fn wanted_copies(keepers: &[NodeId], is_near: impl Fn(NodeId) -> bool) -> usize {
+    keepers.iter().filter(|keeper| is_near(**keeper)).count().max(keepers.len().min(MIN_COPIES))
+}
+
+/// Judges a blob with `held` copies. It should have `all`, and the nodes that answer can make `possible` of them.
+fn judge(held: usize, possible: usize, all: usize, have_all_answered: bool) -> Copies {
+    match held {
+        // No wait brings back a blob that is lost. The repair job reports it.
+        0 if have_all_answered => Copies::Enough,
+        _ if held >= all => Copies::Enough,
+        1.. if held < possible => Copies::Lacking,
+        _ => Copies::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_copies_that_can_be_made_are_waited_for() {
+        use Copies::{Enough, Lacking, Unknown};
+        for (held, possible, all, have_all_answered, expected) in [
+            (3, 3, 3, true, Enough),
+            (2, 3, 3, true, Lacking),
+            (1, 2, 3, false, Lacking),
+            (2, 2, 3, false, Unknown),
+            (3, 2, 3, false, Enough),
+            (0, 2, 3, false, Unknown),
+            (0, 3, 3, true, Enough),
+        ] {
+            assert_eq!(judge(held, possible, all, have_all_answered), expected, "{held} of {possible} or {all}");
+        }
+    }
+
+    #[test]
+    fn other_regions_count_only_towards_the_second_copy() {
+        let wanted =
+            |keepers: &[u64]| wanted_copies(&Vec::from_iter(keepers.iter().map(|id| NodeId(*id))), |id| id.0 < 10);
+        assert_eq!([wanted(&[1]), wanted(&[1, 11]), wanted(&[1, 2, 11, 12]), wanted(&[1, 2, 3, 11])], [1, 2, 2, 3]);
+    }
+}

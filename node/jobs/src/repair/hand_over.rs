@@ -1,0 +1,78 @@
+//! The draining node's part of a drain. The node finds out whether the other regions need any of its copies, so that
+//! its drain does not have to wait for a region that is full or silent.
+
+use flotilla_oci::Digest;
+use flotilla_state::{BlobRecord, Op, View};
+use flotilla_transfer::keepers;
+
+use super::walk::{PAGE_SIZE, is_needed};
+use crate::{Replicas, run_error::RunError};
+
+/// The number of copies in the draining node's own region that make those elsewhere irrelevant.
+const ENOUGH_NEAR_COPIES: usize = 2;
+
+impl Replicas {
+    /// Returns whether this node is draining, and has not yet reported for `epoch` that it has handed over its blobs.
+    pub(super) fn must_hand_over(&self, epoch: u64) -> bool {
+        let view = self.view.load();
+        let own = view.cluster.get(self.node);
+        view.meta.settles_by_region() && own.is_some_and(|own| own.is_draining() && own.placed() < epoch)
+    }
+
+    /// Waits until this node's region has moved its own blobs, and then reports if all other durable blobs on this disk
+    /// are intact elsewhere. Returns whether a later run must try again. Cancel safe.
+    pub(super) async fn hand_over(&self, epoch: u64) -> Result<bool, RunError> {
+        let region = self.view.load().cluster.map.region_of(self.node).unwrap_or_default().to_owned();
+        let checked = async {
+            self.view.clone().wait_until(|view| view.cluster.is_placed(Some(&region))).await;
+            self.are_copies_dispensable(&region).await
+        };
+        let mut view = self.view.clone();
+        let is_dispensable = tokio::select! {
+            biased;
+            _ = view.wait_until(|view| view.cluster.map.epoch() != epoch || view.cluster.is_placed(None)) => {
+                return Ok(false);
+            }
+            checked = checked => checked?,
+        };
+        if is_dispensable {
+            self.proposer.propose(Op::Placed { node: self.node, epoch }).await?;
+        }
+        Ok(!is_dispensable)
+    }
+
+    async fn are_copies_dispensable(&self, region: &str) -> Result<bool, RunError> {
+        let mut after: Option<Digest> = None;
+        loop {
+            let view = self.view.load();
+            let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+            let Some((last, _)) = page.last() else { return Ok(true) };
+            after = Some(*last);
+            let doubtful =
+                page.iter().filter(|(digest, record)| relies_on_other_regions(&view, region, digest, record));
+            let doubtful: Vec<Digest> = doubtful.map(|(digest, _)| *digest).collect();
+            drop(view);
+            for digest in &doubtful {
+                if self.transfer.holds(digest).await? && !self.transfer.is_intact_elsewhere(digest).await {
+                    tracing::info!(%digest, "the drain waits: the nodes that must keep a blob have not verified it");
+                    return Ok(false);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Returns whether the blob is durable, and neither the bucket nor enough nodes of `region` keep it.
+fn relies_on_other_regions(view: &View, region: &str, digest: &Digest, record: &BlobRecord) -> bool {
+    let map = &view.cluster.map;
+    let near_copies = || {
+        let all = keepers(map, view.bucket(), digest, record).into_iter();
+        all.filter(|keeper| map.region_of(*keeper) == Some(region)).count()
+    };
+    is_needed(record)
+        && record.is_durable()
+        && !view.is_erased(digest)
+        && view.bucket().and(record.intact_object()).is_none()
+        && near_copies() < ENOUGH_NEAR_COPIES
+}
