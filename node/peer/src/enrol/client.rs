@@ -10,11 +10,15 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_runtime::Host;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use quinn::{
     ClientConfig, Connection, ConnectionError, Endpoint, ReadExactError, ReadToEndError, TokioRuntime, VarInt,
     crypto::rustls::QuicClientConfig,
 };
-use tokio::{net::lookup_host, time::timeout};
+use tokio::{
+    net::lookup_host,
+    time::{sleep, timeout},
+};
 
 use super::{ANSWER, FAULT, MAX_PAYLOAD_BYTES};
 use crate::{
@@ -28,6 +32,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// respond.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_ADDRESSES: usize = 16;
+/// How long a member waits for one node before it also asks the next.
+const NEXT_NODE_DELAY: Duration = Duration::from_secs(1);
 const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +98,9 @@ pub async fn join(
 /// Like [`join`], but for a node that is or was a member, and so already has an `identity`. A server is trusted if the
 /// hash of its public key is in `pins`.
 ///
+/// Most of `addresses` may be dead after a disaster, so their attempts overlap. Several nodes may therefore process the
+/// request.
+///
 /// # Errors
 /// As [`join`].
 pub async fn renew(
@@ -102,7 +111,18 @@ pub async fn renew(
 ) -> Result<Bytes, EnrolError> {
     let refusals = PeerMetrics::default().refusals;
     let tls = renew_client_config(identity, pins, refusals).map_err(EnrolError::Tls)?;
-    try_addresses(addresses, tls, request).await
+    let (mut waiting, mut attempts, mut last) = (addresses.chunks(1), FuturesUnordered::new(), EnrolError::NoAddress);
+    loop {
+        attempts.extend(waiting.next().map(|name| try_addresses(name, tls.clone(), request.clone())));
+        tokio::select! {
+            ended = attempts.next() => match ended {
+                None => return Err(last),
+                Some(Err(error)) if !error.is_permanent() => last = error,
+                Some(answered) => return answered,
+            },
+            () = sleep(NEXT_NODE_DELAY), if waiting.len() > 0 => {}
+        }
+    }
 }
 
 /// Sends `request` to whichever node listens at `address`, and proves to it that this node has `secret`. The server is

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_base::NodeId;
 use flotilla_runtime::TtlCache;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
@@ -37,9 +38,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// certificate. Part of the total is therefore reserved for members.
 pub(crate) struct JoinRateLimiter {
     in_flight: Arc<AtomicUsize>,
-    /// For each address, the number of requests in the current rate-limit period, and when that period ends. The `bool`
-    /// in the key keeps separate counts for members and for unknown nodes.
-    recent: TtlCache<(IpAddr, bool), (u32, Instant)>,
+    /// For each address, the number of requests in the current rate-limit period, and when that period ends. Each
+    /// member has a count of its own, because a whole region may return from behind one address.
+    recent: TtlCache<(IpAddr, Option<NodeId>), (u32, Instant)>,
 }
 
 /// A guard that counts one request as in flight.
@@ -58,15 +59,15 @@ impl Default for JoinRateLimiter {
 }
 
 impl JoinRateLimiter {
-    fn admit(&self, from: IpAddr, is_member: bool) -> Option<RequestSlot> {
-        let (key, now) = ((rate_limit_key(from), is_member), Instant::now());
+    fn admit(&self, from: IpAddr, member: Option<NodeId>) -> Option<RequestSlot> {
+        let (key, now) = ((rate_limit_key(from), member), Instant::now());
         let (count, until) = self.recent.get(&key).unwrap_or((0, now + WINDOW));
         if count >= MAX_PER_ADDRESS {
             return None;
         }
         let in_flight = self.in_flight.fetch_add(1, Ordering::Relaxed);
         let in_flight = (in_flight, RequestSlot(self.in_flight.clone()));
-        let limit = if is_member { MAX_CONCURRENT } else { MAX_CONCURRENT - RESERVED_FOR_MEMBERS };
+        let limit = if member.is_some() { MAX_CONCURRENT } else { MAX_CONCURRENT - RESERVED_FOR_MEMBERS };
         if in_flight.0 >= limit {
             return None;
         }
@@ -92,7 +93,7 @@ pub(crate) async fn answer(
     let from = connection.remote_address();
     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
     let enrol = enrol.ok_or(PeerRefusal::NoEnrolment)?;
-    let _slot = limiter.admit(from.ip(), proven.node.is_some()).ok_or(PeerRefusal::Crowded)?;
+    let _slot = limiter.admit(from.ip(), proven.node).ok_or(PeerRefusal::Crowded)?;
     let sent = timeout(REQUEST_TIMEOUT, handle_request(enrol, connection, from, proven))
         .await
         .map_err(|_| PeerRefusal::Silent)??;
@@ -139,7 +140,7 @@ mod tests {
     async fn join_requests_are_limited_per_address_and_in_total_with_slots_reserved_for_members() {
         let limiter = JoinRateLimiter::default();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
-        let stranger = |from: IpAddr| limiter.admit(from, false);
+        let stranger = |from: IpAddr| limiter.admit(from, None);
         for _ in 0..MAX_PER_ADDRESS {
             assert!(stranger(one).is_some());
         }
@@ -148,7 +149,7 @@ mod tests {
             .map(|n| stranger(format!("10.0.0.{n}").parse().unwrap()).unwrap())
             .collect();
         assert!(stranger("10.0.1.1".parse().unwrap()).is_none(), "a stranger must be refused at the total limit");
-        assert!(limiter.admit(one, true).is_some(), "slots must remain for members");
+        assert!(limiter.admit(one, Some(NodeId(1))).is_some(), "slots must remain for members");
         drop(others);
         assert!(stranger("10.0.1.1".parse().unwrap()).is_some());
         tokio::time::advance(WINDOW).await;
@@ -160,7 +161,7 @@ mod tests {
         let limiter = JoinRateLimiter::default();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
         for count in 0..10 * MAX_PER_ADDRESS {
-            assert!(limiter.admit(one, false).is_some(), "after {count}");
+            assert!(limiter.admit(one, None).is_some(), "after {count}");
             tokio::time::advance(Duration::from_secs(10)).await;
         }
     }
