@@ -101,6 +101,8 @@ pub struct Consensus {
     pub(crate) peers_health: Published<PeersHealth>,
     /// Limits the number of snapshots that are received at once.
     pub(crate) snapshot_permits: Semaphore,
+    /// Limits the number of states that are sent to rejoining nodes at once.
+    pub(crate) download_permits: Arc<Semaphore>,
     /// Limits how many proposals from other nodes can be waiting here to be committed. Each batch of operations takes
     /// one permit.
     pub(crate) forward_permits: Semaphore,

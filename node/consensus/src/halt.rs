@@ -10,6 +10,8 @@ use std::{
 use flotilla_base::causes;
 use tokio::sync::watch;
 
+use crate::promotion::fence::LeftBehind;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsensusHealth {
     Healthy,
@@ -36,6 +38,7 @@ struct HaltInner {
 struct Cause {
     reason: String,
     is_disk_error: bool,
+    is_left_behind: bool,
 }
 
 /// Keeps the node unhealthy until it is dropped.
@@ -52,7 +55,8 @@ impl Halt {
         let reason = causes(error);
         let is_disk_error =
             std::iter::successors(Some(error), |error| (*error).source()).any(<dyn Error>::is::<io::Error>);
-        if self.0.cause.set(Cause { reason: reason.clone(), is_disk_error }).is_ok() {
+        let cause = Cause { reason: reason.clone(), is_disk_error, is_left_behind: error.is::<LeftBehind>() };
+        if self.0.cause.set(cause).is_ok() {
             self.0.is_set.send_replace(true);
             tracing::error!(reason, "consensus has stopped on this node");
         }
@@ -75,6 +79,11 @@ impl Halt {
     /// Returns whether an I/O error has halted consensus, so that a restart may help.
     pub(crate) fn is_disk_error(&self) -> bool {
         self.0.cause.get().is_some_and(|cause| cause.is_disk_error)
+    }
+
+    /// Returns whether consensus has halted only because the cluster has continued without this node.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.0.cause.get().is_some_and(|cause| cause.is_left_behind)
     }
 
     pub(crate) fn hang(&self) -> Hang<'_> {

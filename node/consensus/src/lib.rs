@@ -53,11 +53,16 @@ pub use config::{ConsensusConfig, Profile};
 pub use consensus::{Consensus, ConsensusParts};
 pub use error::{DisasterRecoveryError, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};
 pub use halt::ConsensusHealth;
+pub use network::rollback_check::empty_greeting;
 pub use promotion::{
     PromotionConsent, PromotionError,
     fence::RestartReason,
     former_log::{FormerLog, FormerLogError},
 };
 pub use refound::refound;
-pub use snapshot::{StateRows, TableRow, export::ExportedState};
+pub use snapshot::{
+    StateRows, TableRow,
+    download::{DownloadError, download_state},
+    export::ExportedState,
+};
 pub use status::{ConsensusStatus, MemberStatus};

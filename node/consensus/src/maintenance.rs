@@ -68,7 +68,7 @@ impl Maintenance {
             }
             if is_minute {
                 let cluster = self.view.load().cluster.clone();
-                let is_present = |node| cluster.get(node).is_some_and(|node| !node.record.state.is_gone());
+                let is_present = |node| cluster.admits(node);
                 // A hung disk must not stop the metrics. The write goes on by itself.
                 let _ = timeout(CLOCK_CHECK_INTERVAL, self.rollback_checker.save(self.blocking, is_present)).await;
             }

@@ -268,7 +268,7 @@ impl MembershipManager {
             // Each change of the hash ring moves blobs, so only `MAX_UNSETTLED_EPOCHS` changes may be unfinished at
             // once. The ring is busy when that limit is reached. The comparison is `>` because `epochs()` also counts
             // the last finished change.
-            is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
+            is_ring_busy: !view.meta.settles_by_region() && view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }
     }

@@ -26,7 +26,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use tokio::{
-    sync::watch,
+    sync::{OwnedSemaphorePermit, watch},
     time::{sleep, timeout},
 };
 
@@ -126,8 +126,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         let Ok(len) = file.len() else {
             return Err(unreachable(PeerError::unreachable(self.target, "the snapshot's file cannot be read")));
         };
-        let (sent, progress) = watch::channel(SendProgress::default());
-        let body = SnapshotBody { file, blocking: self.network.blocking, len, sent, reading: None };
+        let body = SnapshotBody::new(file, len, self.network.blocking, None);
+        let progress = body.sent.subscribe();
         let announced = SnapshotHeader { vote, meta: snapshot.meta, len: ByteLen(len) };
         let exchange = self.network.peers.send::<Install>(self.target, &announced, ByteStream::new(body));
         tokio::select! {
@@ -179,12 +179,20 @@ async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
 }
 
 /// Streams a snapshot file, with one chunk in memory at a time.
-struct SnapshotBody {
+pub(crate) struct SnapshotBody {
     file: Arc<dyn File>,
     blocking: Blocking,
     len: u64,
     sent: watch::Sender<SendProgress>,
     reading: Option<BoxFuture<'static, std::io::Result<Vec<u8>>>>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl SnapshotBody {
+    /// Creates the stream, which holds `permit` until it is dropped.
+    pub(crate) fn new(file: Arc<dyn File>, len: u64, blocking: Blocking, permit: Option<OwnedSemaphorePermit>) -> Self {
+        Self { file, blocking, len, sent: watch::Sender::default(), reading: None, _permit: permit }
+    }
 }
 
 impl Stream for SnapshotBody {

@@ -218,10 +218,15 @@ impl Consensus {
         Ok(())
     }
 
-    /// Handles a report from the node `by` that the cluster has declared this node lost. This node then stops
+    /// Handles a report from the node `by` that the cluster no longer accepts this node's id. This node then stops
     /// acknowledging changes. Unlike [`Consensus::left_behind`], this saves nothing to disk.
     pub fn reported_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
+    }
+
+    /// Returns whether this node has left Raft because it must rejoin. Its state is intact, but no longer changes.
+    pub fn is_left_behind(&self) -> bool {
+        self.halt.is_left_behind()
     }
 
     /// Waits until the process has to restart, and returns the reason. Cancel safe.
@@ -236,7 +241,10 @@ impl Consensus {
 
     fn other_nodes(&self) -> Vec<NodeId> {
         let view = self.view.load();
-        view.cluster.present().map(ClusterNode::id).filter(|node| *node != self.node).collect()
+        let present = view.cluster.present().map(ClusterNode::id).filter(|node| *node != self.node);
+        // A lost node that still has a vote may be back, and complete a majority.
+        let voters = self.leader_client.writer.other_voters().into_iter();
+        present.chain(voters.filter(|voter| view.cluster.may_resume(*voter))).collect()
     }
 
     pub(crate) fn followed_leader(&self) -> Option<NodeId> {

@@ -5,6 +5,7 @@
 //! renamed.
 
 pub(crate) mod builder;
+pub(crate) mod download;
 pub(crate) mod export;
 mod folder;
 mod frames;
@@ -12,4 +13,4 @@ pub(crate) mod receive;
 
 pub(crate) use folder::SnapshotFolder;
 pub use frames::{StateRows, TableRow};
-pub(crate) use frames::{load, verify, write_error};
+pub(crate) use frames::{load, read_header, verify, write_error};

@@ -33,7 +33,7 @@ use crate::{
         writer::LeaderWriter,
     },
     recover::{Recovered, recover},
-    snapshot::builder::SnapshotBuilderContext,
+    snapshot::{builder::SnapshotBuilderContext, download::MAX_DOWNLOADS},
     state_machine::{state_hash_check::StateHashChecker, store_factory::StoreFactory},
     time_keeper,
     types::Raft,
@@ -120,8 +120,8 @@ pub(crate) async fn start(
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
-        // Write a snapshot now, so that the other nodes catch up quickly. After a disaster recovery they all rejoin
-        // with an empty log, and installing a snapshot is much faster than replaying the log.
+        // Write a snapshot now, so that nodes with an empty log catch up quickly. Many join after a promotion,
+        // and installing a snapshot is much faster than replaying the log.
         //
         // openraft purges the log afterwards. An error only means that Raft has shut down.
         let _ = raft.trigger().snapshot().await;
@@ -231,6 +231,7 @@ pub(crate) async fn start(
         rollback_checker,
         peers_health: health,
         snapshot_permits: Semaphore::new(1),
+        download_permits: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
         forward_permits: Semaphore::new(MAX_FORWARDED_BATCHES),
         halt,
         promises,

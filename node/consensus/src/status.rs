@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{LogIndex, NodeId};
 
@@ -27,6 +27,7 @@ pub struct ConsensusStatus {
     /// - It has not heard from a leader for 10 s.
     /// - Its leader has lost its majority.
     /// - It has just started, and can reach neither a leader nor a majority of the voters.
+    /// - The cluster has continued without it.
     pub is_isolated: bool,
     /// The time since this node last heard from its leader, or was the leader.
     pub leader_heard: Duration,
@@ -60,8 +61,19 @@ impl Consensus {
         let writer = &self.leader_client.writer;
         let leader_lost_majority = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));
         let starts_alone = || !*self.caught_up.load() && self.lacks_voter_majority(raft);
-        writer.check_leadership(raft).is_err()
-            && (self.leader_contact.elapsed() >= ISOLATED_AFTER || leader_lost_majority() || starts_alone())
+        self.is_left_behind()
+            || writer.check_leadership(raft).is_err()
+                && (self.leader_contact.elapsed() >= ISOLATED_AFTER || leader_lost_majority() || starts_alone())
+    }
+
+    /// Returns the voters, or `None` while they are being changed.
+    pub fn settled_voters(&self) -> Option<BTreeSet<NodeId>> {
+        let metrics = self.raft.metrics();
+        let raft = metrics.borrow();
+        match raft.membership_config.membership().get_joint_config().as_slice() {
+            [voters] if *raft.membership_config.log_id() <= raft.last_applied => Some(voters.clone()),
+            _ => None,
+        }
     }
 
     /// Returns whether this node hears no leader and at least half of the voters are unreachable.
@@ -79,7 +91,7 @@ impl Consensus {
         let clock_status = self.leader_client.writer.clock_status(self.leader_client.writer.clock.now());
         let metrics = self.raft.metrics();
         let raft = metrics.borrow();
-        let is_leader = raft.current_leader == Some(self.node);
+        let is_leader = raft.current_leader == Some(self.node) && !self.is_left_behind();
         let leads = self.leader_client.writer.check_leadership(&raft).is_ok();
         let membership = raft.membership_config.membership();
         let last = raft.last_log_index;
@@ -98,7 +110,7 @@ impl Consensus {
             }
         });
         ConsensusStatus {
-            leader: self.leader_client.writer.leader(&raft, &self.leader_contact),
+            leader: self.leader_client.writer.leader(&raft, &self.leader_contact).filter(|_| !self.is_left_behind()),
             is_leader,
             term: raft.current_term,
             last_log: last.map(LogIndex),

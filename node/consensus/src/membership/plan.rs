@@ -1,12 +1,9 @@
 use std::collections::BTreeSet;
 
 use flotilla_base::NodeId;
-use flotilla_placement::{MAX_VOTER_LAG, NodeDisposition, VoterCandidate, better_leaders, choose_voters};
+use flotilla_placement::{MAX_VOTER_LAG, MAX_VOTERS, NodeDisposition, VoterCandidate, better_leaders, choose_voters};
 use flotilla_registry::NodeState;
 use flotilla_state::DesiredVoters;
-
-/// Maximum number of voters. Beyond five, each extra voter slows every write more than it improves safety.
-const MAX_VOTERS: usize = 5;
 
 /// All the inputs for choosing the next membership step.
 #[derive(Clone, Debug)]
@@ -24,7 +21,7 @@ pub(crate) struct MembershipSnapshot {
     pub nodes: Vec<NodeInfo>,
     pub desired: DesiredVoters,
     /// Whether too many changes of the hash ring are unfinished, because their blobs are still being moved. Joining
-    /// nodes must then wait, since activating one would change the ring again.
+    /// nodes must then wait, since activating one would change the ring again. That happens only below level 17.
     pub is_ring_busy: bool,
     /// The level to rise to. It is set once all nodes have supported it for long enough.
     pub raise_to: Option<u16>,
@@ -100,10 +97,15 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let candidates = candidates(snapshot, voters);
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
-        let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
-        // Record `target` as the desired voters, but only if none of them was removed or declared lost. Such a node is
-        // in `target` only until a replacement is available, so that set would be temporary.
-        if target != snapshot.desired.set && !target.iter().any(is_gone) {
+        let is_away = |id: &NodeId| {
+            snapshot
+                .nodes
+                .iter()
+                .any(|node| node.node == *id && (node.state.is_gone() || node.state == NodeState::Joining))
+        };
+        // Record `target` as the desired voters, but only if none of them was removed, is lost or has just resumed.
+        // Such a node is in `target` only until a replacement is available, so that set would be temporary.
+        if target != snapshot.desired.set && !target.iter().any(is_away) {
             return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
         }
         if can_change(snapshot, voters, &target) {
@@ -146,8 +148,9 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
 fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidate> {
     let takes_part = |node: &&NodeInfo| match node.state {
         NodeState::Active | NodeState::Draining => true,
-        NodeState::Lost => voters.contains(&node.node),
-        NodeState::Joining | NodeState::Removed => false,
+        // A joining voter was lost and has resumed.
+        NodeState::Lost | NodeState::Joining => voters.contains(&node.node),
+        NodeState::Removed => false,
     };
     let candidate = |node: &NodeInfo| VoterCandidate {
         node: node.node,
@@ -161,7 +164,7 @@ fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<V
         lag: node.lag,
         disposition: match node.state {
             NodeState::Draining => NodeDisposition::Leaving,
-            NodeState::Lost => NodeDisposition::Lost,
+            NodeState::Lost | NodeState::Joining => NodeDisposition::Lost,
             _ => NodeDisposition::Staying,
         },
     };
@@ -266,6 +269,14 @@ mod tests {
             None,
             "a lost voter must keep its vote while there is no replacement"
         );
+    }
+
+    #[test]
+    fn a_voter_that_resumes_keeps_its_vote() {
+        let resumed = |lag| NodeInfo { state: NodeState::Joining, lag: Some(lag), ..node(3) };
+        assert_eq!(plan(&picture(&[1, 2, 3], vec![node(1), node(2), resumed(MAX_VOTER_LAG)])), None);
+        let caught_up = picture(&[1, 2, 3], vec![node(1), node(2), resumed(0)]);
+        assert_eq!(plan(&caught_up), Some(MembershipStep::Activate(NodeId(3))));
     }
 
     #[test]

@@ -53,6 +53,11 @@ protocol!(
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
 );
 protocol!(
+    /// Asks for the receiver's current state, on behalf of a node that rejoins. The response has the length of the
+    /// snapshot file in its body. The deadline covers writing that file. Release 0.3.0 does not understand this message.
+    FetchState = 0x0112, Bulk, Duration::from_secs(15 * 60), () => ByteLen, after_seen false
+);
+protocol!(
     /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe. If no
     /// answer arrives, `LeaderClient` may send the operations again even before this request times out.
     ///

@@ -216,6 +216,11 @@ fn encode_own_position(log: &LogStore) -> Result<Bytes, CodecError> {
     codec::encode(FORMAT, &position).map(Bytes::from)
 }
 
+/// Returns the greeting of a node that has neither voted nor acknowledged anything.
+pub fn empty_greeting() -> Bytes {
+    codec::encode(FORMAT, &RaftPosition::default()).map(Bytes::from).unwrap_or_default()
+}
+
 impl Consensus {
     /// Returns the greeting that this node sends on each new connection: its vote and last log id, in at most 1 KiB.
     pub fn greeting(&self) -> Bytes {

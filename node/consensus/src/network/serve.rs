@@ -15,9 +15,9 @@ use crate::{
     Consensus,
     log_check::LogReport,
     network::protocol::{
-        Append, AskPromise, CaughtUp, CompareLogs, FollowedLeader, HasLeaderContact, HashAt, Install, NeedsPromise,
-        PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease,
-        ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
+        Append, AskPromise, CaughtUp, CompareLogs, FetchState, FollowedLeader, HasLeaderContact, HashAt, Install,
+        NeedsPromise, PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse,
+        RenewLease, ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
     proposal::writer::WriteError,
@@ -33,6 +33,7 @@ impl Consensus {
             .mount::<Append>(self)
             .mount::<Vote>(self)
             .mount::<Install>(self)
+            .mount::<FetchState>(self)
             .mount::<Propose>(self)
             .mount::<ReadIndex>(self)
             .mount::<CaughtUp>(self)
@@ -254,6 +255,10 @@ impl Serve<StateDiffers> for Consensus {
 
 impl Serve<HasLeaderContact> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<bool>, Fault> {
+        // An answer would keep this node from rejoining, as if a copy of it were running.
+        if self.is_left_behind() {
+            return Err(Fault::new(FaultKind::Failed, "this node has given up its id"));
+        }
         Ok(Answer::head(self.hears_leader()))
     }
 }

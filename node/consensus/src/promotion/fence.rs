@@ -1,5 +1,5 @@
 //! Stops this node from using its old Raft group once a node has taken over the cluster by force (a forced promotion).
-//! The process must then restart. This module signals the restart and its reason. See
+//! The process must then restart, or rejoin first. This module signals the restart and its reason. See
 //! `docs/protocols.md#losing-the-majority`.
 
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub enum RestartReason {
 
 /// The error that halts this node when another node has taken over the cluster without it, in a disaster recovery.
 #[derive(Debug, thiserror::Error)]
-#[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
-struct LeftBehind(NodeId);
+#[error("the cluster has continued without this node, which serves what it has until it has rejoined")]
+pub(crate) struct LeftBehind;
 
 /// Signals that the process must restart because of a disaster recovery. Either this node was chosen to take over the
 /// cluster, or another node took over without it. Clones share the same state.
@@ -62,7 +62,7 @@ impl Fence {
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
-        self.halt.set(&LeftBehind(by));
+        self.halt.set(&LeftBehind);
         self.request_restart(RestartReason::LeftBehind { by });
         true
     }

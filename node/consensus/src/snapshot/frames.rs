@@ -156,7 +156,7 @@ impl<'a> StateRows<'a> {
 }
 
 /// Reads only the snapshot's header.
-pub(super) fn read_header(file: &dyn File) -> Result<SnapshotMeta, SnapshotError> {
+pub(crate) fn read_header(file: &dyn File) -> Result<SnapshotMeta, SnapshotError> {
     FrameReader::over(file)?.read_header()
 }
 
