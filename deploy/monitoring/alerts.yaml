@@ -56,6 +56,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach every other node."
           runbook_url: docs/troubleshooting.md#flotillapeerunreachable
 
+      - alert: FlotillaNodeLost
+        expr: flotilla_nodes_lost > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} counts {{ $value }} nodes in {{ $labels.region }} as lost."
+          runbook_url: docs/troubleshooting.md#flotillanodelost
+
       # Where `for` is longer than the range, a single burst of events does not fire the alert.
       - alert: FlotillaPeersRefused
         expr: increase(flotilla_peer_refused_total[10m]) > 0

@@ -36,6 +36,7 @@ impl Admin {
             view: parts.view.clone(),
             consensus: parts.consensus.clone(),
             blobs: parts.blobs.clone(),
+            settling_in: Default::default(),
         });
         let nodes = Arc::new(Nodes {
             node,
@@ -101,7 +102,7 @@ impl Admin {
             reports: reports.clone(),
         });
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
-        crate::cluster::register_backup_gauges(registry, parts);
+        crate::cluster::register_state_gauges(registry, parts);
         let backups = Backups::new(parts, audit);
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }

@@ -103,8 +103,8 @@ impl Authorities {
     /// hash of the request's key in the member's record, so that peers accept that key.
     ///
     /// # Errors
-    /// Fails if the request is invalid, or if another node already uses the key. Also fails if the node is unknown,
-    /// removed or lost.
+    /// Fails if the request is invalid, or if another node already uses the key. Also fails if the node is unknown
+    /// or removed, or is lost and may not resume.
     pub async fn certify(&self, node: NodeId, request: &[u8]) -> Result<NodeCredentials, ServiceError> {
         let (authority, issued) = self.issue(node, request)?;
         let IssuedCertificate { certificate, spki, serial, not_after } = issued;
@@ -162,8 +162,9 @@ impl Authorities {
     /// node always learns of the removal before it gets the new key.
     pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
         let keys = self.keyring.export();
-        match self.view.load().cluster.get(node) {
-            Some(known) if !known.record.state.is_gone() => Ok(keys),
+        let cluster = &self.view.load().cluster;
+        match cluster.get(node) {
+            Some(_) if cluster.admits(node) => Ok(keys),
             Some(_) => Err(Refusal::NodeGone(node)),
             None => Err(Refusal::NoNode(node)),
         }

@@ -38,7 +38,7 @@ pub use integrity::{DamagedBlob, GetIntegrityReport, Integrity, IntegrityReport,
 pub use keys::{ChangeKeys, GetKeys, KeyChange};
 pub use levels::{ClusterLevels, SupportedLevel};
 pub use local::LocalNode;
-pub(crate) use metrics::register_backup_gauges;
+pub(crate) use metrics::register_state_gauges;
 pub use nodes::{NodeRole, NodeView, Nodes};
 pub use overview::Overview;
 pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};

@@ -9,6 +9,7 @@
 
 mod bootstrap;
 mod metrics;
+mod resume;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -121,17 +122,22 @@ impl Enrolment {
             }
             (EnrolRequest::Rejoin(params), Some(node)) => self.rejoin(node, proven.spki, *params).await,
             (EnrolRequest::Return(params), Some(node)) => {
-                let is_gone = self.view().cluster.get(node).is_some_and(|existing| existing.record.state.is_gone());
-                if !is_gone {
+                let cluster = self.view().cluster.clone();
+                if cluster.get(node).is_none() || cluster.admits(node) {
                     return Err(ServiceError::Unavailable { retry_after: RETRY_AFTER });
                 }
                 self.rejoin(node, proven.spki, *params).await
             }
+            (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
             (EnrolRequest::Probe { nonce }, _) => Ok(self.answer_probe(&proven.spki, &nonce).await),
-            (EnrolRequest::Renew { .. } | EnrolRequest::Rejoin(_) | EnrolRequest::Return(_), None) => {
-                Ok(EnrolAnswer::Unproven)
-            }
+            (
+                EnrolRequest::Renew { .. }
+                | EnrolRequest::Rejoin(_)
+                | EnrolRequest::Return(_)
+                | EnrolRequest::Resume(_),
+                None,
+            ) => Ok(EnrolAnswer::Unproven),
         }
     }
 
@@ -234,7 +240,7 @@ impl Enrolment {
         let view = self.view();
         // A copy of the node's folder may have rejoined meanwhile, and its id is then the one to replace.
         let old = node_with_key(&view, &proven).filter(|node| *node != params.node).unwrap_or(old);
-        // A node that rejoins has closed its port, so an answer comes from another process with the same key.
+        // A node that rejoins has given up its id, so an answer comes from another process with the same key.
         if self.authorities.consensus.is_answering(old).await {
             tracing::warn!(node = %old, "a copy of a running node's folder asks to replace it; refusing while it runs");
             return Err(ServiceError::Unavailable { retry_after: RETRY_AFTER });

@@ -138,9 +138,10 @@ impl Reports {
     /// they have all their blobs. Returns one sentence per node, which says what the node is doing.
     pub(super) fn ring_waits_for(&self, nodes: &[NodeIntegrity]) -> Vec<String> {
         let cluster = &self.view.load().cluster;
+        let is_draining = cluster.present().any(|node| node.is_draining() && !cluster.has_handed_over(node));
         let is_awaited = |node: &&NodeIntegrity| {
             let Some(node) = cluster.get(node.id).filter(|node| node.weight() > 0) else { return false };
-            !cluster.map.is_settled() && node.member.as_ref().is_none_or(|member| member.placed < cluster.map.epoch())
+            (is_draining || !cluster.map.is_region_settled(&node.record.region)) && node.placed() < cluster.map.epoch()
         };
         let sentence = |node: &NodeIntegrity| match &node.report {
             Ok(report) => format!("{} {}", node.name, report.ring_work),

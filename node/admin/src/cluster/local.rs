@@ -6,6 +6,7 @@ use flotilla_runtime::Published;
 use flotilla_service::NodeIdentity;
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
+use parking_lot::Mutex;
 
 /// This node's identity and readiness. It serves logs, metrics and health checks, so it takes no `Permit`.
 pub struct LocalNode {
@@ -13,6 +14,8 @@ pub struct LocalNode {
     pub(crate) view: Published<View>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) blobs: BlobStore,
+    /// What a new node still waits for before another node may be taken away.
+    pub(crate) settling_in: Mutex<Option<&'static str>>,
 }
 
 impl LocalNode {
@@ -29,6 +32,8 @@ impl LocalNode {
     /// After starting, a node becomes ready when it has caught up with the cluster. If it is cut off from the leader,
     /// it becomes ready anyway and serves what it has.
     ///
+    /// A new node also waits until it has [settled in](Self::set_settling_in), unless it is cut off.
+    ///
     /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
     /// stops, because its state would then silently go stale, or while its blob disk cannot be used.
     ///
@@ -41,11 +46,18 @@ impl LocalNode {
         if let Some(fault) = self.blobs.disk_health().fault() {
             return Err(fault);
         }
-        match self.consensus.status().health {
-            ConsensusHealth::Healthy if self.consensus.is_ready() => Ok(()),
-            ConsensusHealth::Healthy => Err("catching up with the cluster"),
+        let status = self.consensus.status();
+        match status.health {
+            ConsensusHealth::Stopped(_) if self.consensus.is_left_behind() => Ok(()),
             ConsensusHealth::Stopped(_) => Err("the state machine has stopped; see the log"),
+            ConsensusHealth::Healthy if !self.consensus.is_ready() => Err("catching up with the cluster"),
+            ConsensusHealth::Healthy => self.settling_in.lock().filter(|_| !status.is_isolated).map_or(Ok(()), Err),
         }
+    }
+
+    /// Keeps this node from being ready for `reason`, or with `None` ends that. The node serves meanwhile.
+    pub fn set_settling_in(&self, reason: Option<&'static str>) {
+        *self.settling_in.lock() = reason;
     }
 
     /// Returns when this node's peer certificate expires, or `None` if it has none.

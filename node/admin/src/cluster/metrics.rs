@@ -1,4 +1,4 @@
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use flotilla_runtime::{Clock, Published};
 use flotilla_service::Parts;
@@ -12,19 +12,29 @@ use prometheus_client::{
 
 use super::BackupStatus;
 
-/// The gauges about backups. They are read from the replicated state at each scrape, so that every node reports them.
-struct BackupGauges {
+/// The gauges about lost nodes and backups. They are read from the replicated state at each scrape, so that every node reports them.
+struct StateGauges {
     clock: Clock,
     view: Published<View>,
 }
 
-pub(crate) fn register_backup_gauges(registry: &mut Registry, parts: &Parts) {
-    registry.register_collector(Box::new(BackupGauges { clock: parts.host.clock.clone(), view: parts.view.clone() }));
+pub(crate) fn register_state_gauges(registry: &mut Registry, parts: &Parts) {
+    registry.register_collector(Box::new(StateGauges { clock: parts.host.clock.clone(), view: parts.view.clone() }));
 }
 
-impl Collector for BackupGauges {
+impl Collector for StateGauges {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Some(status) = BackupStatus::of(&self.view.load(), self.clock.now()) else { return Ok(()) };
+        let view = self.view.load();
+        let mut lost = BTreeMap::from_iter(view.cluster.present().map(|node| (&node.record.region, 0u64)));
+        view.cluster.missing().for_each(|node| *lost.entry(&node.record.region).or_default() += 1);
+        let help = "Lost nodes that an operator has neither removed nor replaced";
+        let mut family = encoder.encode_descriptor("flotilla_nodes_lost", help, None, MetricType::Gauge)?;
+        for (region, count) in lost {
+            // A region's name may have quotes, and the encoder does not escape them.
+            let region = region.replace('\\', "\\\\").replace('"', "\\\"");
+            ConstGauge::new(count).encode(family.encode_family(&[("region", region)])?)?;
+        }
+        let Some(status) = BackupStatus::of(&view, self.clock.now()) else { return Ok(()) };
         let last_good = status.history.last_good.map_or(0, |good| good.taken_at.0 / 1000);
         let interval = status.history.schedule.map_or(0, |schedule| schedule.interval.as_secs());
         for (name, help, value) in [
@@ -38,8 +48,8 @@ impl Collector for BackupGauges {
     }
 }
 
-impl fmt::Debug for BackupGauges {
+impl fmt::Debug for StateGauges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupGauges").finish_non_exhaustive()
+        f.debug_struct("StateGauges").finish_non_exhaustive()
     }
 }

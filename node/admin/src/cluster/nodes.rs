@@ -94,7 +94,7 @@ impl Nodes {
     /// - `NoNode` if there is no such node.
     /// - `Refused(NodeTransition)` if the node is neither active nor already draining.
     /// - `Refused(LastNode)` if no other node would be left to store blobs.
-    /// - `Refused(RingBusy)` if blobs are still being moved for too many earlier node changes.
+    /// - `Refused(RingBusy)`, below level 17, if blobs are still being moved for too many earlier node changes.
     pub async fn drain(&self, permit: Permit<'_>, node: &str) -> Result<(NodeView, Vec<String>), ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Draining }).await?;
@@ -116,7 +116,7 @@ impl Nodes {
         compromised: bool,
     ) -> Result<(NodeView, Vec<String>), ServiceError> {
         let found = match self.find(node).await {
-            Err(ServiceError::NoNode(name)) if compromised => self.find_gone(name)?,
+            Err(ServiceError::NoNode(name)) => self.find_gone(name, compromised)?,
             found => found?,
         };
         let (node, name) = (found.id(), &found.record.name);
@@ -180,8 +180,9 @@ impl Nodes {
         if !voters.contains(&id) {
             return Ok(());
         }
-        let health = self.health.load();
-        let reachable = voters.iter().filter(|voter| **voter != id && !health.is_suspect(**voter)).count();
+        let is_reachable = |other: &NodeView| !other.suspect && !other.record.state.is_gone();
+        let has_other_vote = |other: &NodeView| other.record.id != id && voters.contains(&other.record.id);
+        let reachable = self.all().into_iter().filter(has_other_vote).filter(is_reachable).count();
         if reachable * 2 > voters.len() {
             return Ok(());
         }
@@ -199,7 +200,7 @@ impl Nodes {
     /// - `NoNode` if the node is unknown.
     /// - `Refused(BadSetting)` if the weight is out of range.
     /// - `Refused(LastNode)` if no node would be left to store blobs.
-    /// - `Refused(RingBusy)` if too many earlier changes are still moving blobs.
+    /// - `Refused(RingBusy)`, below level 17, if too many earlier changes are still moving blobs.
     pub async fn reweight(&self, permit: Permit<'_>, node: &str, weight: u32) -> Result<NodeView, ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetWeight { node, weight }).await?;
@@ -216,11 +217,19 @@ impl Nodes {
         look_up(&self.view.load(), node).ok_or_else(|| ServiceError::NoNode(node.to_owned()))
     }
 
-    /// Finds the most recent node that had this name, including removed and lost nodes.
-    fn find_gone(&self, name: String) -> Result<ClusterNode, ServiceError> {
+    /// Finds the most recent node that had this name, if it is lost. With `even_if_removed`, it may also be removed.
+    fn find_gone(&self, name: String, even_if_removed: bool) -> Result<ClusterNode, ServiceError> {
         let view = self.view.load();
         let gone = view.cluster.nodes.values().filter(|node| node.record.name == name);
-        gone.max_by_key(|node| node.record.joined_at).cloned().ok_or(ServiceError::NoNode(name))
+        let last = gone.max_by_key(|node| node.record.joined_at);
+        let found = last.filter(|node| even_if_removed || node.record.state == NodeState::Lost);
+        found.cloned().ok_or(ServiceError::NoNode(name))
+    }
+
+    /// Returns the lost nodes that an operator has neither removed nor replaced, ordered by name.
+    pub(super) fn missing(&self) -> Vec<NodeView> {
+        let missing: BTreeSet<NodeId> = self.view.load().cluster.missing().map(ClusterNode::id).collect();
+        self.all().into_iter().filter(|node| missing.contains(&node.record.id)).collect()
     }
 
     fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {
@@ -298,7 +307,7 @@ impl Nodes {
             disk: DiskHealth::Working,
             role,
             share: view.cluster.map.share(id),
-            drained: node.is_draining() && !has_vote && view.cluster.map.is_settled(),
+            drained: !has_vote && view.cluster.has_handed_over(node),
             suspect: !is_self && !node.record.state.is_gone() && health.is_suspect(id),
             health_seen,
             applied_lag,

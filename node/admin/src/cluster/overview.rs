@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use flotilla_base::NodeId;
+use flotilla_registry::NodeRecord;
 use flotilla_service::Permit;
 
 use super::{
@@ -97,6 +98,7 @@ impl Reports {
         if membership.leader.is_some() {
             warnings.extend(fence::warnings(&self.view.load(), &self.consensus, nodes));
         }
+        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&node.record)));
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
         }
@@ -164,10 +166,16 @@ impl Reports {
     }
 }
 
+fn missing_warning(NodeRecord { name, region, .. }: &NodeRecord) -> String {
+    format!("node '{name}' in '{region}' is lost: bring it back, replace it, or run `flotilla node remove {name}`")
+}
+
 /// Returns a warning if losing one more voter would make changes impossible.
 fn vote_warning(nodes: &[NodeView], membership: &Membership) -> Option<String> {
     let voters: Vec<NodeId> = membership.voters.iter().copied().collect();
-    let unreachable_voters = nodes.iter().filter(|node| node.suspect && voters.contains(&node.record.id)).count();
+    // A lost voter is not among `nodes`.
+    let reachable_voters = nodes.iter().filter(|node| !node.suspect && voters.contains(&node.record.id)).count();
+    let unreachable_voters = voters.len() - reachable_voters;
     match (voters.as_slice(), nodes.len()) {
         ([only], 2..) => Some(format!(
             "'{}' has the only vote: nothing can be changed while it is down, and losing it means losing \

@@ -173,11 +173,13 @@ impl DisasterRecovery {
         // Take the snapshot of the state before asking the other nodes for their progress. In the opposite order,
         // entries committed in between would make those nodes appear behind.
         let view = self.view.load();
-        let (nodes, integrity, bucket) = tokio::join!(
+        let (mut nodes, integrity, bucket) = tokio::join!(
             self.reports.list_nodes(permit, false),
             self.reports.collect_integrity_reports(false),
             self.reports.bucket()
         );
+        // A region is measured against the nodes that the operator gave it, however long they have been silent.
+        nodes.extend(self.reports.nodes.missing());
         let survey = self.survey_durable_blobs(&view, &nodes).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
@@ -188,7 +190,9 @@ impl DisasterRecovery {
         let names: BTreeSet<&str> = nodes.iter().map(|node| node.record.region.as_str()).collect();
         let regions =
             names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey, &integrity, bucket.as_ref()));
-        let regions = regions.collect::<Result<Vec<_>, StoreError>>()?;
+        let mut regions = regions.collect::<Result<Vec<_>, StoreError>>()?;
+        // Without a leader, this node cannot know what the cluster has acknowledged.
+        regions.iter_mut().for_each(|region| region.is_safe &= has_leader);
         Ok(RecoveryStatus {
             cluster_epoch: view.meta.cluster_epoch.0,
             applied: view.applied.0,

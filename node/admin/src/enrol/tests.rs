@@ -350,7 +350,7 @@ async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
 }
 
 #[tokio::test]
-async fn a_lost_node_can_return_only_through_a_node_that_lists_it_as_lost() {
+async fn a_lost_node_gets_a_new_id_only_if_it_may_not_resume() {
     let world = World::new().await;
     world.add_token(b"secret", |token| token).await;
     let key = NodeKey::generate().unwrap();
@@ -367,6 +367,25 @@ async fn a_lost_node_can_return_only_through_a_node_that_lists_it_as_lost() {
     assert_eq!(elsewhere.kind, FaultKind::Busy, "the node must be told to retry, as another node may list it as lost");
     let lost = Op::SetNodeState { node: NEWCOMER, state: NodeState::Lost };
     world.consensus.propose(&PrincipalArn::system(), None, lost).await.unwrap();
+    let resumable = world.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await.unwrap_err();
+    assert_eq!(resumable.kind, FaultKind::Busy, "a void majority must not take back a node that a promotion has left");
+    let EnrolRequest::Return(params) = request.clone() else { unreachable!() };
+    let resume = EnrolRequest::Resume(params);
+    assert_eq!(admitted(world.enrol(&resume, proven).await).node, NEWCOMER);
+    assert_eq!(world.node(NEWCOMER).record.state, NodeState::Lost, "a node that does not answer must stay lost");
+
+    let promotion = Promotion {
+        cluster: ClusterId(1),
+        epoch: Epoch(2),
+        node: FOUNDER,
+        last: LogIndex(1),
+        last_made: (1, FOUNDER),
+        at: Timestamp(0),
+        authority: 1,
+        signature: Bytes::new(),
+    };
+    world.consensus.propose(&PrincipalArn::system(), None, Op::Promote(Box::new(promotion))).await.unwrap();
+    assert_eq!(world.enrol(&resume, proven).await, EnrolAnswer::Refused(Refusal::NodeGone(NEWCOMER)));
     assert_eq!(admitted(world.enrol(&request, proven).await).node, NodeId(9));
 }
 

@@ -25,12 +25,12 @@ pub enum EnrolRequest {
     /// A member's request for a new certificate. It is accepted even if the old certificate has expired. The member may
     /// also switch to a new key with it.
     Renew { certificate_request: Bytes },
-    /// A member's request to join again, with a new id but the same key. It is sent by a member that has lost its Raft
-    /// log, or that the cluster has declared lost.
+    /// A member's request to join again, with a new id but the same key. It is sent by a member that has lost
+    /// entries of its Raft log.
     Rejoin(Box<RejoinParams>),
-    /// Like `Rejoin`, but used when the sender has heard from another node that the cluster declared it lost.
+    /// Like `Rejoin`, but used when the sender has heard from another node that it is lost and may not resume.
     ///
-    /// The receiver refuses if it still lists the sender as a member. That shows that the receiver was cut off from the
+    /// The receiver refuses if it still admits the sender. That shows that the receiver was cut off from the
     /// cluster too, and that its state is out of date.
     Return(Box<RejoinParams>),
     /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
@@ -38,6 +38,10 @@ pub enum EnrolRequest {
     Promoted(Box<Promotion>),
     /// Asks whether the receiver belongs to a cluster. The sender's TLS key must be that of the bootstrap secret.
     Probe { nonce: [u8; 16] },
+    /// The request of a member that is out of contact with the leader, or lost. It renews the certificate and records
+    /// the addresses. A lost node that the receiver can then reach is joining again, under the same id. Release 0.3.0
+    /// does not understand this request.
+    Resume(Box<RejoinParams>),
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -85,6 +85,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaPeerUnreachable", instance="bad"}', value: 1}
 
+  - name: a node stays lost after it has stopped being a suspect
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_nodes_lost{instance="n1", region="dr"}', values: '0x14 1x60'}
+      - {series: 'flotilla_nodes_lost{instance="n1", region="home"}', values: '0x75'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - expr: *firing
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="FlotillaNodeLost", instance="n1", region="dr"}', value: 1}
+
   - name: peers are refused again and again
     interval: 1m
     input_series:
