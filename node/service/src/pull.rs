@@ -7,7 +7,7 @@
 //! - [`ListFetcher`] lists tags and referrers.
 //! - [`ManifestResolver`] resolves tags and digests to manifests.
 //! - [`BlobProver`] opens blobs, and obtains proofs for them.
-//! - [`Provisional`] keeps fetched images in memory while the cluster has no majority to record them.
+//! - [`Provisional`] keeps fetched images while the cluster has no majority to record them.
 //! - [`Importer`] records an upstream's manifest in the replicated state.
 //! - [`PullContext`] holds the handles that all parts share.
 //!
@@ -42,9 +42,9 @@ mod signatures;
 mod tests;
 mod typed_host;
 
-use std::{sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, ClusterId};
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_peer::Router;
 use flotilla_registry::{
@@ -98,6 +98,7 @@ pub struct Pull {
     blobs: Arc<BlobProver>,
     lists: Arc<ListFetcher>,
     signatures: Arc<SignatureFetcher>,
+    provisional: Arc<Provisional>,
     mismapped: TtlCache<String, ()>,
     counter: Arc<PullCounter>,
 }
@@ -116,7 +117,8 @@ impl Pull {
         let importer = Arc::new(Importer::new(context.clone()));
         let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
         let blobs = Arc::new(BlobProver::new(context.clone(), provisional.clone()));
-        let manifests = ManifestResolver::start(parts, context.clone(), importer.clone(), provisional);
+        blobs.watch_kept_links();
+        let manifests = ManifestResolver::start(parts, context.clone(), importer.clone(), provisional.clone());
         let lists = Arc::new(ListFetcher::new(context.clone(), importer.clone(), manifests.clone()));
         let signatures = SignatureFetcher::new(parts, context.clone(), importer, blobs.clone(), lists.clone());
         if context.config.isolated_pulls == IsolatedPulls::Refuse {
@@ -124,7 +126,12 @@ impl Pull {
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
         let mismapped = TtlCache::new(MAX_MISMAPPED_HOSTS);
-        Arc::new(Self { context, manifests, blobs, lists, signatures, mismapped, counter })
+        Arc::new(Self { context, manifests, blobs, lists, signatures, provisional, mismapped, counter })
+    }
+
+    /// Keeps the pulls that cannot be recorded in the file at `path`, and takes over those of the last run.
+    pub async fn keep_provisional_in(&self, path: PathBuf, cluster: ClusterId) {
+        self.provisional.keep_in(path, cluster).await;
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -143,7 +150,10 @@ impl Pull {
     ///
     /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
     pub async fn finish_pending_writes(&self) {
+        // Save first, because the wait below may use up the caller's time.
+        self.provisional.save().await;
         self.blobs.wait_for_links().await;
+        self.provisional.save().await;
         tokio::join!(self.manifests.flush(), self.counter.flush());
     }
 

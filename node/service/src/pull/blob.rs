@@ -474,6 +474,7 @@ impl BlobProver {
     fn is_proven(&self, target: &Target, origin: &Origin, digest: &Digest) -> bool {
         let proven = self.current_proof.get(&(target.repository.clone(), *digest));
         proven.is_some_and(|proven| self.current_proof(origin).is_ok_and(|now| now == proven))
+            || self.provisional.has_link(&target.repository, origin, digest)
     }
 }
 

@@ -15,12 +15,13 @@ use flotilla_registry::{
 use flotilla_state::{ImportImage, Op, Outcome, PART_LIMIT, TagRecord, TagUpdate};
 use flotilla_transfer::ResolvedOrigin;
 use flotilla_upstream::{FetchedManifest, UpstreamError};
+use serde::{Deserialize, Serialize};
 
 use super::{context::PullContext, failure::Failure};
 use crate::ServiceError;
 
 /// A valid manifest whose bytes match its digest.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct VerifiedManifest {
     pub digest: Digest,
     pub media_type: MediaType,

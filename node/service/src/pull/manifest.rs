@@ -185,6 +185,11 @@ impl ManifestResolver {
                 if let Some(provisional) = self.provisional.serve_provisional(target, &reference) {
                     return Ok(provisional);
                 }
+                if let Some(stale) = self.provisional.serve_stale(target, &reference) {
+                    let max_wait = Duration::from_secs(self.context.config.revalidate_wait_seconds);
+                    let checked = tokio::time::timeout(max_wait, Box::pin(self.check_tag(caller, target, tag, false)));
+                    return Ok(checked.await.ok().and_then(Result::ok).map_or(stale, |checked| checked.served));
+                }
                 if let Some(negative) = self.cached_failure(target, reference) {
                     return Err(negative);
                 }

@@ -174,17 +174,21 @@ impl BlobProver {
         }
     }
 
-    /// Keeps a link in memory until a quorum can commit it. Returns `false` if the queue is full.
-    pub(in crate::pull) fn keep_link(self: &Arc<Self>, link: LinkBlob) -> bool {
+    /// Keeps a link until a quorum can commit it. Returns `false` if the queue is full.
+    pub(in crate::pull) fn keep_link(&self, link: LinkBlob) -> bool {
+        self.provisional.keep_provisional_link(link)
+    }
+
+    /// Lets this prover learn of the kept links that are refused later.
+    pub(in crate::pull) fn watch_kept_links(self: &Arc<Self>) {
         // Use a weak reference. `self` owns the queue that will hold this callback, so a strong one would form a cycle
         // and leak both.
         let prover = Arc::downgrade(self);
-        let on_refused = move |link: &LinkBlob, refusal: &Refusal| {
+        self.provisional.on_refused(Box::new(move |link, refusal| {
             if let Some(prover) = prover.upgrade() {
                 prover.link_refused(&link.repository, &link.digest, refusal);
             }
-        };
-        self.provisional.keep_provisional_link(link, Arc::new(on_refused))
+        }));
     }
 
     /// Logs and counts a refused link. It costs little: the next pull repeats one HEAD request to the upstream.

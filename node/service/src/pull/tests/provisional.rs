@@ -100,3 +100,23 @@ async fn provisional_tags_expire_and_provisional_images_are_tied_to_their_rule()
         "an image from the rule's former upstream must not be served"
     );
 }
+
+#[tokio::test]
+async fn a_provisional_tag_outlasts_its_ttl_while_the_upstream_fails() {
+    let bench = Bench::new().await;
+    bench.pull.manifests.provisional().set_recording(false);
+    let mut digests = Vec::new();
+    for content in ["old", "new", "new"] {
+        digests.push(bench.upstream.put_manifest(TRUSTED, "some/app", "1", &manifest(content, &[])));
+        pull_without_majority(&bench, "dh/some/app", "1").await;
+    }
+    assert!(bench.has_metric("flotilla_pulls_unrecorded 2"), "an image that is fetched again must be kept once");
+    bench.advance(EXPIRED);
+    bench.upstream.answer_all_with(Some(503));
+    let served = bench.manifest("dh/some/app", "1").await.unwrap();
+    assert_eq!((served.digest, served.freshness), (digests[2], Freshness::Stale));
+    bench.pull.manifests.provisional().set_recording(true);
+    let (name, tag) = ("dh/some/app".parse().unwrap(), "1".parse().unwrap());
+    wait_for_view(&bench, |view| view.tables().tag(&name, &tag).unwrap().is_some_and(|it| it.digest == digests[2]))
+        .await;
+}
