@@ -32,7 +32,7 @@ use prometheus_client::registry::Registry;
 use crate::{
     Config, StartError,
     assemble::{peer_port::PeerPort, root_recorder::RootRecorder},
-    member::{Addresses, Membership, MembershipUpkeep, maintenance},
+    member::{Addresses, Membership, MembershipUpkeep, Rejoin, maintenance, settling_in::SettlingIn},
 };
 
 /// The default share of the disk kept free for metadata. At least [`MIN_RESERVE`] is kept free.
@@ -47,6 +47,8 @@ pub struct AssembledNode {
     pub blobs: BlobStore,
     /// The port for traffic between nodes, which is already serving. `None` for a standalone node.
     pub port: Option<PeerPort>,
+    /// `None` for a standalone node.
+    pub rejoin: Option<Rejoin>,
     pub registry: Registry,
     pub storage_max: ByteLen,
     /// Opens the bucket of `backup.to`.
@@ -243,6 +245,7 @@ pub async fn assemble(
         pull_log_dir: Some(folder.join("pulls")),
     };
     let services = Services::new(&parts, services_config, &mut registry);
+    services.pull.keep_provisional_in(folder.join("provisional"), cluster).await;
     let admin = Admin::new(&parts, &services.audit, &mut registry);
     spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
     spawn_warming_job(host, consensus.clone(), services.warmings.clone());
@@ -286,21 +289,35 @@ pub async fn assemble(
         };
         BucketJob::start(parts, &mut registry);
     }
-    admin.reports.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
-    if let Some(port) = &port {
+    admin.reports.set_integrity_source(Scrub::start(replicas.clone(), folder.join("scrub.json")).await);
+    let rejoin = port.as_ref().map(|port| {
+        let (health, local) = (port.health(), admin.local.clone());
+        SettlingIn { node, consensus: consensus.clone(), health, replicas, local }.start(host);
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());
         }
         port.quic().set_enrol_handler(admin.enrolment.clone());
         port.serve(services.mount(admin.mount(transfer.mount(consensus.mount(router)))), view);
-        let upkeep = MembershipUpkeep { host: host.clone(), node, consensus: consensus.clone() };
-        upkeep.announce(advertised);
+        let upkeep = MembershipUpkeep::new(host, folder, config, &consensus, port, advertised);
+        upkeep.announce();
         maintenance::end(host, &consensus, node);
-        upkeep.maintain_credentials(port, admin.authorities.clone(), folder.path().to_owned());
+        upkeep.maintain_credentials(port, admin.authorities.clone());
         upkeep.notify_lost_nodes(port);
-    }
-    Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, backup_buckets, founded })
+        upkeep.rejoin(config.peer.transport())
+    });
+    Ok(AssembledNode {
+        consensus,
+        services,
+        admin,
+        blobs,
+        port,
+        rejoin,
+        registry,
+        storage_max,
+        backup_buckets,
+        founded,
+    })
 }
 
 /// Spawns a task that waits until this node has caught up with the Raft log. It then makes eviction check the blobs

@@ -9,12 +9,16 @@
 mod bootstrap;
 mod config_drift;
 mod directory;
+mod enrolment;
 mod founding;
 mod joining;
 pub(crate) mod maintenance;
+mod next_state;
 mod promotion_notifier;
 mod rejoining;
+mod resuming;
 mod seed_peers;
+pub(crate) mod settling_in;
 mod upkeep;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -23,11 +27,12 @@ use bootstrap::Bootstrap;
 pub(crate) use bootstrap::{find_member_or_empty_seeds, forget_membership};
 pub(crate) use config_drift::warn_on_config_drift;
 pub(crate) use directory::MemberDirectory;
+use enrolment::EnrolmentClient;
 use flotilla_admin::Authorities;
 use flotilla_aws::flotilla::InvalidJoinToken;
 use flotilla_base::{NodeId, codec};
-use flotilla_consensus::{Consensus, ProposeError};
-use flotilla_peer::{EnrolError, IDENTITY_FOLDER, IdentityError, NodeIdentity, NodeKey};
+use flotilla_consensus::{Consensus, DownloadError, ProposeError};
+use flotilla_peer::{BindError, EnrolError, IDENTITY_FOLDER, IdentityError, NodeIdentity, NodeKey};
 use flotilla_registry::Refusal;
 use flotilla_runtime::{Host, Published, TASKS_DEADLINE};
 use flotilla_service::ServiceError;
@@ -37,9 +42,10 @@ use flotilla_storage::{
     data_folder::{DataFolder, FolderError},
 };
 pub(crate) use joining::token as join_token;
+use next_state::NextState;
 use prometheus_client::registry::Registry;
-pub(crate) use rejoining::{others, rejoin};
-pub(crate) use seed_peers::SeedPeer;
+pub use rejoining::Rejoin;
+pub(crate) use seed_peers::{KnownPeers, SeedPeer};
 use tokio::time::timeout;
 pub(crate) use upkeep::MembershipUpkeep;
 
@@ -76,6 +82,10 @@ pub enum MemberError {
     OtherCluster,
     #[error("cannot send the join request")]
     Enrol(#[source] EnrolError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error("cannot get the cluster's state")]
+    Download(#[from] DownloadError),
     #[error("the cluster's answer cannot be read: is it of a newer flotilla?")]
     Answer(#[source] codec::CodecError),
     #[error("the cluster is at level {cluster} and this program at {own}: it needs a newer flotilla")]
@@ -182,29 +192,17 @@ pub async fn establish_membership(
         return Ok(Membership { node_credentials: None, founded: false });
     }
     let (opener, dir) = (host.clone(), folder.join(IDENTITY_FOLDER));
-    let open = move || {
-        let key = Arc::new(NodeKey::open_or_create(&opener, &dir)?);
-        let identity = NodeIdentity::load(&opener, &dir, key.clone())?;
-        Ok::<_, MemberError>((key, identity))
+    let key =
+        Arc::new(host.blocking.run(move || NodeKey::open_or_create(&opener, &dir)).await.map_err(MemberError::from)?);
+    NextState::in_folder(host, folder.path()).switch(folder, key.clone()).await?;
+    let (reader, path, own_key) = (host.clone(), folder.path().to_owned(), key.clone());
+    let read = move || {
+        let identity = NodeIdentity::load(&reader, &path.join(IDENTITY_FOLDER), own_key)?;
+        Ok::<_, MemberError>((identity, seed_peers::read(&reader, &path)?))
     };
-    let (key, identity) = host.blocking.run(open).await?;
-    let (reader, path) = (host.clone(), folder.path().to_owned());
-    let seed_peers = host.blocking.run(move || seed_peers::read(&reader, &path)).await?;
-    if let Some(mut identity) = identity {
-        if identity.not_after() <= host.clock.now() && !seed_peers.is_empty() {
-            identity =
-                match rejoining::renew(host, folder, identity, options.max_level, &seed_peers, &config.cluster.join)
-                    .await
-                {
-                    // The node was down for so long that the cluster has declared it lost.
-                    Err(MemberError::Refused(Refusal::NodeGone(_))) => {
-                        let node_credentials =
-                            rejoin(host, folder, options.addresses, options.max_level, seed_peers, true, None).await?;
-                        return Ok(Membership { node_credentials: Some(node_credentials), founded: false });
-                    }
-                    renewed => renewed?,
-                };
-        }
+    let (identity, seed_peers) = host.blocking.run(read).await?;
+    // A certificate that has expired is renewed later, so that the node serves meanwhile.
+    if let Some(identity) = identity {
         return Ok(Membership { node_credentials: Some(NodeCredentials { identity, seed_peers }), founded: false });
     }
     let group = LocalGroup::start(host, options, folder).await?;

@@ -28,13 +28,11 @@ use flotilla_service::Services;
 use flotilla_storage::data_folder::{DataFolder, FolderError};
 use flotilla_upstream::EnvironmentProxies;
 use rustix::process::DumpableBehavior;
-use tokio::sync::watch;
 
 pub(crate) use self::embedded::start_for_drill;
-use self::shutdown::{StopOutcome, after_refusal, after_restart_request, close_listeners, shut_down};
+use self::shutdown::{StopOutcome, close_listeners, shut_down, until_restart};
 use crate::{
-    Addresses, AssembledNode, Config, ConfigError, MemberError, PeerPort, ProcessContext, StartError, StartOptions,
-    assemble,
+    Addresses, AssembledNode, Config, ConfigError, MemberError, ProcessContext, StartError, StartOptions, assemble,
     config::reload::Reloader,
     member,
     member::{MembershipOptions, maintenance},
@@ -220,7 +218,6 @@ async fn run_process(
         init_cluster(&Host::system(), run_options, &mut signals).await?;
         return Ok(NextAction::Exit);
     }
-    let max_level = run_options.max_level;
     let mut run_options = run_options;
     // If a supervisor such as `flotilla dev` started this node, wait until the data folder is free. A previous
     // supervisor may have been killed. Its node may then still be shutting down, and holding the folder and the ports.
@@ -251,17 +248,6 @@ async fn run_process(
     match outcome? {
         StopOutcome::Stopped => Ok(NextAction::Exit),
         StopOutcome::Restart(sockets) => Ok(NextAction::Reexec(sockets)),
-        StopOutcome::Rejoin { others, is_lost, epoch } => tokio::select! {
-            rejoined = member::rejoin(&host, &mut folder, &addresses, max_level, others, is_lost, Some(epoch)) => {
-                rejoined.map_err(StartError::from)?;
-                Ok(NextAction::Reexec(Vec::new()))
-            }
-            () = systemd::extend_start_timeout() => Ok(NextAction::Exit),
-            signal = signals.next_stop() => {
-                tracing::info!(signal, "stopped before rejoining under a new id");
-                Ok(NextAction::Exit)
-            }
-        },
     }
 }
 
@@ -322,8 +308,9 @@ async fn run_node(
     };
     let start_options = StartOptions { credentials: &credentials, init, membership };
     let assembled = assemble(&config, host, folder, start_options, context).await?;
-    let AssembledNode { consensus, services, admin, port, registry, storage_max, backup_buckets, .. } = assembled;
-    let mut refused = port.as_ref().map(PeerPort::refused);
+    let AssembledNode { consensus, services, admin, port, rejoin, registry, storage_max, backup_buckets, .. } =
+        assembled;
+    let mut restart = Box::pin(until_restart(&consensus, port.as_ref().zip(rejoin.as_ref())));
     let state_received = async {
         if port.is_some() {
             member::wait_for_own_record(&mut consensus.view(), folder.record.node).await;
@@ -334,13 +321,9 @@ async fn run_node(
         () = state_received => {}
         () = bound.serve_while_joining() => return Ok(StopOutcome::Stopped),
         () = systemd::extend_start_timeout() => return Ok(StopOutcome::Stopped),
-        refusal = wait_for_refusal(&mut refused) => {
+        outcome = &mut restart => {
             shut_down(host, &services, &consensus, port.as_ref()).await;
-            return after_refusal(refusal, &consensus, folder.record.node);
-        }
-        reason = consensus.restart_required() => {
-            shut_down(host, &services, &consensus, port.as_ref()).await;
-            return Ok(after_restart_request(reason, &consensus, folder.record.node));
+            return outcome;
         }
         signal = signals.next_stop() => {
             tracing::info!(signal, "stopped before receiving the cluster's state");
@@ -401,8 +384,7 @@ async fn run_node(
                 }
                 continue;
             }
-            refusal = wait_for_refusal(&mut refused) => break after_refusal(refusal, &consensus, folder.record.node),
-            reason = consensus.restart_required() => break Ok(after_restart_request(reason, &consensus, folder.record.node)),
+            outcome = &mut restart => break outcome,
         };
         match request {
             SignalRequest::Stop(signal) => {
@@ -421,7 +403,7 @@ async fn run_node(
         }
     };
     match &outcome {
-        Ok(StopOutcome::Restart(_) | StopOutcome::Rejoin { .. }) => systemd::restarting(),
+        Ok(StopOutcome::Restart(_)) => systemd::restarting(),
         Ok(StopOutcome::Stopped) | Err(_) => systemd::stopping(),
     }
     if let Some(port) = &port {
@@ -443,7 +425,7 @@ async fn run_node(
         }
         signal = signals.next_stop() => {
             tracing::warn!(signal, "stopped immediately by a signal during shutdown");
-            // Skipping a pending restart or rejoin is safe, because the next start performs it.
+            // Skipping a pending restart is safe, because the next start does its work.
             outcome.map(|_| StopOutcome::Stopped)
         }
     }
@@ -473,17 +455,6 @@ fn check_machine(host: &Host, data: &Path) {
             tracing::warn!(check = check.name, found = check.found, fix, "this machine is not set up well for a node");
         }
     });
-}
-
-/// Waits until the other nodes permanently refuse this node. Never completes otherwise. Cancel safe.
-async fn wait_for_refusal(refused: &mut Option<watch::Receiver<Option<PeerRefusal>>>) -> PeerRefusal {
-    if let Some(refused) = refused
-        && let Ok(refusal) = refused.wait_for(Option::is_some).await
-        && let Some(refusal) = *refusal
-    {
-        return refusal;
-    }
-    std::future::pending().await
 }
 
 /// Runs `flotilla cluster init`: creates the cluster, then returns without serving.

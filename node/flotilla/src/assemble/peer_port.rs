@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     StartError,
     config::PeerSection,
-    member::{MemberDirectory, NodeCredentials},
+    member::{KnownPeers, MemberDirectory, NodeCredentials},
 };
 
 /// A reference to consensus that is filled in later. The transport needs consensus to open connections, but is created
@@ -36,14 +36,14 @@ type ConsensusSlot = Arc<OnceLock<Weak<Consensus>>>;
 pub struct PeerPort {
     quic: Arc<Quic>,
     peers: OnceLock<Peers>,
-    credentials: NodeCredentials,
+    known_peers: KnownPeers,
     consensus: ConsensusSlot,
     blobs: Arc<OnceLock<BlobStore>>,
     upstreams: Arc<OnceLock<Upstreams>>,
     detector: Arc<FailureDetector>,
     draining: Arc<AtomicBool>,
     opened: watch::Sender<bool>,
-    refused: watch::Sender<Option<PeerRefusal>>,
+    refusals: Refusals,
 }
 
 impl PeerPort {
@@ -85,18 +85,18 @@ impl PeerPort {
         };
         let detector =
             FailureDetector::new(host.clone(), credentials.identity.node, Arc::new(move || sampler.sample()), metrics);
-        let refused = watch::Sender::new(None);
+        let refusals = Refusals { consensus: Arc::clone(&consensus), first: watch::Sender::new(None) };
         Ok(Self {
             quic: Arc::new(quic),
             peers: OnceLock::new(),
-            credentials,
+            known_peers: Arc::new(credentials.seed_peers.into()),
             consensus,
             blobs,
             upstreams,
             detector,
             draining,
             opened: watch::Sender::new(false),
-            refused,
+            refusals,
         })
     }
 
@@ -115,8 +115,8 @@ impl PeerPort {
     /// That client holds back all calls until [`PeerPort::set_consensus`] has run. Every new connection must begin by
     /// saying where this node's Raft log ends, and only the consensus layer knows that.
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
-        let (quic, seeds, consensus) = (self.quic.clone(), self.credentials.seed_peers.clone(), self.consensus.clone());
-        let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refused: self.refused.clone() });
+        let (quic, seeds, consensus) = (self.quic.clone(), self.known_peers(), self.consensus.clone());
+        let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refusals: self.refusals() });
         let opened = self.opened.subscribe();
         Box::new(move |view| {
             let members = Arc::new(MemberDirectory::new(node, view.clone(), seeds, consensus));
@@ -156,23 +156,57 @@ impl PeerPort {
         self.detector.start(self.peers(view.clone()), view);
     }
 
-    /// Returns a channel that reports when another node permanently refuses this node. Retrying does not help after
-    /// such a refusal.
-    pub fn refused(&self) -> watch::Receiver<Option<PeerRefusal>> {
-        self.refused.subscribe()
+    pub(crate) fn known_peers(&self) -> KnownPeers {
+        self.known_peers.clone()
     }
 
-    /// Returns a channel for reporting that the cluster has refused this node.
-    ///
-    /// The port notices refused connections by itself. The channel is for refusals that arrive in other ways, such as
-    /// in the answer to a certificate renewal.
-    pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
-        self.refused.clone()
+    pub(crate) fn refusals(&self) -> Refusals {
+        self.refusals.clone()
     }
 
     /// Closes the port, as the last step of shutdown. Cancel safe.
     pub async fn close(&self) {
         self.quic.close().await;
+    }
+}
+
+/// Remembers that the cluster no longer accepts this node's id. Retrying does not help after such a refusal.
+#[derive(Clone)]
+pub(crate) struct Refusals {
+    consensus: ConsensusSlot,
+    /// The first refusal, unless the node has been removed since.
+    first: watch::Sender<Option<PeerRefusal>>,
+}
+
+impl Refusals {
+    /// Records a refusal, and stops this node from acknowledging changes that the cluster would discard. `by` is this
+    /// node itself if the refusal's sender is not known.
+    pub(crate) fn report(&self, by: NodeId, why: PeerRefusal) {
+        let is_news =
+            |first: &Option<PeerRefusal>| first.is_none_or(|first| why == PeerRefusal::Removed && first != why);
+        let is_new = self.first.send_if_modified(|first| {
+            let is_new = is_news(first);
+            if is_new {
+                *first = Some(why);
+            }
+            is_new
+        });
+        if is_new {
+            tracing::error!(%by, %why, "another node no longer admits this node");
+        }
+        if let Some(consensus) = self.consensus.get().and_then(Weak::upgrade).filter(|_| why != PeerRefusal::Removed) {
+            consensus.reported_lost(by);
+        }
+    }
+
+    pub(crate) fn current(&self) -> Option<PeerRefusal> {
+        *self.first.borrow()
+    }
+
+    /// Waits for a refusal. Cancel safe.
+    pub(crate) async fn wait(&self) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.first.subscribe().wait_for(Option::is_some).await;
     }
 }
 
@@ -240,7 +274,7 @@ impl StatusSampler {
 /// `docs/protocols.md#connections`).
 struct RollbackCheck {
     consensus: ConsensusSlot,
-    refused: watch::Sender<Option<PeerRefusal>>,
+    refusals: Refusals,
 }
 
 impl RollbackCheck {
@@ -271,16 +305,7 @@ impl Greeting for RollbackCheck {
 
     fn refused(&self, by: NodeId, why: PeerRefusal) {
         if matches!(why, PeerRefusal::RolledBack | PeerRefusal::Lost | PeerRefusal::Removed) {
-            tracing::error!(%by, %why, "another node no longer admits this node");
-            if why == PeerRefusal::Lost
-                && let Some(consensus) = self.consensus()
-            {
-                // The other node says that this node was declared lost. That can mean that the cluster has continued
-                // without this node after a disaster. Tell consensus, so that it stops acknowledging changes that the
-                // cluster would discard.
-                consensus.reported_lost(by);
-            }
-            self.refused.send_replace(Some(why));
+            self.refusals.report(by, why);
         }
     }
 }

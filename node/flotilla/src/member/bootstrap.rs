@@ -25,7 +25,7 @@ use tokio::{
 use super::{
     MemberError, MembershipOptions, NodeCredentials, SeedPeer,
     joining::{self, ThrottledLog},
-    rejoining,
+    next_state,
 };
 use crate::{StartError, config::ClusterConfig};
 
@@ -158,8 +158,8 @@ pub(crate) async fn find_member_or_empty_seeds(
 pub(crate) async fn forget_membership(host: &Host, folder: &DataFolder) -> Result<(), MemberError> {
     let (mover, path) = (host.clone(), folder.path().to_owned());
     let move_aside = move || {
-        rejoining::set_aside(&mover, &path, &rejoining::LOG_FOLDERS)?;
-        rejoining::set_aside(&mover, &path, &[IDENTITY_FOLDER])
+        next_state::set_aside(&mover, &path, &next_state::LOG_FOLDERS)?;
+        next_state::set_aside(&mover, &path, &[IDENTITY_FOLDER])
     };
     host.blocking.run(move_aside).await?;
     tracing::warn!("this node was removed; it has the bootstrap secret, so its next start joins as a new node");

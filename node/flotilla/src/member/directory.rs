@@ -8,16 +8,17 @@ use flotilla_registry::NodeState;
 use flotilla_runtime::{BoxFuture, Published};
 use flotilla_state::View;
 
-use super::seed_peers::SeedPeer;
+use super::seed_peers::KnownPeers;
 
 /// Looks up the addresses and keys of other nodes, so that this node can connect to them.
 ///
 /// They normally come from the replicated state. But a node that has just joined has an incomplete or outdated copy of
-/// that state. Until its copy lists the node itself, it prefers `seeds`, the list from the `members` file.
+/// that state. Until its copy lists the node itself, it prefers `seeds`. A node that was away also finds the nodes
+/// there that have joined meanwhile.
 pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,
-    seeds: Vec<SeedPeer>,
+    seeds: KnownPeers,
     consensus: Arc<OnceLock<Weak<Consensus>>>,
 }
 
@@ -26,15 +27,16 @@ impl MemberDirectory {
     pub(crate) fn new(
         node: NodeId,
         view: Published<View>,
-        seeds: Vec<SeedPeer>,
+        seeds: KnownPeers,
         consensus: Arc<OnceLock<Weak<Consensus>>>,
     ) -> Self {
         Self { node, view, seeds, consensus }
     }
 
     fn seeds(&self, node: NodeId) -> Option<DirectoryEntry> {
-        let seeds = self.seeds.iter().find(|seeds| seeds.node == node)?;
-        Some(DirectoryEntry { addresses: seeds.addresses.clone(), spki: seeds.spki, gone: None })
+        let seeds = self.seeds.read();
+        let seed = seeds.iter().find(|seed| seed.node == node)?;
+        Some(DirectoryEntry { addresses: seed.addresses.clone(), spki: seed.spki, gone: None })
     }
 }
 
@@ -46,11 +48,12 @@ impl Directory for MemberDirectory {
         {
             return Some(known);
         }
-        let known = view.cluster.get(node)?;
+        let Some(known) = view.cluster.get(node) else { return self.seeds(node) };
         // A node that started out standalone has no `member` data until it announces its addresses. It cannot be
         // contacted before then.
         let member = known.member.as_ref()?;
         let gone = match known.record.state {
+            NodeState::Lost if view.cluster.may_resume(node) => None,
             NodeState::Lost => Some(Departure::Lost),
             // A copy of the node's folder may have rejoined, which must not lock out the original.
             NodeState::Removed if node_with_key(&view, &member.spki).is_some() => Some(Departure::Lost),

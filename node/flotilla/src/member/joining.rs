@@ -15,7 +15,7 @@ use flotilla_runtime::{Backoff, Host, read_file};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError, data_folder::DataFolder};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{LOG_INTERVAL, MemberError, MembershipOptions, NodeCredentials, SeedPeer, seed_peers};
+use super::{LOG_INTERVAL, MemberError, MembershipOptions, NodeCredentials, seed_peers};
 
 /// Maximum pause between join requests. Nodes rate-limit these requests per address.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -98,7 +98,9 @@ pub(super) async fn finish(
     let (writer, dir, keys) = (host.clone(), folder.join("keyring"), admitted.keys.clone());
     let passphrase = folder.passphrase.clone();
     host.blocking.run(move || import(&writer, &dir, passphrase.as_ref(), &keys)).await?;
-    store_admission(host, folder, key, admitted, options.max_level).await
+    let identity = NodeIdentity::new(key, &admitted.certificate, &admitted.authorities)?;
+    store_membership(host, folder, NodeCredentials { identity, seed_peers: seed_peers::from_admission(&admitted) })
+        .await
 }
 
 fn check_level(admitted: &Admitted, max_level: u16) -> Result<(), MemberError> {
@@ -159,37 +161,27 @@ fn request(
     EnrolRequest::Join(Box::new(ask)).encode().map_err(MemberError::Answer)
 }
 
-/// Saves what this node received when it joined: its node id, the list of members and its certificate.
+/// Saves this node's id, the list of members and its certificate.
 ///
 /// The certificate is saved last, because its presence marks the node as joined. So a crash cannot leave a joined node
 /// that lacks the other data.
-///
-/// The cluster's encryption keys are not saved here. If the node already has a keyring, it fetches newer keys from the
-/// other nodes once it is connected.
-pub(super) async fn store_admission(
+pub(super) async fn store_membership(
     host: &Host,
     folder: &mut DataFolder,
-    key: Arc<NodeKey>,
-    admitted: Admitted,
-    max_level: u16,
+    credentials: NodeCredentials,
 ) -> Result<NodeCredentials, MemberError> {
-    check_level(&admitted, max_level)?;
-    let identity = NodeIdentity::new(key, &admitted.certificate, &admitted.authorities)?;
-    let members = admitted.members.iter().filter(|member| member.node != admitted.node);
-    let peers: Vec<SeedPeer> = members
-        .map(|member| SeedPeer { node: member.node, addresses: member.peer_addresses.clone(), spki: member.spki })
-        .collect();
-    let (writer, path, saved, saved_peers) = (host.clone(), folder.path().to_owned(), identity.clone(), peers.clone());
-    // Use the id from the response. It can differ from the requested one if an operator had to approve the request.
-    folder.set_node_id(host, admitted.node).await?;
+    let (identity, peers) = (credentials.identity.clone(), credentials.seed_peers.clone());
+    // The id can differ from the requested one if an operator had to approve the request.
+    folder.set_node_id(host, identity.node).await?;
+    let (writer, path) = (host.clone(), folder.path().to_owned());
     let write = move || {
-        seed_peers::write(&writer, &path, &saved_peers)?;
-        saved.save(&writer, &path.join(IDENTITY_FOLDER))?;
+        seed_peers::write(&writer, &path, &peers)?;
+        identity.save(&writer, &path.join(IDENTITY_FOLDER))?;
+        tracing::info!(cluster = %identity.cluster, node = %identity.node, "this node is a member");
         Ok::<_, MemberError>(())
     };
     host.blocking.run(write).await?;
-    tracing::info!(cluster = %identity.cluster, node = %identity.node, "this node is a member");
-    Ok(NodeCredentials { identity, seed_peers: peers })
+    Ok(credentials)
 }
 
 /// Imports the cluster's encryption keys into the keyring in `dir`.

@@ -10,6 +10,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use flotilla_admin::{EnrolAnswer, EnrolRequest};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
@@ -17,6 +18,7 @@ use flotilla_peer::{Quic, enrol, fingerprint};
 use flotilla_registry::{Member, NodeState};
 use flotilla_runtime::Host;
 use flotilla_state::{ClusterNode, View};
+use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::MembershipUpkeep;
@@ -27,8 +29,10 @@ use crate::PeerPort;
 ///
 /// Do not make it much shorter. The receiver rate-limits these notices like join requests, to ten a minute per address.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(15);
-/// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
+/// How long to wait for each lost node. Most are gone permanently.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of lost nodes that are contacted at once, so that dead ones do not delay the notice to a running one.
+const CONCURRENT_NOTICES: usize = 16;
 
 impl MembershipUpkeep {
     /// Spawns a task that periodically contacts the nodes that were declared lost. It tells them that a disaster
@@ -67,21 +71,28 @@ impl PromotionNotifier {
             return;
         }
         let Ok(request) = EnrolRequest::Promoted(Box::new(promotion)).encode() else { return };
+        // A node that may resume was a member after the promotion.
+        let is_behind =
+            |node: &&ClusterNode| node.record.state == NodeState::Lost && !view.cluster.may_resume(node.id());
+        let behind: Vec<&ClusterNode> = view.cluster.nodes.values().filter(is_behind).collect();
+        for nodes in behind.chunks(CONCURRENT_NOTICES) {
+            join_all(nodes.iter().map(|node| self.notify(&view, node, &request))).await;
+        }
+    }
+
+    async fn notify(&self, view: &View, node: &ClusterNode, request: &Bytes) {
+        let Some((member, authority)) = contact_details(view, node) else { return };
         let identity = self.quic.identity();
-        for node in view.cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost) {
-            let Some((member, authority)) = contact_details(&view, node) else { continue };
-            let notification = async {
-                match enrol::join(&self.host, &member.peer_addresses, authority, identity.key(), request.clone()).await
-                {
-                    // A void rotation changes the authority of the node's certificate, but not its key.
-                    Err(_) => enrol::renew(&member.peer_addresses, &[member.spki], &identity, request.clone()).await,
-                    answered => answered,
-                }
-            };
-            let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, notification).await else { continue };
-            if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
-                tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
+        let notification = async {
+            match enrol::join(&self.host, &member.peer_addresses, authority, identity.key(), request.clone()).await {
+                // A void rotation changes the authority of the node's certificate, but not its key.
+                Err(_) => enrol::renew(&member.peer_addresses, &[member.spki], &identity, request.clone()).await,
+                answered => answered,
             }
+        };
+        let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, notification).await else { return };
+        if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
+            tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
         }
     }
 }

@@ -3,11 +3,13 @@
 //! It lets this node find the cluster without a copy of the replicated state. That is needed right after joining, and
 //! when the node has to rejoin. The file is written on joining, and updated when the members change.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
+use flotilla_admin::Admitted;
 use flotilla_base::{ByteLen, NodeId, codec};
 use flotilla_runtime::{Host, read_file, write_private_file};
-use flotilla_state::View;
+use flotilla_state::{ClusterNode, View};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use super::MemberError;
@@ -25,6 +27,17 @@ pub(crate) struct SeedPeer {
     pub addresses: Vec<String>,
     /// The SHA-256 of the node's public key, by which it is authenticated.
     pub spki: [u8; 32],
+}
+
+/// The members that this node knows apart from its state: those in the file, or in the last answer of another node.
+pub(crate) type KnownPeers = Arc<RwLock<Vec<SeedPeer>>>;
+
+impl SeedPeer {
+    /// Returns `None` for a node that has no peer port.
+    pub(super) fn of(node: &ClusterNode) -> Option<Self> {
+        let member = node.member.as_ref()?;
+        Some(Self { node: node.id(), addresses: member.peer_addresses.clone(), spki: member.spki })
+    }
 }
 
 /// Reads the `members` file. Returns an empty list if it does not exist, as on the first node of a new cluster. Does
@@ -45,12 +58,13 @@ pub(super) fn read(host: &Host, folder: &Path) -> Result<Vec<SeedPeer>, MemberEr
 
 /// Returns all current members in `view` except `node`.
 pub(super) fn from_view(view: &View, node: NodeId) -> Vec<SeedPeer> {
-    let others = view.cluster.present().filter(|other| other.id() != node);
-    let peers = others.filter_map(|other| {
-        let member = other.member.as_ref()?;
-        Some(SeedPeer { node: other.id(), addresses: member.peer_addresses.clone(), spki: member.spki })
-    });
-    peers.collect()
+    view.cluster.present().filter(|other| other.id() != node).filter_map(SeedPeer::of).collect()
+}
+
+/// Returns the other members that an admission lists, voters first.
+pub(super) fn from_admission(admitted: &Admitted) -> Vec<SeedPeer> {
+    let others = admitted.members.iter().filter(|member| member.node != admitted.node);
+    others.map(|it| SeedPeer { node: it.node, addresses: it.peer_addresses.clone(), spki: it.spki }).collect()
 }
 
 /// Replaces the `members` file and syncs it to disk. Does blocking I/O.

@@ -1,22 +1,19 @@
-//! Background tasks that maintain a node's membership: they announce its addresses, renew its certificate, and check
-//! whether it is still a member when it is isolated.
+//! Background tasks that maintain a node's membership: they announce its addresses, and renew its certificate.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use flotilla_admin::Authorities;
+use flotilla_admin::{Authorities, EnrolRequest};
 use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
-use flotilla_peer::{EnrolError, IDENTITY_FOLDER, NodeIdentity, PeerRefusal, Quic};
+use flotilla_peer::{IDENTITY_FOLDER, NodeIdentity, PeerConfig, Quic};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Backoff, Host};
 use flotilla_state::{Op, View};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use flotilla_storage::data_folder::DataFolder;
+use tokio::time::{sleep, timeout};
 
-use super::{Addresses, MemberError, SeedPeer, founding, rejoining, seed_peers};
-use crate::PeerPort;
+use super::{Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, resuming, seed_peers};
+use crate::{Config, PeerPort};
 
 /// The pauses between attempts of an operation that is retried indefinitely.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -28,16 +25,44 @@ const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 pub(crate) struct MembershipUpkeep {
-    pub host: Host,
-    pub node: NodeId,
-    pub consensus: Arc<Consensus>,
+    pub(super) host: Host,
+    pub(super) node: NodeId,
+    pub(super) consensus: Arc<Consensus>,
+    folder: PathBuf,
+    client: EnrolmentClient,
 }
 
 impl MembershipUpkeep {
+    pub(crate) fn new(
+        host: &Host,
+        folder: &DataFolder,
+        config: &Config,
+        consensus: &Arc<Consensus>,
+        port: &PeerPort,
+        addresses: Addresses,
+    ) -> Self {
+        let client = EnrolmentClient {
+            consensus: consensus.clone(),
+            quic: port.quic().clone(),
+            health: port.health(),
+            known_peers: port.known_peers(),
+            addresses,
+            configured: [config.cluster.join.as_slice(), &config.cluster.seeds].concat(),
+        };
+        let (node, folder) = (folder.record.node, folder.path().to_owned());
+        Self { host: host.clone(), node, consensus: consensus.clone(), folder, client }
+    }
+
+    /// Returns the means to rejoin, for the time when the cluster no longer accepts this node's id.
+    pub(crate) fn rejoin(&self, transport: PeerConfig) -> Rejoin {
+        Rejoin { host: self.host.clone(), folder: self.folder.clone(), transport, client: self.client.clone() }
+    }
+
     /// Spawns a task that updates this node's record in the replicated state, if it is out of date. The update covers
     /// the node's addresses, and the highest level that it supports. The task runs until the node stops.
-    pub(crate) fn announce(&self, addresses: Addresses) {
-        let Self { host, node, consensus } = self;
+    pub(crate) fn announce(&self) {
+        let Self { host, node, consensus, .. } = self;
+        let addresses = self.client.addresses.clone();
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
         let max_level = consensus.max_level();
         host.tasks.spawn("announce", async move {
@@ -74,22 +99,25 @@ impl MembershipUpkeep {
 
     /// Spawns a task that keeps this node's TLS credentials current while the node runs. The task renews the
     /// certificate before it expires, and picks up changes to the trusted certificate authorities.
-    pub(crate) fn maintain_credentials(&self, port: &PeerPort, authorities: Authorities, folder: PathBuf) {
-        let Self { host, node, consensus } = self;
+    ///
+    /// It also brings the node back into contact with its cluster after an absence.
+    pub(crate) fn maintain_credentials(&self, port: &PeerPort, authorities: Authorities) {
+        let Self { host, node, consensus, folder, client } = self;
         let renewer = CredentialRenewer {
             host: host.clone(),
             node: *node,
             consensus: consensus.clone(),
             quic: port.quic().clone(),
-            refusals: port.refusals(),
+            client: client.clone(),
             authorities,
-            folder,
+            folder: folder.clone(),
         };
+        let refusals = port.refusals();
         let drain = host.tasks.drain();
         host.tasks.spawn("papers", async move {
             tokio::select! {
                 () = renewer.run() => {}
-                () = renewer.recover_from_isolation() => {}
+                () = resuming::run(&renewer, &refusals) => {}
                 () = drain.begun() => {}
             }
         });
@@ -106,12 +134,12 @@ fn is_announced(view: &View, node: NodeId, addresses: &Addresses, max_level: u16
     })
 }
 
-struct CredentialRenewer {
+pub(super) struct CredentialRenewer {
     host: Host,
-    node: NodeId,
+    pub(super) node: NodeId,
     consensus: Arc<Consensus>,
     quic: Arc<Quic>,
-    refusals: watch::Sender<Option<PeerRefusal>>,
+    pub(super) client: EnrolmentClient,
     authorities: Authorities,
     folder: PathBuf,
 }
@@ -193,11 +221,15 @@ impl CredentialRenewer {
     }
 
     /// Gets a certificate and the trusted authorities from another node, and installs them.
-    async fn request_certificate(&self) -> Result<(), MemberError> {
-        let peers = seed_peers::from_view(&self.consensus.view().load(), self.node);
-        let identity = self.quic.identity();
-        let admitted = rejoining::request_certificate(&identity, &peers, &[]).await?;
-        self.install(identity.renewed(&admitted.certificate, &admitted.authorities)?).await
+    pub(super) async fn request_certificate(&self) -> Result<(), MemberError> {
+        self.enrol(&EnrolRequest::Renew { certificate_request: self.quic.identity().key().request()?.into() }).await
+    }
+
+    /// Sends `request` to the other members, and installs the certificate and the list of members that it yields.
+    pub(super) async fn enrol(&self, request: &EnrolRequest) -> Result<(), MemberError> {
+        let credentials = self.client.ask(request, &self.client.members()).await?;
+        *self.client.known_peers.write() = credentials.seed_peers;
+        self.install(credentials.identity).await
     }
 
     async fn install(&self, renewed: NodeIdentity) -> Result<(), MemberError> {
@@ -206,39 +238,6 @@ impl CredentialRenewer {
         self.quic.set_identity(renewed)?;
         tracing::info!("installed a new certificate for this node");
         Ok(())
-    }
-
-    /// Asks the other nodes for a new certificate whenever this node is cut off from the leader.
-    ///
-    /// This restores contact if the cluster replaced its certificate authority while this node was away. This node then
-    /// distrusts the other nodes' certificates, so all normal connections fail. It could not even learn that the
-    /// cluster has declared it lost.
-    ///
-    /// A certificate request still gets through, because it identifies the other nodes by their public keys instead of
-    /// by the authority.
-    async fn recover_from_isolation(&self) {
-        let mut pause = ISOLATION_CHECK_INTERVAL;
-        loop {
-            sleep(pause).await;
-            if !self.consensus.status().is_isolated {
-                pause = ISOLATION_CHECK_INTERVAL;
-                continue;
-            }
-            pause = RETRY.next(pause);
-            match self.request_certificate().await.err() {
-                None => {}
-                Some(MemberError::Refused(flotilla_registry::Refusal::NodeGone(_))) => {
-                    self.refusals.send_replace(Some(PeerRefusal::Lost));
-                }
-                Some(MemberError::Enrol(EnrolError::Refused { refusal: PeerRefusal::Removed, .. })) => {
-                    self.refusals.send_replace(Some(PeerRefusal::Removed));
-                }
-                Some(error) => tracing::debug!(
-                    error = causes(&error),
-                    "failed to get this isolated node's membership status from any peer"
-                ),
-            }
-        }
     }
 }
 
