@@ -1,4 +1,5 @@
 //! Two regions: replication, a slow or broken link between them, and promotion after the loss of one.
 
+pub(crate) mod long_faults;
 pub(crate) mod promotion;
 pub(crate) mod replication;

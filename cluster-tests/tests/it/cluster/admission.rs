@@ -6,7 +6,7 @@ use cluster_tests::{Image, Upstream, clients::run, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{cluster_with_hub, wait_until_all_recorded, with_image},
+    cluster::{cluster_with_hub, wait_until_all_recorded, wait_until_lost, with_image},
     common::{APP, DOCKER_HUB, WAIT_TIMEOUT, create_rule, pull},
 };
 
@@ -161,60 +161,58 @@ fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     pull(&cluster.client(2), APP, "latest", &image);
 }
 
-/// A copy of a node's folder rejoins under a new id while the original is off. The original must still get back in.
+/// A copy of a node's folder resumes while the original is off. The original must still get back in.
 #[test]
-fn a_copy_of_a_folder_that_has_rejoined_does_not_lock_out_the_original() {
-    let mut cluster = cluster_with_hub(&Upstream::start(), 3).config("[raft]\nlost_after_seconds = 10").start();
-    let first = node_id(&cluster, "n3");
+fn a_copy_of_a_folder_that_has_resumed_does_not_lock_out_the_original() {
+    let mut cluster = cluster_with_hub(&Upstream::start(), 3).config("[raft]\nlost_after_seconds = 3").start();
     cluster.kill(2);
     let (folder, aside) = (cluster.node(2).folder().to_owned(), tempfile::tempdir().expect("a folder"));
     copy(&folder, &aside.path().join("original"));
-    let has = |cluster: &cluster_tests::Cluster, state: &str, known: &[&str]| {
-        let listed = cluster.aws(0).flotilla("ListNodes", &json!({"includeGone": true}));
-        listed["nodes"].as_array().into_iter().flatten().any(|node| {
-            node["nodeName"] == "n3" && node["state"] == state && !known.iter().any(|id| node["nodeId"] == *id)
-        })
-    };
-    wait_for("the node to count as lost", WAIT_TIMEOUT, || has(&cluster, "LOST", &[]));
+    wait_until_lost(&cluster, 0, 2);
     cluster.restart(2);
-    wait_for("the copy to rejoin", WAIT_TIMEOUT, || has(&cluster, "ACTIVE", &[&first]));
-    let second = node_id(&cluster, "n3");
+    cluster.wait_until_healthy();
     cluster.kill(2);
     fs::remove_dir_all(&folder).expect("the folder of the node");
     copy(&aside.path().join("original"), &folder);
     cluster.restart(2);
-    wait_for("the original to rejoin", WAIT_TIMEOUT, || has(&cluster, "ACTIVE", &[&first, &second]));
+    wait_for("the original to accept a change", WAIT_TIMEOUT, || {
+        let setting = json!({"name": "BLOB_MOUNTING", "value": "ENABLED"});
+        cluster.aws(2).try_ecr("PutAccountSetting", &setting).is_ok()
+    });
     cluster.wait_until_healthy();
 }
 
-/// A node that the cluster has declared lost rejoins automatically under a new id, keeping its name and blobs.
+/// While the node is lost, the cluster gets a new authority and a leader that the node has never seen. The node resumes
+/// automatically, keeping its id and its blobs.
 #[test]
-fn a_node_declared_lost_rejoins_automatically() {
+fn a_lost_node_resumes_in_a_cluster_that_has_changed() {
     let image = Image::oci(645, &[100_000]);
     let mut hub = Upstream::start();
     hub.put("library/app", "latest", &image);
-    let mut cluster = cluster_with_hub(&hub, 3).config("[raft]\nlost_after_seconds = 10").start();
+    let mut cluster = cluster_with_hub(&hub, 2).config("[raft]\nlost_after_seconds = 3").start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
-    pull(&cluster.client(2), APP, "latest", &image);
+    pull(&cluster.client(1), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
-    let old = node_id(&cluster, "n3");
-    assert!(cluster.node_mut(2).terminate().success());
+    let id = node_id(&cluster, "n2");
+    assert!(cluster.node_mut(1).terminate().success());
     // A clean stop puts the node into maintenance. End the maintenance, so that the node can be declared lost.
-    cluster.aws(0).flotilla("SetMaintenance", &json!({"node": "n3"}));
-    wait_for("the node to count as lost", WAIT_TIMEOUT, || {
-        let listed = cluster.aws(0).flotilla("ListNodes", &json!({"includeGone": true}));
-        let nodes = listed["nodes"].as_array().cloned().unwrap_or_default();
-        nodes.iter().any(|node| node["nodeId"] == old.as_str() && node["state"] == "LOST")
+    cluster.aws(0).flotilla("SetMaintenance", &json!({"node": "n2"}));
+    wait_until_lost(&cluster, 0, 1);
+    cluster.aws(0).flotilla("RotateAuthority", &json!({}));
+    let token = cluster.token(&json!({}));
+    let third = cluster.newcomer(&token).1.start();
+    cluster.adopt(third);
+    wait_for("the first node to drain", WAIT_TIMEOUT, || {
+        cluster.aws(0).try_flotilla("DrainNode", &json!({"node": "n1"})).is_ok()
     });
+    wait_for("the new node to lead", WAIT_TIMEOUT, || cluster.leader_seen_by(0) == Some(2));
     hub.off();
-    cluster.restart(2);
-    wait_for("it to come back under another id", WAIT_TIMEOUT, || {
-        let seen = cluster.nodes_seen_by(0).unwrap_or_default();
-        let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();
-        seen.iter().any(|node| is_new(node) && node["state"] == "ACTIVE")
+    cluster.restart(1);
+    wait_for("the node to be back", WAIT_TIMEOUT, || {
+        let seen = cluster.nodes_seen_by(2).unwrap_or_default();
+        seen.iter().any(|node| node["nodeId"] == id.as_str() && node["state"] == "ACTIVE")
     });
-    cluster.wait_until_healthy();
-    pull(&cluster.client(2), APP, "latest", &image);
+    pull(&cluster.client(1), APP, "latest", &image);
 }
 
 /// The returning node does not trust the other nodes' new certificates, and they have not declared it lost. It must

@@ -16,6 +16,7 @@ use cluster_tests::{
     upstream::Request,
     wait_for, wait_for_some,
 };
+use serde_json::json;
 
 use crate::support::common::{
     APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_fetched_once, blob_path, create_rule, manifest_path,
@@ -61,6 +62,16 @@ pub fn wait_until_recorded(nodes: &[Client]) {
 #[track_caller]
 pub fn wait_until_all_recorded(cluster: &Cluster) {
     wait_until_recorded(&(0..cluster.len()).map(|node| cluster.client(node)).collect::<Vec<_>>());
+}
+
+/// Waits until the node `asked` lists `node` as lost.
+#[track_caller]
+pub fn wait_until_lost(cluster: &Cluster, asked: usize, node: usize) {
+    wait_for("the node to count as lost", WAIT_TIMEOUT, || {
+        let listed = cluster.aws(asked).try_flotilla("ListNodes", &json!({"includeGone": true})).unwrap_or_default();
+        let mut nodes = listed["nodes"].as_array().into_iter().flatten();
+        nodes.any(|listed| listed["nodeName"] == cluster.name(node) && listed["state"] == "LOST")
+    });
 }
 
 /// Runs `change` through `node`, and returns once all nodes have applied it. All nodes must be running.

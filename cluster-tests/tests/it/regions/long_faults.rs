@@ -1,0 +1,200 @@
+//! Tests faults that outlast `raft.lost_after_seconds` or overlap, and what the cluster says of itself meanwhile.
+
+use std::fs;
+
+use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, wait_for};
+use serde_json::{Value, json};
+
+use crate::support::{
+    cluster::{assert_served, cluster_with_hub, wait_until_lost},
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
+    damage::{blob_file_in, is_intact, start_accepting_pushes, wait_for_copies},
+    push,
+    runbook::run_on_node,
+};
+
+const OWN: &str = "own/app";
+const SOON_LOST: &str = "[raft]\nlost_after_seconds = 3";
+
+fn warnings(cluster: &Cluster) -> String {
+    cluster.aws(0).flotilla("GetStatus", &json!({}))["warnings"].to_string()
+}
+
+/// Returns whether the node `asked` calls the recovery region safe, or `None` if it does not list that region.
+fn is_recovery_safe(cluster: &Cluster, asked: usize) -> Option<bool> {
+    let status = cluster.aws(asked).flotilla("GetRecoveryStatus", &json!({}));
+    status["regions"].as_array()?.iter().find(|region| region["region"] == "dr")?["safe"].as_bool()
+}
+
+fn listed(cluster: &Cluster, name: &str) -> Value {
+    cluster.nodes_seen_by(0).unwrap_or_default().into_iter().find(|node| node["nodeName"] == name).unwrap_or_default()
+}
+
+fn is_ready(node: &Client) -> bool {
+    node.try_request("GET", "/readyz", &[], b"").is_ok_and(|answer| answer.status == 200)
+}
+
+fn lost_nodes(cluster: &Cluster) -> Option<f64> {
+    cluster.node(0).metrics().sum("flotilla_nodes_lost", &["region=\"dr\""])
+}
+
+#[test]
+fn a_lost_region_is_reported_serves_throughout_and_resumes_with_what_it_has_cached() {
+    let (mut hub, [cached, pushed]) = (Upstream::start(), [900, 901].map(|seed| Image::oci(seed, &[1000])));
+    hub.put("library/app", "latest", &cached);
+    let builder = cluster_with_hub(&hub, 2).regions(&["home", "dr"]).config(SOON_LOST).shaped(900);
+    let mut cluster = start_accepting_pushes(builder);
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    push::image(&push::root(&cluster, 0), OWN, "v1", &pushed);
+    wait_for("a safe recovery region", WAIT_TIMEOUT, || is_recovery_safe(&cluster, 1) == Some(true));
+    let id = listed(&cluster, "n2")["nodeId"].clone();
+
+    cluster.shaper().isolate(0);
+    wait_until_lost(&cluster, 0, 1);
+    assert!(warnings(&cluster).contains("node 'n2' in 'dr' is lost"), "{}", warnings(&cluster));
+    assert_eq!((is_recovery_safe(&cluster, 0), lost_nodes(&cluster)), (Some(false), Some(1.0)));
+    assert_eq!(is_recovery_safe(&cluster, 1), Some(false), "a node without a leader cannot know what it lacks");
+    pull(&cluster.client(1), APP, "latest", &cached);
+    wait_for("the pull to be saved", WAIT_TIMEOUT, || {
+        let saved = fs::read(cluster.node(1).folder().join("provisional")).unwrap_or_default();
+        let links = saved.windows(APP.len()).filter(|window| *window == APP.as_bytes()).count();
+        links > cached.blobs.len()
+    });
+    hub.off();
+    cluster.kill(1);
+    cluster.restart(1);
+    pull(&cluster.client(1), APP, "latest", &cached);
+
+    cluster.shaper().heal();
+    let far = cluster.client(1);
+    wait_for("the node to resume", WAIT_TIMEOUT, || {
+        pull(&far, APP, "latest", &cached);
+        pull(&far, OWN, "v1", &pushed);
+        listed(&cluster, "n2")["state"] == "ACTIVE"
+    });
+    assert_eq!((&listed(&cluster, "n2")["nodeId"], lost_nodes(&cluster)), (&id, Some(0.0)));
+    assert_served(&cluster.client(0), APP, "latest", &cached);
+
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n2"}));
+    assert!(!warnings(&cluster).contains("n2") && is_recovery_safe(&cluster, 0).is_none());
+}
+
+#[test]
+fn a_lost_voter_and_one_other_are_a_majority() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).config(SOON_LOST));
+    cluster.kill(2);
+    wait_until_lost(&cluster, 0, 2);
+    assert!(warnings(&cluster).contains("1 of 3 voters are unreachable"), "{}", warnings(&cluster));
+    cluster.kill(1);
+    cluster.restart(2);
+    let image = Image::oci(902, &[1000]);
+    wait_for("a push", WAIT_TIMEOUT, || push::try_image(&push::root(&cluster, 0), OWN, "v1", &image));
+    assert_served(&push::root(&cluster, 2), OWN, "v1", &image);
+    cluster.restart(1);
+    cluster.wait_until_healthy();
+}
+
+#[test]
+fn a_node_that_is_lost_before_it_has_any_state_still_joins() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 1).config(SOON_LOST).shaped(903).start();
+    let token = cluster.token(&json!({}));
+    let (index, newcomer) = cluster.newcomer(&token);
+    // The join request comes from a temporary port, which this cut does not affect.
+    cluster.shaper().cut(0, index);
+    let second = std::thread::scope(|scope| {
+        let starting = scope.spawn(|| newcomer.start());
+        wait_until_lost(&cluster, 0, index);
+        cluster.shaper().heal();
+        starting.join().expect("the node joins")
+    });
+    cluster.adopt(second);
+    cluster.wait_until_healthy();
+}
+
+/// The left-behind node lists the promoted one as lost. Its first attempts to rejoin fail, and one ends with a kill.
+#[test]
+fn a_node_that_is_left_behind_serves_until_it_has_rejoined() {
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST).shaped(904);
+    let mut cluster = start_accepting_pushes(builder);
+    let [early, void] = [904, 905].map(|seed| Image::oci(seed, &[1000]));
+    push::image(&push::root(&cluster, 0), OWN, "early", &early);
+    cluster.shaper().isolate(0);
+    wait_until_lost(&cluster, 0, 1);
+    push::image(&push::root(&cluster, 0), OWN, "void", &void);
+    let is_promoted = |cluster: &Cluster, node| {
+        cluster.aws(node).try_flotilla("GetStatus", &json!({})).is_ok_and(|it| it["cluster"]["clusterEpoch"] == 2)
+    };
+    wait_for("a promotion", WAIT_TIMEOUT, || {
+        let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --data /var/lib/flotilla");
+        is_promoted(&cluster, 1)
+    });
+
+    // The notice reaches the first node, which cannot answer it with a request.
+    cluster.shaper().heal();
+    cluster.shaper().isolate(1);
+    let home = push::root(&cluster, 0);
+    let is_fenced = |node: &Flotilla| node.log().iter().any(|line| line.contains("has continued without this node"));
+    wait_for("the notice", WAIT_TIMEOUT, || is_fenced(cluster.node(0)));
+    pull(&home, OWN, "void", &void);
+    assert!(is_ready(&home) && !push::try_image(&home, OWN, "refused", &early));
+    cluster.kill(0);
+    cluster.restart(0);
+    pull(&home, OWN, "early", &early);
+
+    cluster.shaper().heal();
+    wait_for("the node to rejoin", WAIT_TIMEOUT, || {
+        // The restart may close a connection, but refuses none, and the node is never without a state.
+        match home.try_request("GET", &format!("/v2/{OWN}/manifests/early"), &[], b"") {
+            Ok(answer) => assert_eq!(answer.status, 200, "{}", answer.text()),
+            Err(error) => assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused),
+        }
+        is_promoted(&cluster, 0)
+    });
+    cluster.wait_until_healthy();
+    assert!(!cluster.node(0).folder().join("rejoin").exists());
+    let replay = "flotilla dr divergence --data /var/lib/flotilla --replay own/app:void";
+    wait_for("the replay", WAIT_TIMEOUT, || run_on_node(&cluster, 0, replay).is_ok());
+    assert_served(&push::root(&cluster, 1), OWN, "void", &void);
+}
+
+#[test]
+fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() {
+    let slow_repair = "[repair]\nbytes_per_second = 1048576";
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).config(slow_repair));
+    let [kept, pulled] = [Image::oci(906, &[MIB; 5]), Image::oci(907, &[1000])];
+    for (tag, image) in [("kept", &kept), ("pulled", &pulled)] {
+        push::image(&push::root(&cluster, 0), OWN, tag, image);
+        image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    }
+    cluster.kill(2);
+    wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n3"})).is_ok());
+    let token = cluster.token(&json!({}));
+    let new = cluster.replacement(2, &token).start();
+    let client = new.client().with("Accept", cluster_tests::image::ACCEPT_ALL);
+    pull(&client, OWN, "pulled", &pulled);
+    wait_for("the replacement to be ready", WAIT_TIMEOUT, || is_ready(&client));
+    for blob in &kept.blobs {
+        assert_eq!(is_intact(&blob_file_in(new.folder(), blob), blob), Some(true), "a ready node lacks a pushed blob");
+    }
+    wait_for("the first node to know of the new voter", WAIT_TIMEOUT, || listed(&cluster, "n3")["role"] != "LEARNER");
+}
+
+#[test]
+fn a_full_recovery_region_holds_up_no_drain_elsewhere() {
+    let builder = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "home", "dr"]);
+    let mut cluster = start_accepting_pushes(builder);
+    let image = Image::oci(908, &[MIB; 4]);
+    push::image(&push::root(&cluster, 3), OWN, "v1", &image);
+    let token = cluster.token(&json!({}));
+    let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
+    cluster.adopt(small);
+    wait_for("a full node", WAIT_TIMEOUT, || warnings(&cluster).contains("node 'n5' has no room"));
+    cluster.aws(0).flotilla("DrainNode", &json!({"node": "n4"}));
+    wait_for("the drain", WAIT_TIMEOUT, || listed(&cluster, "n4")["drained"] == true);
+    for (node, blob) in (0..3).flat_map(|node| image.blobs.iter().map(move |blob| (node, blob))) {
+        assert_eq!(is_intact(&blob_file_in(cluster.node(node).folder(), blob), blob), Some(true));
+    }
+    assert_eq!(is_recovery_safe(&cluster, 0), Some(false));
+}
