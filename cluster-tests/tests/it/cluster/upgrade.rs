@@ -43,7 +43,8 @@ fn replace_binary(cluster: &mut Cluster, node: usize, program: &str) {
 /// that changes work, the level is unchanged and all states match.
 fn upgrade(cluster: &mut Cluster, hub: &Upstream, leader_first: bool) {
     let old_level = status(cluster, 0)["cluster"]["level"].take();
-    assert!(old_level.as_u64().is_some_and(|level| level < NEW_LEVEL), "the cluster starts at level {old_level}");
+    // The newest release may have the same level as the current binary.
+    assert!(old_level.as_u64().is_some_and(|level| level <= NEW_LEVEL), "the cluster starts at level {old_level}");
     let mut old: Vec<usize> = (0..cluster.len()).collect();
     while !old.is_empty() {
         let leader = cluster.leader(0);
