@@ -18,6 +18,7 @@ pub const CASES: &[(&str, Case)] = &[
     ("blob", blobs::one_client),
     ("blobs", blobs::eight_clients),
     ("images", images::small_images),
+    ("layered", images::on_a_shared_base),
     ("tags", lists::tags),
     ("repositories", lists::repositories),
     ("start", start::with_blobs),

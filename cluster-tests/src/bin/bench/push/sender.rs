@@ -61,6 +61,22 @@ impl Pusher {
         self.manifest(tag, image)
     }
 
+    /// Like [`Pusher::image`], but skips the blobs that the server has, as docker does.
+    ///
+    /// # Errors
+    /// See [`Pusher::blob`].
+    pub fn missing_parts(&mut self, tag: &str, image: &Image) -> io::Result<()> {
+        for blob in &image.blobs {
+            let path = format!("/v2/{}/blobs/{}", self.repository, blob.digest());
+            let mut headers = vec![("User-Agent", "docker/27.0.0")];
+            headers.extend(self.authorization.as_deref().map(|value| ("Authorization", value)));
+            if self.connection.send_content("HEAD", &path, &headers, &Content::from_bytes(""))?.status != 200 {
+                self.blob(blob)?;
+            }
+        }
+        self.manifest(tag, image)
+    }
+
     /// Pushes only the manifest. The image's blobs must already be uploaded.
     ///
     /// # Errors
