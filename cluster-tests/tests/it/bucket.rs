@@ -4,4 +4,5 @@ mod capacity;
 mod client;
 mod fixture;
 mod objects;
+mod skipped_blobs;
 mod switching;

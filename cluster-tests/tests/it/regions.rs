@@ -3,3 +3,4 @@
 pub(crate) mod long_faults;
 pub(crate) mod promotion;
 pub(crate) mod replication;
+mod skipped_blobs;

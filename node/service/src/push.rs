@@ -11,6 +11,7 @@
 //!
 //! Invariants:
 //! - An acknowledged blob is recorded in the state and stored on two nodes (or on one, if there is no other).
+//! - An acknowledged image's blobs could be read, and had those copies, when its manifest arrived.
 //! - No part of an upload is visible before its digest has matched.
 
 mod adopt;
@@ -23,6 +24,7 @@ mod repository;
 mod second_copy;
 mod signatures;
 mod signing_request;
+mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +37,9 @@ use flotilla_peer::{Health, Peers, Router};
 use flotilla_registry::access::{Action, Resource};
 use flotilla_runtime::{ByteStream, Clock, Published};
 use flotilla_state::{Op, Outcome, View};
+use flotilla_transfer::Availability;
 
+pub(crate) use self::owner::write_quorum_error;
 pub use self::{
     error::PushError,
     manifest::{NewManifest, Pushed},
@@ -196,7 +200,7 @@ impl Push {
         let incarnation = self.ensure_repository(permit, repository).await?;
         let view = self.view.load();
         if self.servable.link(repository, digest)?.is_some() {
-            return Ok(self.servable.stored_len(&self.servable.target(repository), digest).await?.is_some());
+            return Ok(self.servable.stored_len(repository, digest, Availability::Redundant).await?.is_some());
         }
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");

@@ -1,6 +1,7 @@
 //! Decides what a repository may serve.
 
 mod blocks;
+mod copies;
 mod lost;
 
 use std::{sync::Arc, time::Duration};
@@ -13,8 +14,8 @@ use flotilla_runtime::{Clock, Published, TtlCache};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 
-pub(crate) use self::blocks::Blocks;
-use crate::{DataKeys, Gates, Parts, ServiceError, settings::rules::content::allows_push};
+pub(crate) use self::{blocks::Blocks, copies::refuse_unreadable};
+use crate::{DataKeys, Gates, Parts, ServiceError};
 
 const NAMED_LINKS_CAPACITY: usize = 16_384;
 const NAMED_LINKS_TTL: Duration = Duration::from_secs(3600);
@@ -84,33 +85,6 @@ impl Servable {
         let named = tables.referenced_blobs(repository)?;
         named.iter().for_each(|blob| self.named_links.put((repository.clone(), *blob), (), NAMED_LINKS_TTL));
         Ok(named.contains(digest).then_some(link.size))
-    }
-
-    /// Returns the length of a linked blob that is neither evicted nor lost.
-    pub(crate) async fn stored_len(&self, target: &Target, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
-        let Some(len) = self.link(&target.repository, digest)? else { return Ok(None) };
-        let is_durable = self.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable());
-        let is_stored = match is_durable {
-            true => !self.is_unrecoverable(target, digest).await?,
-            false => self.has_copy(digest).await,
-        };
-        Ok(is_stored.then_some(len))
-    }
-
-    /// Returns whether a linked blob is lost, or evicted from a repository that accepts pushes.
-    pub(crate) async fn needs_upload(&self, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        let target = self.target(repository);
-        let accepts_pushes = target.rule().map_or(Ok(true), |rule| allows_push(&self.view.load(), rule))?;
-        match accepts_pushes {
-            true => Ok(self.stored_len(&target, digest).await?.is_none()),
-            false => self.is_unrecoverable(&target, digest).await,
-        }
-    }
-
-    async fn has_copy(&self, digest: &Digest) -> bool {
-        self.transfer.is_in_bucket(digest)
-            || self.transfer.holds(digest).await.unwrap_or(false)
-            || self.transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty())
     }
 }
 

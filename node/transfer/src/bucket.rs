@@ -215,7 +215,7 @@ impl Core {
         Ok(Download { len, body: self.forward_read(digest, from).await? })
     }
 
-    fn talks_to_bucket(&self) -> bool {
+    pub(crate) fn talks_to_bucket(&self) -> bool {
         self.cluster.view.load().talks_to_bucket(self.cluster.node)
     }
 

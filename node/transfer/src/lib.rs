@@ -52,7 +52,8 @@ pub use origins::{
 pub use reader::{FillCompletion, Reader, feeding::Feeding};
 pub use records::{NoRecords, Records};
 pub use replicas::{
-    eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings, write_quorum::StoreOutcome,
+    availability::Availability, eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings,
+    write_quorum::StoreOutcome,
 };
 #[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};

@@ -1,6 +1,7 @@
 //! Manages the replicas of blobs: copying them between nodes, reaching the write quorum of a push, counting and
 //! verifying copies, and deciding which copies may be evicted.
 
+pub(crate) mod availability;
 mod blobs_in_use;
 pub(crate) mod census;
 pub(crate) mod copy;

@@ -2,6 +2,7 @@
 //!
 //! Time is paused. It advances only when all tasks are waiting, and not during disk I/O.
 
+mod availability;
 mod cluster;
 mod disks;
 mod fairness;

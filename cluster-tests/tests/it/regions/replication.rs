@@ -13,8 +13,8 @@ use crate::support::{
 };
 
 /// The cluster's home region.
-const HOME: &str = "us-east-1";
-const REMOTE: &str = "eu-west-1";
+pub(super) const HOME: &str = "us-east-1";
+pub(super) const REMOTE: &str = "eu-west-1";
 /// One-way delay of the link between the regions.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 
@@ -25,12 +25,12 @@ fn two_regions(builder: Builder) -> Builder {
     builder.regions(&[HOME, REMOTE]).config("[raft]\nprofile = \"wan\"")
 }
 
-fn two_shaped_regions(builder: Builder, seed: u64) -> Builder {
+pub(super) fn two_shaped_regions(builder: Builder, seed: u64) -> Builder {
     two_regions(builder).shaped(seed)
 }
 
 /// Waits until the home region has a majority of the voters, which it needs to accept writes during a partition.
-fn wait_until_home_has_most_votes(cluster: &Cluster) {
+pub(super) fn wait_until_home_has_most_votes(cluster: &Cluster) {
     wait_for("the home region to have most votes", WAIT_TIMEOUT, || {
         let nodes = cluster.nodes_seen_by(0).unwrap_or_default();
         let has_vote = |node: &&Value| node["role"] == "LEADER" || node["role"] == "VOTER";
@@ -40,7 +40,7 @@ fn wait_until_home_has_most_votes(cluster: &Cluster) {
 }
 
 /// Waits until the first node suspects every node of the remote region, which takes three missed pings.
-fn wait_until_remote_is_suspect(cluster: &Cluster) {
+pub(super) fn wait_until_remote_is_suspect(cluster: &Cluster) {
     wait_for("the other region to be missed", WAIT_TIMEOUT, || {
         let nodes = cluster.nodes_seen_by(0).unwrap_or_default();
         let missed = nodes.iter().filter(|node| node["region"] == REMOTE && node["suspect"] == true);
@@ -54,7 +54,7 @@ fn enable_create_on_push(cluster: &Cluster) {
 }
 
 /// Adds a rule that replicates all future pushes to the remote region.
-fn replicate_all(cluster: &Cluster) {
+pub(super) fn replicate_all(cluster: &Cluster) {
     let destination = json!({"region": REMOTE, "registryId": "000000000000"});
     let rules = json!({"replicationConfiguration": {"rules": [{"destinations": [destination]}]}});
     cluster.aws(0).ecr("PutReplicationConfiguration", &rules);

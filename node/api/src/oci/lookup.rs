@@ -71,6 +71,17 @@ fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Optio
     }
 }
 
+/// Returns whether the client may skip a whole push if this lookup finds the manifest, as crane does.
+///
+/// Signers, this program's commands and other clusters never do. They ask in order to sign, export or delete the image,
+/// and must find it wherever its blobs are.
+pub(super) fn may_skip_push(app: &AppState, caller: &Caller, lookup: Lookup, head: &request::Parts) -> bool {
+    lookup != Lookup::Subject
+        && !is_one_of(&head.headers, &SIGNERS)
+        && !is_one_of(&head.headers, &["flotilla/"])
+        && app.services.access.other_account(caller).is_none()
+}
+
 /// Returns whether a request without credentials may be a lookup, from a client that signs in if it gets a 401.
 pub(super) fn may_sign_in(head: &request::Parts) -> bool {
     head.method == Method::HEAD

@@ -3,7 +3,10 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_service::{Lookup, Permit, ServedPull, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
-use super::reply::{self, ETag};
+use super::{
+    lookup::may_skip_push,
+    reply::{self, ETag},
+};
 use crate::{
     AppState,
     http::{Body, RequestContext},
@@ -24,6 +27,9 @@ pub(super) async fn get(
         Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await?,
         None => app.services.pull.manifest(permit, target, reference).await?,
     };
+    if let Some(lookup) = lookup.filter(|lookup| may_skip_push(app, permit.caller(), *lookup, head)) {
+        Box::pin(app.services.pull.check_readable(permit, target, (reference, &manifest.digest), lookup)).await?;
+    }
     context.log.update(|fields| {
         fields.source = Some(manifest.source.as_str());
         fields.served_bytes = app.services.pull_counts.traffic.served_bytes(target);

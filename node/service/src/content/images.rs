@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, MediaType, Name, Reference, Tag};
 use flotilla_registry::{
     Refusal,
@@ -19,7 +19,7 @@ use crate::{
 
 pub struct Images {
     pub(crate) view: Published<View>,
-    proposer: Proposer,
+    pub(crate) proposer: Proposer,
     pub(crate) servable: Arc<Servable>,
     pub(crate) pull: Arc<Pull>,
     counter: Arc<PullCounter>,
@@ -138,25 +138,6 @@ impl Images {
         Ok(found)
     }
 
-    /// Returns the size of a blob, or `None` if the repository has no link to it. Before returning `None`, this node
-    /// catches up with the leader.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read, the node cannot catch up, or the repository's key closes it.
-    pub async fn layer(
-        &self,
-        _: Permit<'_>,
-        repository: &Name,
-        digest: &Digest,
-    ) -> Result<Option<ByteLen>, ServiceError> {
-        self.servable.check_key(repository).await?;
-        if let Some(size) = self.servable.link(repository, digest)? {
-            return Ok(Some(size));
-        }
-        self.proposer.barrier().await?;
-        Ok(self.servable.link(repository, digest)?)
-    }
-
     /// Pulls one image of the target's repository, importing it through the cache rule if it is not stored.
     ///
     /// # Errors
@@ -251,7 +232,7 @@ impl Images {
     /// # Errors
     /// - `Refused(NoRepository)` if the repository does not exist.
     /// - `Refused(NoImage)` if the image cannot be restored.
-    /// - `Refused(Unlinked)` if something that the image references cannot be restored.
+    /// - `Refused(Unlinked)` if something that the image references cannot be restored, or cannot be read now.
     /// - `Refused(FrozenTag)` if `tag` already exists and is immutable.
     /// - `Blocked` if an operator has blocked the image or tag.
     pub async fn restore(
@@ -262,6 +243,9 @@ impl Images {
         tag: Option<Tag>,
     ) -> Result<RestoredImage, ServiceError> {
         self.servable.blocks.check(repository, tag.as_ref(), Some(digest))?;
+        // Another node may have just deleted the image.
+        self.proposer.barrier().await?;
+        Box::pin(self.servable.secure_deleted(repository, digest)).await?;
         let op = Op::RestoreImage { repository: repository.clone(), digest: *digest, tag };
         match self.proposer.propose(permit, op).await? {
             Outcome::Blobs(digests) => {

@@ -30,7 +30,33 @@ pub struct StoredLayer {
 }
 
 impl Images {
-    /// Describes each layer in `digests`. Layers without a link are left out.
+    /// Returns the sizes of those layers that a client need not upload. Before it leaves out a layer without a link,
+    /// this node catches up with the leader.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read, the node cannot catch up, or the repository's key closes it.
+    pub async fn stored_layers(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        digests: &[Digest],
+    ) -> Result<BTreeMap<Digest, ByteLen>, ServiceError> {
+        self.servable.check_key(repository).await?;
+        let (mut sizes, mut has_caught_up) = (BTreeMap::new(), false);
+        for digest in digests {
+            if !has_caught_up && self.servable.link(repository, digest)?.is_none() {
+                self.proposer.barrier().await?;
+                has_caught_up = true;
+            }
+            sizes.extend(self.servable.link(repository, digest)?.map(|size| (*digest, size)));
+        }
+        for digest in self.servable.needing_upload(repository, &Vec::from_iter(sizes.keys().copied())).await? {
+            sizes.remove(&digest);
+        }
+        Ok(sizes)
+    }
+
+    /// Describes each layer in `digests`. Layers that a client must upload are left out.
     ///
     /// # Errors
     /// Fails if the state cannot be read, or if this node cannot catch up with the leader.
@@ -45,15 +71,11 @@ impl Images {
         // counts as archived only if all its images are. So it stays in this set until it is found in an image that is
         // not archived.
         let mut unresolved = BTreeSet::new();
-        for digest in digests {
-            let Some(size) = self.layer(permit, repository, digest).await? else { continue };
-            if self.servable.needs_upload(repository, digest).await? {
-                continue;
-            }
-            layers.insert(*digest, StoredLayer { size, media_type: None, is_archived: false });
-            let blob = self.view.load().tables().blob(digest)?;
+        for (digest, size) in self.stored_layers(permit, repository, digests).await? {
+            layers.insert(digest, StoredLayer { size, media_type: None, is_archived: false });
+            let blob = self.view.load().tables().blob(&digest)?;
             if blob.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0) {
-                unresolved.insert(*digest);
+                unresolved.insert(digest);
             }
         }
         let has_archive = self.view.load().tables().has_archive_records(repository)?;

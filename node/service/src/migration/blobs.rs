@@ -9,6 +9,7 @@ use flotilla_registry::{
     document::RunMode,
 };
 use flotilla_runtime::{ByteStream, Tasks};
+use flotilla_transfer::Availability;
 use flotilla_upstream::UpstreamError;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
@@ -41,10 +42,10 @@ impl Drop for Upload {
 }
 
 impl Walk<'_> {
-    /// Returns whether the repository here has a link to the blob, and the blob is not lost.
+    /// Returns whether the repository here has a link to the blob, and the blob can be read now.
     pub(super) async fn has_blob(&self, digest: &Digest) -> Result<bool, Trouble> {
         let servable = &self.run.migrations.services.servable;
-        Ok(Box::pin(servable.stored_len(&servable.target(self.here), digest)).await?.is_some())
+        Ok(Box::pin(servable.stored_len(self.here, digest, Availability::Readable)).await?.is_some())
     }
 
     pub(super) async fn bring_blob(&self, blob: Descriptor) -> Result<(), Trouble> {

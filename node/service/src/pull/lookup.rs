@@ -8,6 +8,7 @@ use std::time::Duration;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::cache_rule::Target;
+use flotilla_transfer::Availability;
 use tokio::time::timeout;
 
 use super::{Freshness, Pull, ServedManifest, alias::is_outage, failure::Failure};
@@ -23,7 +24,8 @@ pub enum Lookup {
     Subject,
     /// The client asks whether it must upload something. If the upstream fails, what is not stored counts as absent.
     Push,
-    /// Like `Push`, but the client may also be pulling, so the upstream is asked for blobs too.
+    /// Like `Push`, but the client may also be pulling, so the upstream is asked for blobs too, and one copy of a blob
+    /// is enough.
     PushOrPull,
 }
 
@@ -90,7 +92,10 @@ impl Pull {
         self.context.servable.check_key(repository).await?;
         self.context.check_isolated()?;
         self.context.servable.blocks.check(repository, None, None)?;
-        if let Some(len) = self.context.servable.stored_len(target, digest).await? {
+        // Copies in another region count, because a client may check its upload there. The manifest brings them here.
+        let wanted = if lookup == Lookup::Push { Availability::Redundant } else { Availability::Readable };
+        let linked = self.context.servable.link(repository, digest)?;
+        if let Some(len) = self.context.servable.stored_len(repository, digest, wanted).await? {
             return Ok(len);
         }
         let asks_upstream =
@@ -106,8 +111,46 @@ impl Pull {
                 return Ok(len);
             }
         }
-        self.context.proposer.barrier().await?;
-        let len = self.context.servable.stored_len(target, digest).await?;
+        let len = match linked {
+            Some(len) if self.context.servable.is_durable(digest)? => {
+                self.answers_as_pull(lookup).await?.then_some(len)
+            }
+            _ => {
+                self.context.proposer.barrier().await?;
+                self.context.servable.stored_len(repository, digest, wanted).await?
+            }
+        };
         len.ok_or_else(|| ServiceError::NoBlob { repository: repository.clone(), digest: *digest })
+    }
+
+    /// Checks that a client may skip the whole push of an image that its lookup has found.
+    ///
+    /// # Errors
+    /// As for a missing manifest, if a blob of the image cannot be read now. The client then pushes it again.
+    pub async fn check_readable(
+        &self,
+        _: Permit<'_>,
+        target: &Target,
+        (reference, digest): (&Reference, &Digest),
+        lookup: Lookup,
+    ) -> Result<(), ServiceError> {
+        let may_come_from_upstream = lookup != Lookup::Push && target.origin.is_some();
+        if may_come_from_upstream
+            || self.context.servable.is_readable(&target.repository, digest).await?
+            || self.answers_as_pull(lookup).await?
+        {
+            return Ok(());
+        }
+        Err(Failure::Absent.into_manifest_error(&target.repository, reference))
+    }
+
+    /// Returns whether content with unreachable blobs still counts as present. That is so for a client that may be
+    /// pulling, if its pull would wait for the blobs, or if this node could not accept their upload anyway.
+    async fn answers_as_pull(&self, lookup: Lookup) -> Result<bool, ServiceError> {
+        let proposer = &self.context.proposer;
+        if lookup == Lookup::Push {
+            return proposer.barrier().await.map(|_| false);
+        }
+        Ok(self.context.servable.expects_nodes_back()? || proposer.is_isolated() || proposer.barrier().await.is_err())
     }
 }

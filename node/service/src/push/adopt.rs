@@ -4,6 +4,7 @@
 //! although their blobs survived. See `docs/protocols.md#losing-the-majority`.
 
 use flotilla_oci::{Digest, Name};
+use flotilla_transfer::Availability;
 
 use super::{Push, owner::write_quorum_error};
 use crate::{Permit, ServiceError};
@@ -43,7 +44,7 @@ impl Push {
         digest: &Digest,
     ) -> Result<bool, ServiceError> {
         let incarnation = self.ensure_repository(permit, repository).await?;
-        if self.view.load().tables().link(repository, digest)?.is_some() {
+        if self.servable.stored_len(repository, digest, Availability::Redundant).await?.is_some() {
             return Ok(true);
         }
         let stray = self.owner.transfer.copy_unrecorded(digest).await;

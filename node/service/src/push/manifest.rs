@@ -56,7 +56,9 @@ impl Push {
     /// # Errors
     /// - [`PushError::BadManifest`] if the manifest is invalid.
     /// - [`PushError::Mismatch`] if it does not match the given digest.
-    /// - `Refused(Unlinked)` if it refers to blobs or images that the repository lacks. The error lists them.
+    /// - `Refused(Unlinked)` if it refers to blobs or images that the repository lacks, or to blobs that cannot be
+    ///   read now. The error lists them.
+    /// - [`PushError::OneCopy`] if a blob has one copy, and no node can take another.
     /// - `Refused(FrozenTag)` if an immutable tag would move.
     /// - `Blocked` if an operator has blocked the image or one of the tags. A push therefore cannot move a blocked tag.
     pub async fn put_manifest(
@@ -117,7 +119,7 @@ impl Push {
         }
         let incarnation = self.ensure_repository(permit, repository).await?;
         Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;
-        self.make_blobs_durable(permit, repository, incarnation, &manifest).await?;
+        Box::pin(self.secure_blobs(permit, repository, incarnation, &manifest)).await?;
         self.sync_blobs(repository, &manifest).await?;
         let (media_type, subject) = (manifest.media_type.clone(), manifest.subject.map(|subject| subject.digest));
         let mut push = PushImage {
@@ -224,54 +226,6 @@ impl Push {
             }
         }
         Ok(())
-    }
-
-    /// Makes sure that the manifest's blobs are kept permanently. A blob that entered the repository through a pull is
-    /// only cached and can be evicted, but a pushed image must never lose its blobs.
-    async fn make_blobs_durable(
-        &self,
-        permit: Permit<'_>,
-        repository: &Name,
-        incarnation: u64,
-        manifest: &Manifest,
-    ) -> Result<(), ServiceError> {
-        for blob in manifest.named_blobs() {
-            let size = {
-                let view = self.view.load();
-                // Do not fail yet if the blob has no link. The push is refused later, when the manifest is recorded,
-                // with an error that lists all missing blobs at once.
-                let Some(link) = view.tables().link(repository, &blob.digest)? else { continue };
-                if view.tables().blob(&blob.digest)?.is_some_and(|blob| !blob.homes.is_empty()) {
-                    continue;
-                }
-                link.size
-            };
-            // Box this large future, or it would enlarge the future of every request. Few pushes get here.
-            Box::pin(self.refetch_if_evicted(permit, repository, &blob.digest)).await?;
-            self.owner.link(repository, incarnation, &blob.digest, size, None).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes sure that a blob of a pushed image is stored. If no node has it, fetches it from the repository's upstream
-    /// again.
-    ///
-    /// A client skips uploading a blob that already has a link. If that blob was only cached, it may have been evicted.
-    async fn refetch_if_evicted(
-        &self,
-        permit: Permit<'_>,
-        repository: &Name,
-        digest: &Digest,
-    ) -> Result<(), ServiceError> {
-        let transfer = &self.owner.transfer;
-        let is_stored = transfer.is_in_bucket(digest)
-            || transfer.holds(digest).await.map_err(ServiceError::Transfer)?
-            || transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty());
-        if is_stored {
-            return Ok(());
-        }
-        let served = self.pull.blob(permit, &self.servable.target(repository), digest).await?;
-        if wait_until_stored(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 
     /// Waits until the disaster recovery regions have all blobs of the manifest. Does nothing unless the setting

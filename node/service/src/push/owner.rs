@@ -306,13 +306,12 @@ impl UploadOwner {
     ) -> Result<(), PushError> {
         let quorum = self.transfer.reach_write_quorum_with(digest, size, second).await;
         let copies = quorum.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
-        let home = self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned();
         let push = PushBlob {
             repository: repository.clone(),
             incarnation,
             digest: *digest,
             size,
-            home,
+            home: self.home(),
             copies,
             from: from.cloned(),
         };
@@ -330,6 +329,11 @@ impl UploadOwner {
         }
     }
 
+    /// Returns the region that keeps the blobs that this node links.
+    pub(super) fn home(&self) -> String {
+        self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned()
+    }
+
     /// With `dr.sync` (synchronous disaster recovery), waits until the recovery regions have these blobs.
     pub(super) async fn wait_for_dr_sync(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
         if !self.view.load().recovery().sync {
@@ -342,7 +346,7 @@ impl UploadOwner {
     }
 }
 
-pub(super) fn write_quorum_error(error: &TransferError) -> PushError {
+pub(crate) fn write_quorum_error(error: &TransferError) -> PushError {
     match error {
         error if error.is_disk_full() => PushError::Full,
         TransferError::Busy | TransferError::Stopping => PushError::Busy,

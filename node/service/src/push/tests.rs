@@ -11,13 +11,13 @@ use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_runtime::{ByteStream, Host, Publisher};
-use flotilla_state::Op;
+use flotilla_state::{Op, PushBlob};
 use flotilla_storage::{BlobStore, ExportedKeys, Keyring};
 use flotilla_transfer::{NoRecords, Transfer};
 
-use super::PushError;
+use super::{NewManifest, PushError};
 use crate::{
-    Caller, Parts, Permit, ServiceError, Services, ServicesConfig,
+    Caller, Lookup, Parts, Permit, ServiceError, Services, ServicesConfig,
     test_machine::{ACCOUNT, Machine, identity, record},
 };
 
@@ -150,6 +150,38 @@ async fn any_node_accepts_parts_of_an_upload_and_two_nodes_store_the_blob() {
         finished.unwrap() == ByteLen(5) && is_linked(),
         "the repeated request must succeed once the nodes are connected"
     );
+}
+
+#[tokio::test]
+async fn a_blob_with_one_copy_left_is_pulled_but_a_push_needs_a_second() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
+    let (push, pull, permit) = (&one.services.push, &one.services.pull, permit(&caller));
+    let digest = Digest::from_hash(Algorithm::Sha256, digest::digest(&digest::SHA256, b"{}").as_ref()).unwrap();
+    let mut writer = one.blobs.begin(&digest, ByteLen(2)).await.unwrap();
+    writer.write(Bytes::from_static(b"{}")).await.unwrap();
+    drop(writer.publish().await.unwrap());
+    let (home, copies, size) = (push.owner.home(), vec![ONE, TWO], ByteLen(2));
+    let link = PushBlob { repository: repository.clone(), incarnation: 1, digest, size, home, copies, from: None };
+    one.propose(Op::PushBlob(Box::new(link))).await;
+    let config = serde_json::json!({"mediaType": "application/json", "digest": digest.to_string(), "size": 2});
+    let manifest = serde_json::json!({"schemaVersion": 2, "config": config, "layers": []}).to_string();
+    let media_type = Some("application/vnd.oci.image.manifest.v1+json".to_owned());
+    let manifest = NewManifest { reference: None, tags: Vec::new(), media_type, bytes: manifest.into() };
+    let target = pull.target(&repository);
+    let is_found = async |lookup| pull.look_up_blob(permit, &target, &digest, lookup).await.is_ok();
+    assert!(is_found(Lookup::PushOrPull).await && !is_found(Lookup::Push).await);
+    assert!(!push.mount_blob(permit, &repository, &digest, None).await.unwrap());
+
+    one.health.publish(silent(TWO, Duration::from_secs(6)));
+    let refused = push.put_manifest(permit, &repository, manifest.clone()).await;
+    assert!(matches!(refused, Err(ServiceError::Push(PushError::OneCopy))), "{refused:?}");
+
+    one.health.publish(Health::default());
+    push.put_manifest(permit, &repository, manifest).await.unwrap();
+    assert!(two.blobs.is_complete(&digest).await.unwrap(), "the manifest must wait for the second copy");
+    assert!(is_found(Lookup::Push).await);
 }
 
 /// Returns a layer of many segments, and its digest.

@@ -24,8 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 impl Servable {
     /// Returns whether a blob is lost for good: it had to be kept permanently, but no node has a copy.
     ///
-    /// Clients must be told that such a blob is missing. Otherwise a client that pushes the image again would skip the
-    /// blob's upload.
+    /// Every client is told that such a blob is missing, in case it is about to push without being recognised.
     ///
     /// Returns `false` for a repository that only caches an upstream, because the upstream can send the blob again.
     pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
@@ -58,7 +57,7 @@ impl Servable {
         Ok(false)
     }
 
-    fn expects_nodes_back(&self) -> Result<bool, StoreError> {
+    pub(crate) fn expects_nodes_back(&self) -> Result<bool, StoreError> {
         let (view, health) = (self.view.load(), self.health.load());
         let is_recent = |at| self.clock.now().since(at) < REJOIN_WITHIN;
         let promotion = view.tables().promotion()?.filter(|promotion| is_recent(promotion.at));

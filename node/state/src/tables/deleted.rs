@@ -20,7 +20,8 @@ impl Tables<'_> {
         rows.iter().map(|(_, row)| decode_row(DELETED_IMAGES, row)).collect()
     }
 
-    pub(crate) fn deleted_image(&self, repository: &Name, digest: &Digest) -> Result<Option<DeletedImage>, StoreError> {
+    /// Returns a deleted image if it can still be restored.
+    pub fn deleted_image(&self, repository: &Name, digest: &Digest) -> Result<Option<DeletedImage>, StoreError> {
         self.row(DELETED_IMAGES, &digest_key(repository, digest))
     }
 

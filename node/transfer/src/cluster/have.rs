@@ -44,7 +44,7 @@ impl ClusterHandle {
     /// - The nodes that the blob's record lists as having a copy.
     ///
     /// Nodes that have left the cluster are excluded, because they would never answer.
-    pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
+    pub(crate) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
         // If the blob's record cannot be read, return only the nodes from the hash rings. Other code reports the read
@@ -101,7 +101,7 @@ impl ClusterHandle {
         matches!(held, Some(Holding::Complete { .. } | Holding::Partial { has_lease: true, .. }))
     }
 
-    fn is_durable(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_durable(&self, digest: &Digest) -> bool {
         self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_durable()))
     }
 

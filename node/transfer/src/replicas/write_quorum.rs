@@ -14,12 +14,12 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Transfer, TransferError,
+    Availability, Transfer, TransferError,
     cluster::{MAX_CANDIDATES, blob_key, reports_disk_trouble},
 };
 
 /// Number of nodes that must store a pushed blob before the push is acknowledged.
-const WRITE_QUORUM: usize = 2;
+pub(super) const WRITE_QUORUM: usize = 2;
 /// Maximum number of nodes that are asked, one after another, to store a copy.
 const MAX_NODES_TRIED: usize = 4;
 /// How long a push waits for one node's copy before it also asks the next node. The time that the blob takes at
@@ -80,7 +80,7 @@ impl Transfer {
     /// `None` if no other node could store a copy.
     ///
     /// This node alone is enough if there are no other nodes, or if they are all still joining. No node is needed
-    /// for a blob that the bucket has, unless it was just uploaded to this node.
+    /// for a blob that this region can read from the bucket, unless it was just uploaded to this node.
     ///
     /// Cancel safe, but copying that has started may continue.
     ///
@@ -112,10 +112,16 @@ impl Transfer {
         };
         let mut others = Vec::new();
         if !self.store_locally(&from(&[])).await? {
-            if self.is_referenced_in_bucket(digest) {
+            let (is_in_bucket, here) = (self.is_referenced_in_bucket(digest), Availability::RedundantHere);
+            if is_in_bucket && Box::pin(self.availability(&[*digest], here)).await == [here] {
                 return Ok(Some(Vec::new()));
             }
             others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
+            if others.is_empty() && is_in_bucket {
+                Box::pin(self.replicate(digest, len, &[])).await?;
+            } else if others.is_empty() {
+                others = self.survey_all_nodes(&[*digest]).await.pop().map(|it| it.holders).unwrap_or_default();
+            }
             if let Some(copies) = self.quorum_of_holders(&others, &from(&[])).await {
                 self.verify_remaining(*digest, &copies);
                 return Ok(Some(copies));
@@ -140,10 +146,14 @@ impl Transfer {
             self.verify_remaining(*digest, &copies);
             return Ok(Some(copies));
         }
-        let nodes = cluster.nodes();
+        Ok(self.is_only_node().then_some(copies))
+    }
+
+    /// Returns whether all other nodes, if there are any, are still joining.
+    pub(super) fn is_only_node(&self) -> bool {
+        let (own, nodes) = (self.core.cluster.node, self.core.cluster.nodes());
         let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
-        let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
-        Ok(is_only_one.then_some(copies))
+        nodes.map.nodes().iter().all(|node| node.id == own || is_joining(node.id))
     }
 
     /// Returns whether the bucket has the blob, whose record cannot be collected before a new link is recorded.

@@ -16,7 +16,7 @@ use flotilla_base::{
     ByteLen, LogIndex, NodeId, OpId, Timestamp,
     store::{InMemoryStore, Store},
 };
-use flotilla_oci::Digest;
+use flotilla_oci::{Digest, Name};
 use flotilla_peer::{
     Fault, FaultKind, Health, HealthSample, MemoryNetwork, PeerError, PeerHealth, PeerNetwork, Peers, Protocol,
     Request, Response, Router,
@@ -24,7 +24,7 @@ use flotilla_peer::{
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{BoxFuture, ByteStream, Host, Publisher, StreamError, Tasks};
-use flotilla_state::{Cluster, Command, CommandBatch, MAX_LEVEL, Op, Overlay, View};
+use flotilla_state::{Cluster, Command, CommandBatch, MAX_LEVEL, Op, Overlay, PushBlob, View};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
@@ -195,12 +195,27 @@ impl Fleet {
 
     /// Records the blob's BLAKE3 root in the state of every node.
     pub(super) fn record_root(&self, digest: Digest, root: [u8; 32]) {
-        let (id, by) = (OpId::default(), PrincipalArn::system());
-        let command = Command { id, acked_below: 0, by, idempotency: None, op: Op::RecordRoots(vec![(digest, root)]) };
-        let entry = CommandBatch { at: Timestamp(0), commands: vec![command] }.encode().unwrap();
+        self.replace_state([Op::RecordRoots(vec![(digest, root)])]);
+    }
+
+    /// Records in the state of every node that the blob was pushed to the region `r`.
+    pub(super) fn record_push(&self, digest: Digest, size: ByteLen) {
+        let repository: Name = "own/app".parse().unwrap();
+        let create = Op::CreateRepository { name: repository.clone(), settings: Box::default() };
+        let push = PushBlob { repository, incarnation: 1, digest, size, home: "r".into(), copies: vec![], from: None };
+        self.replace_state([create, Op::PushBlob(Box::new(push))]);
+    }
+
+    fn replace_state(&self, ops: impl IntoIterator<Item = Op>) {
+        let command = |(seq, op)| {
+            let (id, by) = (OpId { seq, ..OpId::default() }, PrincipalArn::system());
+            Command { id, acked_below: 0, by, idempotency: None, op }
+        };
+        let entry =
+            CommandBatch { at: Timestamp(0), commands: (0..).zip(ops).map(command).collect() }.encode().unwrap();
         let store = InMemoryStore::default();
         let mut overlay = Overlay::over(&store).unwrap();
-        flotilla_state::apply(&mut overlay, &entry).unwrap().remove(0).unwrap();
+        flotilla_state::apply(&mut overlay, &entry).unwrap().into_iter().for_each(|outcome| drop(outcome.unwrap()));
         let (batch, ..) = overlay.finish(LogIndex(1), None);
         store.write(batch).unwrap();
         self.nodes.iter().for_each(|node| node.view.publish(view_over(store.clone(), self.map.clone())));
@@ -209,6 +224,11 @@ impl Fleet {
     /// Cuts the link between the two nodes until [`Fleet::heal`] is called.
     pub(super) fn cut(&self, one: NodeId, other: NodeId) {
         self.hub.cut(one, other);
+    }
+
+    /// Drops the answers of `node` to `asking`, whose requests therefore wait for their deadline.
+    pub(super) fn silence(&self, node: NodeId, asking: NodeId) {
+        self.hub.cut_one_way(node, asking);
     }
 
     pub(super) fn heal(&self) {

@@ -122,7 +122,7 @@ async fn complete_layer_upload(
             return Err(AwsError::new(ErrorCode("EmptyUploadException"), text).into());
         }
         Ok(_) => {
-            if call.services().images.layer(call.permit, &name, digest).await?.is_some() {
+            if !call.services().images.stored_layers(call.permit, &name, &[*digest]).await?.is_empty() {
                 push.cancel(call.permit, &name, &input.upload_id).await?;
                 let text = format!("The layer with digest '{digest}' already exists in the repository");
                 return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());

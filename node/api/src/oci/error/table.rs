@@ -154,7 +154,9 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
         }
         Refusal::Unlinked { digests, .. } => {
             let code = ErrorCode::ManifestBlobUnknown;
-            let mut error = OciError::new(StatusCode::NOT_FOUND, code, refusal.to_string()).reason("missing-content");
+            let mut error = OciError::new(StatusCode::NOT_FOUND, code, refusal.to_string())
+                .reason("missing-content")
+                .hint("push the image again; a blob also counts as missing while no reachable node has it");
             error.0.missing = digests.clone();
             error
         }

@@ -14,6 +14,7 @@ use flotilla_oci::{Digest, Manifest, Reference, Tag};
 use flotilla_registry::{Refusal, cache_rule::Target, image::Provenance};
 use flotilla_signature::{MAX_ENVELOPE_BYTES, PREDICATE, PREDICATE_ANNOTATION};
 use flotilla_state::{KeepSignatures, Op, View, holds_signatures, is_signature_type};
+use flotilla_transfer::Availability;
 use flotilla_upstream::{FetchedManifest, Priority, SharedPriority, Upstream, UpstreamError};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -257,7 +258,7 @@ impl<'a> Download<'a> {
     /// Stores and links a blob. Returns `false` if it does not have the length that its manifest states.
     async fn fetch_blob(&self, digest: &Digest, len: ByteLen) -> Result<bool, Failure> {
         let (context, name) = (&self.fetcher.context, &self.target.repository);
-        if let Some(stored) = context.servable.stored_len(self.target, digest).await? {
+        if let Some(stored) = context.servable.stored_len(name, digest, Availability::Readable).await? {
             return Ok(stored == len);
         }
         // A link would create a deleted repository again.

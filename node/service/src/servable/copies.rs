@@ -1,0 +1,141 @@
+//! Decides which linked blobs a push may rely on. A link alone proves nothing, because it stays when the blob is
+//! evicted or its nodes fail. See `docs/protocols.md#skipped-blobs`.
+
+use std::collections::BTreeSet;
+
+use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_registry::{Refusal, image::Provenance};
+use flotilla_transfer::Availability;
+
+use super::Servable;
+use crate::{PushError, ServiceError, push::write_quorum_error, settings::rules::content::allows_push};
+
+/// Number of manifests to read before yielding to other tasks.
+const MANIFESTS_PER_TURN: usize = 50;
+/// Maximum number of blobs that a refusal lists.
+const MAX_LISTED: usize = 100;
+
+impl Servable {
+    /// Returns the length of a linked blob that is at least as available as `wanted`. A blob that is only cached need
+    /// only be readable, because it gets its copies with the first manifest that is pushed for it.
+    pub(crate) async fn stored_len(
+        &self,
+        repository: &Name,
+        digest: &Digest,
+        wanted: Availability,
+    ) -> Result<Option<ByteLen>, StoreError> {
+        let Some(len) = self.link(repository, digest)? else { return Ok(None) };
+        Ok(self.short_of(&[*digest], wanted).await?.is_empty().then_some(len))
+    }
+
+    /// Returns those of the linked blobs that a client must upload again. If the repository accepts no pushes, these
+    /// are only the lost ones.
+    pub(crate) async fn needing_upload(
+        &self,
+        repository: &Name,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>, StoreError> {
+        let target = self.target(repository);
+        if target.rule().map_or(Ok(true), |rule| allows_push(&self.view.load(), rule))? {
+            return self.short_of(digests, Availability::Redundant).await;
+        }
+        let mut lost = Vec::new();
+        for digest in digests {
+            if self.is_unrecoverable(&target, digest).await? {
+                lost.push(*digest);
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Returns whether every blob of a stored image can be read now. A cached image always passes, because its blobs
+    /// are fetched when they are pulled.
+    pub(crate) async fn is_readable(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        let blobs = self.blobs_below(repository, vec![*image]).await?;
+        Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
+    }
+
+    /// Makes sure that the blobs of a deleted image can be read and have their copies. They stay in their regions.
+    ///
+    /// # Errors
+    /// `Refused(Unlinked)` if a blob cannot be read. [`PushError::OneCopy`] if no node can take a second copy.
+    pub(crate) async fn secure_deleted(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
+        if self.view.load().tables().deleted_image(repository, image)?.is_none() {
+            return Ok(());
+        }
+        let digests = Vec::from_iter(self.blobs_below(repository, vec![*image]).await?);
+        let found = Box::pin(self.transfer.availability(&digests, Availability::Redundant)).await;
+        let with = |wanted| digests.iter().zip(&found).filter(move |(_, it)| **it == wanted).map(|(digest, _)| *digest);
+        let (unreadable, single) =
+            (Vec::from_iter(with(Availability::Unreadable)), Vec::from_iter(with(Availability::Readable)));
+        if !unreadable.is_empty() {
+            return Err(refuse_unreadable(repository, unreadable));
+        }
+        for digest in single {
+            let Some(len) = self.view.load().tables().blob(&digest)?.and_then(|blob| blob.size) else { continue };
+            let copies = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await;
+            copies.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the blobs that a pull of `manifest` needs: its own, and those of the pushed images that it lists.
+    pub(crate) async fn blobs_of(&self, repository: &Name, manifest: &Manifest) -> Result<Vec<Digest>, StoreError> {
+        let children = manifest.children.iter().map(|child| child.digest).collect();
+        let mut blobs = self.blobs_below(repository, children).await?;
+        blobs.extend(self.view.load().tables().blobs_of(repository, manifest)?.iter().map(|blob| blob.digest));
+        Ok(Vec::from_iter(blobs))
+    }
+
+    /// Returns the blobs of those `images` that were pushed, even if they are deleted now, and of their children.
+    async fn blobs_below(&self, repository: &Name, mut images: Vec<Digest>) -> Result<BTreeSet<Digest>, StoreError> {
+        let (mut blobs, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        while let Some(digest) = images.pop() {
+            if !seen.insert(digest) {
+                continue;
+            }
+            if seen.len() % MANIFESTS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
+            let view = self.view.load();
+            let tables = view.tables();
+            let image = match tables.image(repository, &digest)? {
+                None => tables.deleted_image(repository, &digest)?.map(|deleted| deleted.image),
+                image => image,
+            };
+            let Some(image) = image.filter(|image| image.provenance == Provenance::Pushed) else { continue };
+            let Some(manifest) = tables.parsed_manifest(&image)? else { continue };
+            blobs.extend(tables.blobs_of(repository, &manifest)?.iter().map(|blob| blob.digest));
+            images.extend(manifest.children.iter().map(|child| child.digest));
+        }
+        Ok(blobs)
+    }
+
+    /// Returns the blobs that cannot be read now, and the durable ones that are less available than `wanted`.
+    async fn short_of(&self, digests: &[Digest], wanted: Availability) -> Result<Vec<Digest>, StoreError> {
+        let (mut durable, mut cached) = (Vec::new(), Vec::new());
+        for digest in digests {
+            if self.is_durable(digest)? { &mut durable } else { &mut cached }.push(*digest);
+        }
+        let mut short = Vec::new();
+        for (digests, wanted) in [(durable, wanted), (cached, Availability::Readable)] {
+            // Boxed, so that the search does not enlarge the future of every request.
+            let found = Box::pin(self.transfer.availability(&digests, wanted)).await;
+            short.extend(digests.into_iter().zip(found).filter(|(_, found)| *found < wanted).map(|(digest, _)| digest));
+        }
+        Ok(short)
+    }
+
+    pub(crate) fn is_durable(&self, digest: &Digest) -> Result<bool, StoreError> {
+        Ok(self.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable()))
+    }
+}
+
+/// Returns the refusal of an image whose blobs are linked but cannot be read. It is the one for blobs that were never
+/// uploaded, because the remedy is the same, and clients know it.
+pub(crate) fn refuse_unreadable(repository: &Name, mut digests: Vec<Digest>) -> ServiceError {
+    tracing::warn!(%repository, blobs = digests.len(), "refused an image, because no reachable node has some of its blobs");
+    digests.truncate(MAX_LISTED);
+    Refusal::Unlinked { repository: repository.clone(), digests }.into()
+}

@@ -1,0 +1,176 @@
+//! Finds out whether blobs can be read now, and whether they have the copies that a push needs. The replicated state
+//! cannot tell, because a link stays when the nodes that store its blob fail.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::time::{sleep, timeout};
+
+use super::write_quorum::WRITE_QUORUM;
+use crate::{
+    Transfer,
+    cluster::protocol::{Have, Holding, MAX_HAVE_DIGESTS},
+    uses_bucket,
+};
+
+/// The rounds of a search, each with the longest time until the next one begins. Late answers still count.
+const ROUNDS: [(Round, Option<Duration>); 3] = [
+    (Round::Fewest, Some(Duration::from_millis(50))),
+    (Round::Likely, Some(Duration::from_millis(450))),
+    (Round::All, None),
+];
+/// How long the search waits for a bucket that may be out of reach.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of batches of [`MAX_HAVE_DIGESTS`] blobs that are searched at once.
+const CONCURRENT_BATCHES: usize = 4;
+
+/// What the reachable copies of a blob are good for. Each variant implies the ones before it, except the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Availability {
+    /// No reachable node has the blob, and the bucket does not deliver it.
+    Unreadable,
+    /// A pull would get the blob.
+    Readable,
+    /// The blob survives the loss of any node, as after an upload. On a cluster's only node, one copy counts as that.
+    Redundant,
+    /// This region can also read the blob without any other, as after an upload to this node.
+    RedundantHere,
+}
+
+/// The nodes that a search asks for a blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Round {
+    /// As many owners in this region as must have the blob. That keeps a healthy push cheap, and within its region.
+    Fewest,
+    /// The owners in all regions, and the nodes that the blob's record lists.
+    Likely,
+    /// Every node, if the blob is durable.
+    All,
+}
+
+/// The copies of one blob that a search has found so far.
+#[derive(Clone, Copy, Debug, Default)]
+struct Found {
+    nodes: usize,
+    /// Whether this region reads a copy without the help of another.
+    is_here: bool,
+    /// Whether the bucket has an intact object, which is safe even while it cannot be read.
+    has_object: bool,
+    is_object_readable: bool,
+}
+
+impl Found {
+    fn availability(self, quorum: usize) -> Availability {
+        match self {
+            Self { nodes: 0, is_object_readable: false, .. } => Availability::Unreadable,
+            Self { nodes, has_object: false, .. } if nodes < quorum => Availability::Readable,
+            Self { is_here: false, .. } => Availability::Redundant,
+            Self { is_here: true, .. } => Availability::RedundantHere,
+        }
+    }
+}
+
+impl Transfer {
+    /// Returns the availability of each blob, in the order of `digests`. Moves no blob. Cancel safe.
+    ///
+    /// The search ends as soon as every blob has reached `enough`, so a result above that may be too low. If the blobs'
+    /// owners in this region have them, it takes at most one round trip. Nodes that are suspected to be down are not
+    /// asked, as in a pull. Other silent nodes delay it by up to 3.5 s, and a silent bucket by 3 s.
+    pub async fn availability(&self, digests: &[Digest], enough: Availability) -> Vec<Availability> {
+        let mut all = Vec::with_capacity(digests.len());
+        for batches in digests.chunks(CONCURRENT_BATCHES * MAX_HAVE_DIGESTS) {
+            let found = join_all(batches.chunks(MAX_HAVE_DIGESTS).map(|batch| self.search(batch, enough))).await;
+            all.extend(found.into_iter().flatten());
+        }
+        all
+    }
+
+    async fn search(&self, digests: &[Digest], enough: Availability) -> Vec<Availability> {
+        let quorum = if self.is_only_node() { 1 } else { WRITE_QUORUM };
+        let trusts_bucket = self.core.talks_to_bucket() && self.bucket_report().is_none_or(|it| it.error.is_none());
+        let mut found = Vec::with_capacity(digests.len());
+        for digest in digests {
+            let has_object = self.is_in_bucket(digest);
+            let is_object_readable = has_object && trusts_bucket;
+            let is_held = !is_object_readable && self.holds(digest).await.unwrap_or(false);
+            let is_here = is_held || is_object_readable;
+            found.push(Found { nodes: usize::from(is_held), is_here, has_object, is_object_readable });
+        }
+        let is_open = |found: &Found| found.availability(quorum) < enough;
+        self.ask_nodes(digests, &mut found, is_open).await;
+        // One object stands for all, because it is the way to the bucket that is in doubt.
+        let doubted = digests.iter().zip(&found).find(|(_, found)| found.has_object && is_open(found));
+        if let Some((digest, _)) = doubted
+            && self.can_read_object(digest).await
+        {
+            let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
+            let map = &view.cluster.map;
+            let is_here = self.core.talks_to_bucket() || uses_bucket(map, view.bucket(), cluster.region(map));
+            for found in found.iter_mut().filter(|found| found.has_object) {
+                (found.is_object_readable, found.is_here) = (true, found.is_here || is_here);
+            }
+        }
+        found.into_iter().map(|found| found.availability(quorum)).collect()
+    }
+
+    /// Adds the other nodes' copies to `found`, until no blob `is_open` or all nodes have answered.
+    async fn ask_nodes(&self, digests: &[Digest], found: &mut [Found], is_open: impl Fn(&Found) -> bool) {
+        let (cluster, mut answers) = (&self.core.cluster, FuturesUnordered::new());
+        let mut asked = vec![vec![cluster.node]; digests.len()];
+        for (round, patience) in ROUNDS {
+            let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+            for (at, (digest, asked)) in digests.iter().zip(&mut asked).enumerate() {
+                let Some(found) = found.get(at).filter(|found| is_open(found)) else { continue };
+                let mut nodes = match round {
+                    Round::Fewest | Round::Likely => cluster.read_set(digest),
+                    Round::All if cluster.is_durable(digest) => {
+                        cluster.nodes().map.nodes().iter().map(|node| node.id).collect()
+                    }
+                    Round::All => continue,
+                };
+                nodes.retain(|node| !asked.contains(node) && !cluster.is_suspect(*node));
+                if round == Round::Fewest {
+                    let needed = WRITE_QUORUM.saturating_sub(found.nodes);
+                    let near =
+                        Vec::from_iter(nodes.iter().copied().filter(|it| cluster.is_in_region(*it)).take(needed));
+                    if near.len() == needed {
+                        nodes = near;
+                    }
+                }
+                nodes.iter().for_each(|node| requests.entry(*node).or_default().push(at));
+                asked.extend(nodes);
+            }
+            answers.extend(requests.into_iter().map(|(node, indexes)| self.held_by(node, digests, indexes)));
+            let mut next_round = std::pin::pin!(sleep(patience.unwrap_or_default()));
+            while found.iter().any(&is_open) {
+                let answer = tokio::select! {
+                    biased;
+                    answer = answers.next() => answer,
+                    () = &mut next_round, if patience.is_some() => None,
+                };
+                let Some((node, held)) = answer else { break };
+                for at in held {
+                    let Some(found) = found.get_mut(at) else { continue };
+                    found.nodes += 1;
+                    found.is_here |= cluster.is_in_region(node);
+                }
+            }
+        }
+    }
+
+    /// Returns `node`, and those of the `indexes` into `digests` whose blobs it says that it has.
+    async fn held_by(&self, node: NodeId, digests: &[Digest], indexes: Vec<usize>) -> (NodeId, Vec<usize>) {
+        let request: Vec<Digest> = indexes.iter().filter_map(|at| digests.get(*at).copied()).collect();
+        let answer = self.core.cluster.peers.call::<Have>(node, &request).await;
+        let held = indexes.into_iter().zip(answer.map(|answer| answer.head).unwrap_or_default());
+        (node, held.filter(|(_, held)| matches!(held, Holding::Complete { .. })).map(|(at, _)| at).collect())
+    }
+
+    async fn can_read_object(&self, digest: &Digest) -> bool {
+        let Some((len, _)) = self.core.object_of(digest) else { return false };
+        let last_byte = Box::pin(self.core.open_object(digest, len.0.saturating_sub(1)));
+        matches!(timeout(BUCKET_TIMEOUT, last_byte).await, Ok(Ok(_)))
+    }
+}
