@@ -1,5 +1,7 @@
 use std::any::Any;
 
+use crate::panics::RuntimeStopped;
+
 /// Selects where disk I/O and bulk hashing run. Normally they run in tokio's blocking pool. Simulations run them
 /// inline, because threads would make the results non-deterministic.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +31,7 @@ impl Blocking {
                 Ok(value) => value,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
-                    Err(error) => panic!("blocking work was cancelled: {error}"),
+                    Err(_cancelled) => std::panic::resume_unwind(Box::new(RuntimeStopped)),
                 },
             },
         }
