@@ -41,7 +41,7 @@ pub(super) struct Inventory {
     pub(super) partials: Vec<(Digest, u64)>,
     pub(super) quarantined: Vec<PathBuf>,
     pub(super) quarantined_bytes: u64,
-    pub(super) uploads: Vec<(UploadId, u64)>,
+    pub(super) uploads: Vec<(UploadId, Stat)>,
 }
 
 pub(super) fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError + use<> {
@@ -190,7 +190,7 @@ impl Layout {
         }
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match plain_name(&path).and_then(|name| name.parse().ok()) {
-                Some(id) => inventory.uploads.push((id, len(&path)?)),
+                Some(id) => inventory.uploads.push((id, examine(disk, &path)?)),
                 // Any other file is a leftover, so delete it. An upload writes a file of piece hashes here just before
                 // it becomes a blob, and an interruption can leave that file behind.
                 None => drop(remove(disk, &path)?),

@@ -292,7 +292,7 @@ impl Inner {
         let mut quarantine = Quarantine::default();
         quarantine.add_found(&inventory.quarantined);
         let mut space = Space::new(inventory);
-        space.reserved_bytes = uploads.iter().map(|(_, len)| len).sum();
+        space.reserved_bytes = uploads.iter().map(|(_, stat)| stat.len_bytes).sum();
         let inner = Self {
             host,
             config,
@@ -305,7 +305,7 @@ impl Inner {
             space: Mutex::new(space),
             lru: Mutex::new(lru),
             marks: Mutex::default(),
-            uploads: Mutex::new(Uploads::load(uploads)),
+            uploads: Mutex::new(Uploads::load(uploads, started_at)),
             evictable,
             eviction_lock: Mutex::default(),
             last_unevictable_check: Mutex::new(Instant::now()),

@@ -17,7 +17,9 @@ mod workers;
 
 use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
+use flotilla_base::Timestamp;
 use flotilla_registry::kms::PublicKey;
+use flotilla_runtime::Stat;
 use session::{SessionState, UploadSession};
 pub use session::{Upload, UploadReader};
 use tokio::time::Instant;
@@ -96,9 +98,12 @@ pub(super) struct Uploads {
 
 impl Uploads {
     /// Restores the sessions of an earlier process, given the id and length of each upload file.
-    pub(super) fn load(found: Vec<(UploadId, u64)>) -> Self {
-        let sessions =
-            found.into_iter().map(|(id, len)| (id, Arc::new(UploadSession::new(SessionState::recovered(len)))));
+    pub(super) fn load(found: Vec<(UploadId, Stat)>, now: Timestamp) -> Self {
+        let sessions = found.into_iter().map(|(id, stat)| {
+            // Idle time counts across restarts, or a node that restarts often would keep abandoned uploads for ever.
+            let idle = if stat.modified.0 == 0 { Duration::ZERO } else { now.since(stat.modified) };
+            (id, Arc::new(UploadSession::new(SessionState::recovered(stat.len_bytes)).idle_for(idle)))
+        });
         Self { sessions: sessions.collect(), is_sweeper_running: false }
     }
 }

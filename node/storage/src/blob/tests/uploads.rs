@@ -36,6 +36,22 @@ async fn an_upload_resumes_after_a_restart_and_becomes_a_blob() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_idle_time_of_an_upload_counts_across_a_restart() {
+    let disk = MemoryDisk::default();
+    let (store, mut ids) = (open(&disk).await, Vec::new());
+    for idle_minutes in [50, 5] {
+        let id = store.start_upload(Vec::new()).await.unwrap();
+        let path = config().dir.join("uploads").join(id.to_string());
+        disk.set_modified(&path, Timestamp(host(&disk).clock.now().0 - idle_minutes * 60_000)).unwrap();
+        ids.push(id);
+    }
+    let store = open(&disk.crash(None)).await;
+    tokio::time::sleep(Duration::from_secs(15 * 60)).await;
+    assert!(matches!(store.upload(ids[0]).await, Err(UploadError::Unknown)));
+    assert!(store.upload(ids[1]).await.is_ok());
+}
+
 #[tokio::test]
 async fn a_wrong_digest_leaves_nothing_and_sha512_digests_are_accepted() {
     let disk = MemoryDisk::default();

@@ -1,6 +1,6 @@
 //! An upload session, and the handle that gives one request exclusive access to it.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
@@ -80,6 +80,10 @@ impl UploadSession {
         Self { state: Arc::new(Mutex::new(state)), last_active: Lock::new(Instant::now()) }
     }
 
+    pub(super) fn idle_for(self, idle: Duration) -> Self {
+        Self { last_active: Lock::new(Instant::now().checked_sub(idle).unwrap_or_else(Instant::now)), ..self }
+    }
+
     pub(super) fn last_active(&self) -> Instant {
         *self.last_active.lock()
     }
@@ -129,7 +133,7 @@ impl Upload {
         if upload.state.queues.is_none() {
             // Hashing a large file may take longer than the client waits. Its next attempt must not start over.
             let (tasks, (sender, receiver)) = (upload.inner.host.tasks.clone(), oneshot::channel());
-            tasks.spawn("upload resume", async move {
+            tasks.spawn_for_request("upload resume", async move {
                 let resumed = upload.resume().await;
                 let _ = sender.send(resumed.map(|()| upload));
             });
@@ -203,7 +207,7 @@ impl Upload {
     pub async fn publish(mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
         let (sender, receiver) = oneshot::channel();
         let (tasks, digest) = (self.inner.host.tasks.clone(), *digest);
-        tasks.spawn("upload publish", async move {
+        tasks.spawn_for_request("upload publish", async move {
             let (inner, id, mut sender) = (self.inner.clone(), self.id, Some(sender));
             let acknowledge = |len| {
                 inner.forget_upload(id);
