@@ -79,7 +79,7 @@ async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, ServiceError>> + Send + 'static,
 ) -> Result<T, ServiceError> {
     let (done, outcome) = oneshot::channel();
-    host.tasks.spawn(name, async move {
+    host.tasks.spawn_for_request(name, async move {
         let _requester_gone = done.send(work.await);
     });
     outcome.await.unwrap_or_else(|_| Err(ServiceError::NotNow("this node is shutting down: try again".to_owned())))

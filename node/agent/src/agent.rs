@@ -148,7 +148,7 @@ impl Agent {
     pub async fn open(self: &Arc<Self>, opening: Opening, answer: Answer, nodes: Arc<dyn Nodes>) -> Option<BlobReader> {
         let (agent, (sender, receiver)) = (self.clone(), oneshot::channel());
         // Other agents may already have this one as their parent, so the fill starts even if the client leaves.
-        self.host.tasks.spawn("open", async move {
+        self.host.tasks.spawn_for_request("open", async move {
             let opened = agent.open_here(opening, answer, nodes).await.unwrap_or_else(|error| {
                 tracing::warn!(
                     error = causes(&error),

@@ -146,7 +146,7 @@ pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer
     });
     agent.fills.lock().insert(digest, fill.clone());
     agent.metrics.fills.inc();
-    agent.host.tasks.clone().spawn("fill", async move {
+    agent.host.tasks.clone().spawn_for_request("fill", async move {
         let mut received = Received::default();
         let drain = agent.host.tasks.drain();
         let copied = tokio::select! {
@@ -188,7 +188,7 @@ async fn copy_all(
     received: &mut Received,
 ) -> Result<(), FillError> {
     if place.as_ref().is_some_and(|place| place.parents.is_empty()) {
-        agent.host.tasks.spawn("first wave", end_first_wave(agent.clone(), fill));
+        agent.host.tasks.spawn_for_request("first wave", end_first_wave(agent.clone(), fill));
     }
     let mut parents = Parents::new(agent, fill, place);
     loop {

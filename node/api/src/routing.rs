@@ -89,7 +89,7 @@ impl AppState {
     /// not stop a save between two of its steps.
     async fn submit_form(self: &Arc<Self>, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         let (app, (sender, receiver)) = (self.clone(), oneshot::channel());
-        self.host.tasks.spawn("console form", async move {
+        self.host.tasks.spawn_for_request("console form", async move {
             // The browser may have gone.
             let _ = sender.send(Box::pin(console::serve(&app, &context, request)).await);
         });

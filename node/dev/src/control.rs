@@ -89,7 +89,7 @@ impl ControlSocket {
                     continue;
                 };
                 let requests = requests.clone();
-                tasks.tasks.spawn("control-request", async move {
+                tasks.tasks.spawn_for_request("control-request", async move {
                     // Ignore errors, which mean that the client has disconnected or timed out.
                     let _ = answer(stream, &requests).await;
                 });

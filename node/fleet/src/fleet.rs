@@ -204,7 +204,7 @@ impl Fleet {
         for machine in accused {
             tracing::info!(agent = %machine.advertised, reported_by = %request.client, "avoiding a faulty agent");
             let (peers, nodes, report) = (self.parts.peers.clone(), self.other_nodes(), (machine, request.client));
-            self.parts.host.tasks.spawn("avoid agent", async move {
+            self.parts.host.tasks.spawn_for_request("avoid agent", async move {
                 // A node that misses this hears it from the next agent that meets the machine.
                 join_all(nodes.into_iter().map(|node| peers.call::<AvoidMachine>(node, &report))).await;
             });

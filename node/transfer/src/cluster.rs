@@ -250,7 +250,7 @@ impl ClusterHandle {
             return;
         }
         let (peers, request) = (self.peers.clone(), AttachRequest { digest: *digest, len });
-        self.host.tasks.spawn("attach", async move {
+        self.host.tasks.spawn_for_request("attach", async move {
             for node in others {
                 // A failure needs no retry, because the repair job will copy the blob to that node later.
                 if let Err(error) = peers.call::<Attach>(node, &request).await {

@@ -222,7 +222,9 @@ impl Core {
                 let buffer = self.ranges.allocate(&request.wanted)?;
                 self.ranges.spend(Budget::Region, &request.wanted)?;
                 let progress = lead.follow();
-                self.host.tasks.spawn("range", SharedFetch { core: self.clone(), request, buffer, lead }.run());
+                self.host
+                    .tasks
+                    .spawn_for_request("range", SharedFetch { core: self.clone(), request, buffer, lead }.run());
                 progress
             }
         };

@@ -81,7 +81,7 @@ impl Transfer {
         let (progress, matched) = watch::channel(0);
         let delivery = StoredDelivery { origin: origin.clone(), len: stored.len().0, matched };
         core.stored_deliveries.put((digest, site.host), delivery, DELIVERY_TTL);
-        self.core.host.tasks.spawn("delivery", async move {
+        self.core.host.tasks.spawn_for_request("delivery", async move {
             let drain = core.host.tasks.drain();
             tokio::select! {
                 biased;

@@ -158,7 +158,7 @@ impl Gates {
                 }
             }
         };
-        self.tasks.spawn("report a pull", async move {
+        self.tasks.spawn_for_request("report a pull", async move {
             tokio::select! {
                 _ = settle => drop(slot),
                 () = drain.begun() => {}

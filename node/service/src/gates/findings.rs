@@ -214,7 +214,7 @@ impl FindingsCheck {
         }
         self.requested.put(key, (), REQUEST_INTERVAL);
         let proposer = self.proposer.clone();
-        self.tasks.spawn("request a scan", async move {
+        self.tasks.spawn_for_request("request a scan", async move {
             if let Err(error) = proposer.propose_as_node(Op::ExpediteScan { repository, digest }).await {
                 tracing::debug!(error = causes(&error), "failed to request the scan for a gate");
             }

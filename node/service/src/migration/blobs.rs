@@ -37,7 +37,7 @@ impl Drop for Upload {
         let (push, repository) = (self.push.clone(), self.repository.clone());
         // An upload that cannot be cancelled expires.
         let cancel = async move { drop(push.cancel(permit.as_permit(), &repository, &id).await) };
-        self.tasks.spawn("migration upload cancel", Box::pin(cancel));
+        self.tasks.spawn_for_request("migration upload cancel", Box::pin(cancel));
     }
 }
 

@@ -319,7 +319,7 @@ impl BlobProver {
         let (sender, reported) = oneshot::channel();
         let captured = (self.clone(), target.clone(), origin.clone(), wanted.clone());
         let payer = self.context.limits.payer(caller);
-        self.context.host.tasks.spawn("proof", async move {
+        self.context.host.tasks.spawn_for_request("proof", async move {
             let (prover, target, origin, wanted) = captured;
             let proof = prover.run_proof(&target, &origin, &wanted, &priority).await;
             if let Ok(Some((_, Some(blob)))) = &proof {

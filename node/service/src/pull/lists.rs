@@ -203,7 +203,7 @@ impl ListFetcher {
         lead.publish(Progress::Active(Instant::now()));
         let progress = lead.follow();
         let (fetcher, target) = (self.clone(), target.clone());
-        self.context.host.tasks.spawn("list", async move {
+        self.context.host.tasks.spawn_for_request("list", async move {
             let (key, drain, rule_version) =
                 (lead.key(), fetcher.context.host.tasks.drain(), fetcher.context.rule_version(&target));
             let on_page = || lead.publish(Progress::Active(Instant::now()));

@@ -256,7 +256,7 @@ impl ManifestResolver {
         };
         let lead = |lead: Lead<LeaseKey, _>, priority: Arc<WorkPriority<LeaseKey>>| {
             let (resolver, caller, target, tag) = (self.clone(), caller.clone(), target.clone(), tag.clone());
-            self.context.host.tasks.spawn("tag", async move {
+            self.context.host.tasks.spawn_for_request("tag", async move {
                 let outcome =
                     match resolver.lease_tag(lead.key(), &target, &tag, forced, &priority.for_upstream()).await {
                         LeaseOutcome::Remote(outcome) => resolver.or_cached(&target, &tag, outcome),
@@ -356,7 +356,7 @@ impl ManifestResolver {
         let key = LeaseKey::Manifest(target.repository.clone(), *digest);
         let lead = |lead: Lead<LeaseKey, _>, priority: Arc<WorkPriority<LeaseKey>>| {
             let (resolver, caller, target, digest) = (self.clone(), caller.clone(), target.clone(), *digest);
-            self.context.host.tasks.spawn("manifest", async move {
+            self.context.host.tasks.spawn_for_request("manifest", async move {
                 let outcome = match resolver.lease_digest(lead.key(), &target, &digest, &priority.for_upstream()).await
                 {
                     LeaseOutcome::Remote(outcome) => outcome,

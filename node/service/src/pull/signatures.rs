@@ -255,7 +255,7 @@ impl SignatureFetcher {
             Flight::Lead(lead) => lead,
         };
         let (end, fetcher, caller, target) = (lead.follow(), self.clone(), caller.clone(), target.clone());
-        self.context.host.tasks.spawn("signatures", async move {
+        self.context.host.tasks.spawn_for_request("signatures", async move {
             let drain = fetcher.context.host.tasks.drain();
             tokio::select! {
                 () = drain.begun() => {}

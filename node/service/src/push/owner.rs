@@ -227,7 +227,7 @@ impl UploadOwner {
             owner.completed.put(session, (digest, size), COMPLETED_TTL);
             Ok((size, second))
         };
-        self.tasks.spawn("upload finish", async move { drop(sender.send(publish.await)) });
+        self.tasks.spawn_for_request("upload finish", async move { drop(sender.send(publish.await)) });
         receiver.await.unwrap_or(Err(PushError::Busy))
     }
 

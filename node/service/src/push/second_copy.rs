@@ -147,7 +147,7 @@ impl SecondCopies {
     /// Awaits `unwanted` in the background, and cancels the upload that it returns.
     fn cancel_if(&self, unwanted: impl Future<Output = Option<Remote>> + Send + 'static) {
         let (peers, drain) = (self.peers.clone(), self.host.tasks.drain());
-        self.host.tasks.spawn("second copy", async move {
+        self.host.tasks.spawn_for_request("second copy", async move {
             let cancel = async {
                 let Remote { node, session } = unwanted.await?;
                 ask(&peers, node, CopyStep::Cancel { session }, None).await

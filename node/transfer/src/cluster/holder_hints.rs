@@ -100,7 +100,7 @@ impl Transfer {
         if digests.is_empty() {
             return;
         }
-        self.core.host.tasks.spawn("look ahead", async move {
+        self.core.host.tasks.spawn_for_request("look ahead", async move {
             let _permit = permit;
             let mut missing = Vec::new();
             for digest in digests.into_iter().take(MAX_HAVE_DIGESTS) {

@@ -244,7 +244,10 @@ impl ClaimAttempt {
         let last_holder = last_holder.filter(|node| *node != self.cluster.node);
         let (dropped, guard_dropped) = watch::channel(());
         let tasks = self.cluster.host.tasks.clone();
-        tasks.spawn("lease", renew_loop(self, state.clone(), sent.unwrap_or(state.base), guard_dropped, metrics));
+        tasks.spawn_for_request(
+            "lease",
+            renew_loop(self, state.clone(), sent.unwrap_or(state.base), guard_dropped, metrics),
+        );
         MajorityLeaseGuard { state, last_holder, _dropped: dropped }
     }
 }
@@ -264,7 +267,7 @@ impl Drop for ClaimAttempt {
             return;
         }
         let (cluster, shutdown_guard) = (self.cluster.clone(), self.cluster.shutdown_guard());
-        self.cluster.host.tasks.spawn("lease release", async move {
+        self.cluster.host.tasks.spawn_for_request("lease release", async move {
             let _shutdown_guard = shutdown_guard;
             let release = &release;
             let releases = others.iter().map(|member| cluster.peers.call::<Release>(*member, release));

@@ -128,7 +128,9 @@ impl Serve<Attach> for Transfer {
             // level 6.
             fill.raise_priority(Priority::Anonymous);
             lead.publish(fill.clone());
-            core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
+            core.host
+                .tasks
+                .spawn_for_request("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
         }
         Ok(Answer::head(true))
     }

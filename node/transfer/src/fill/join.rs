@@ -116,7 +116,7 @@ impl Transfer {
                     // A request may have raised `shared_priority` meanwhile, when it had no fill yet on which to call
                     // `raise_priority`.
                     fill.raise_priority(shared_priority.map_or(request.priority, SharedPriority::priority));
-                    core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
+                    core.host.tasks.spawn_for_request("fill", task::run(core.clone(), fill, lead, request.role, share));
                     Ok(Some(JoinedFill { follow, started: true, flight }))
                 }
                 Flight::Follow(mut flight) => {

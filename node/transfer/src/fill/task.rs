@@ -286,7 +286,7 @@ impl<'a> FillTask<'a> {
             return core.cluster.notify_owners(&digest, len);
         }
         let (cluster, fills, drain) = (core.cluster.clone(), core.all_fills.clone(), core.host.tasks.drain());
-        core.host.tasks.spawn("attach later", async move {
+        core.host.tasks.spawn_for_request("attach later", async move {
             tokio::select! {
                 biased;
                 () = fills.wait_until_any(false) => {}

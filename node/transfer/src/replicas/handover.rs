@@ -222,7 +222,7 @@ impl Transfer {
             Flight::Lead(lead) => {
                 let (blobs, drain, check) = (self.core.blobs.clone(), self.core.host.tasks.drain(), lead.follow());
                 let is_one_too_many = checks.len() > MAX_REPEATED_PUSHES;
-                self.core.host.tasks.spawn("verify copy", async move {
+                self.core.host.tasks.spawn_for_request("verify copy", async move {
                     tokio::select! {
                         biased;
                         () = drain.begun() => {}
@@ -252,7 +252,7 @@ impl Transfer {
         // If too many verifications are running, skip this one. The scrub will find any damage.
         let Some(permit) = permit.ok().filter(|_| !keepers.is_empty()) else { return };
         let (transfer, drain) = (Self { core: self.core.clone() }, self.core.host.tasks.drain());
-        self.core.host.tasks.spawn("verify keepers", async move {
+        self.core.host.tasks.spawn_for_request("verify keepers", async move {
             tokio::select! {
                 () = drain.begun() => {}
                 _ = transfer.verify_on(&keepers, &digest) => drop(permit),

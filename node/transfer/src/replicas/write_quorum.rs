@@ -331,7 +331,7 @@ impl Transfer {
                 self.core.records.record_root(digest, root);
             }
             let (drain, view, digest) = (self.core.host.tasks.drain(), self.core.cluster.view.clone(), *digest);
-            self.core.host.tasks.spawn("pushed blob", async move {
+            self.core.host.tasks.spawn_for_request("pushed blob", async move {
                 let _held = reader;
                 tokio::select! {
                     () = drain.begun() => {}

@@ -144,7 +144,7 @@ impl Renewed {
             cache.renewal = Some(renewal);
             let (this, drain) = (self.clone(), shared.tasks.drain());
             // The renewal has its own task, so that it finishes even if all callers give up.
-            shared.tasks.spawn("renew AWS keys", async move {
+            shared.tasks.spawn_for_request("renew AWS keys", async move {
                 let stopping = async {
                     drain.begun().await;
                     sleep(SHUTDOWN_GRACE).await;

@@ -82,7 +82,9 @@ impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.has_ended && tokio::runtime::Handle::try_current().is_ok() {
             let (client, note_name, note) = (self.client.clone(), self.note_name.clone(), self.note.clone());
-            self.client.tasks.spawn("abort-upload", async move { drop(client.abort(&note_name, &note).await) });
+            self.client
+                .tasks
+                .spawn_for_request("abort-upload", async move { drop(client.abort(&note_name, &note).await) });
         }
     }
 }

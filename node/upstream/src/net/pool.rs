@@ -135,7 +135,7 @@ async fn start_on(
     let (drain, pool) = (tasks.drain(), Arc::downgrade(pool));
     let abort = Arc::new(Notify::new());
     let aborted = abort.clone();
-    tasks.spawn("upstream-connection", async move {
+    tasks.spawn_for_request("upstream-connection", async move {
         let mut connection = std::pin::pin!(connection);
         let mut draining = false;
         let with_pool = |work: fn(&Pool)| Weak::upgrade(&pool).iter().for_each(|pool| work(pool));

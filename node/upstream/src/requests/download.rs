@@ -229,7 +229,7 @@ impl ResumingDownload {
     /// waits for its reader. The task ends when the returned stream is dropped.
     fn into_task(mut self: Box<Self>) -> ByteStream {
         let (sender, mut chunks) = mpsc::channel(1);
-        self.session.shared.tasks.clone().spawn("upstream download", async move {
+        self.session.shared.tasks.clone().spawn_for_request("upstream download", async move {
             let forward = async {
                 while let Some(chunk) = self.next().await {
                     let offered = Instant::now();

@@ -113,7 +113,7 @@ impl Verifier {
             Flight::Follow(flight) => flight,
             Flight::Lead(lead) => {
                 let (verifier, trust, flight) = (self.clone(), trust.clone(), lead.follow());
-                self.host.tasks.spawn("verify signatures", async move {
+                self.host.tasks.spawn_for_request("verify signatures", async move {
                     let Some(verdicts) = verifier.verify(lead.key(), &trust).await else { return };
                     if verdicts.iter().all(|verdict| verdict.result.is_some()) {
                         verifier.verdicts.put(lead.key().clone(), verdicts.clone(), VERDICT_TTL);

@@ -88,7 +88,7 @@ impl BlobProver {
         };
         let Flight::Lead(lead) = self.links.claim((target.repository.clone(), digest)) else { return };
         let pending = PendingLink::of(self.clone());
-        self.context.host.tasks.spawn("link", async move {
+        self.context.host.tasks.spawn_for_request("link", async move {
             let prover = &pending.0;
             if let Some(sealing) = sealing
                 && !sealing.matched().await

@@ -208,7 +208,7 @@ impl ListFetcher {
         };
         let recording = lead.follow();
         let (fetcher, target, subject) = (self.clone(), target.clone(), *subject);
-        self.context.host.tasks.spawn("referrers", async move {
+        self.context.host.tasks.spawn_for_request("referrers", async move {
             if let Err(error) = fetcher.record_referrers(&target, subject, list).await {
                 tracing::debug!(repository = %target.repository, %subject, %error, "failed to store a list of referrers");
             }

@@ -71,7 +71,7 @@ impl Worker for UploadDiskWorker {
             let blocking = self.host.blocking;
             // The error is remembered, and the final sync reports it.
             let syncing = move || drop(sync(&*file, &path, &background_sync));
-            self.host.tasks.spawn("upload sync", async move { blocking.run(syncing).await });
+            self.host.tasks.spawn_for_request("upload sync", async move { blocking.run(syncing).await });
         }
         Ok(())
     }

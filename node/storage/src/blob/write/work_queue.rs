@@ -147,7 +147,7 @@ impl<W: Worker> WorkQueue<W> {
             let _ = pin!(work).poll(&mut Context::from_waker(Waker::noop()));
         } else {
             // A simulation does the work in a task, so that it can freeze or kill the node in between.
-            self.host.tasks.spawn("blob lane", work);
+            self.host.tasks.spawn_for_request("blob lane", work);
         }
     }
 

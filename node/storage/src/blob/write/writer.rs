@@ -152,7 +152,7 @@ impl DiskWorker {
                     let _ = write_guard.sync();
                 }
             };
-            host.tasks.spawn("blob sync", async move { blocking.run(syncing).await });
+            host.tasks.spawn_for_request("blob sync", async move { blocking.run(syncing).await });
         }
         Ok(())
     }
@@ -394,7 +394,7 @@ impl PartialWriter {
         let digest = self.write_guard.blob.digest;
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let tasks = self.write_guard.inner.host.tasks.clone();
-        tasks.spawn("blob publish", async move {
+        tasks.spawn_for_request("blob publish", async move {
             // The caller may have stopped waiting.
             let _ = sender.send(self.verify_and_commit().await);
         });
