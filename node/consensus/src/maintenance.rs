@@ -58,6 +58,10 @@ impl Maintenance {
                 _ = ticker.tick() => true,
                 changed = raft.changed() => {
                     if changed.is_err() {
+                        // Raft's own task has ended without a last report, as it does after a panic.
+                        if !*self.stopping.borrow() {
+                            self.halt.set(&openraft::error::Fatal::<NodeId>::Panicked);
+                        }
                         return;
                     }
                     false

@@ -57,6 +57,14 @@ impl Consensus {
         self.check_isolated(&self.raft.metrics().borrow())
     }
 
+    /// Returns whether this node is to do the cluster-wide work. It must be Raft's leader, must not be isolated, and
+    /// its clock must not be wrong. A leader with a wrong clock soon hands over.
+    pub fn leads(&self) -> bool {
+        let writer = &self.leader_client.writer;
+        let is_leader = self.raft.metrics().borrow().current_leader == Some(self.node);
+        is_leader && !self.is_isolated() && !matches!(writer.clock_status(writer.clock.now()), ClockStatus::Skewed(_))
+    }
+
     fn check_isolated(&self, raft: &RaftMetricsSnapshot) -> bool {
         let writer = &self.leader_client.writer;
         let leader_lost_majority = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));

@@ -25,11 +25,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs until the node stops.
 pub(crate) async fn run(writer: Arc<LeaderWriter>, queue: mpsc::Sender<PendingOp>, stopping: watch::Receiver<bool>) {
     let mut ticker = Ticker::every(CHECK_INTERVAL, stopping);
-    let (mut next_tick, mut was_due) = (Instant::now(), false);
+    let (mut next_tick, mut was_due, mut has_led) = (Instant::now(), false, false);
     // Dropping the receiver of a tick's result would cancel the queued tick.
     let mut _last_tick = None;
     while ticker.tick().await {
-        let is_minute = Instant::now() >= next_tick;
+        let mut is_minute = Instant::now() >= next_tick;
         if is_minute {
             next_tick = Instant::now() + TICK_INTERVAL;
         }
@@ -38,6 +38,8 @@ pub(crate) async fn run(writer: Arc<LeaderWriter>, queue: mpsc::Sender<PendingOp
             continue;
         }
         let reading = writer.read_clock();
+        // A node that restarts every minute would otherwise never tick, because it does not lead at its first check.
+        is_minute |= !std::mem::replace(&mut has_led, true) && reading.now.since(view.meta.time) >= TICK_INTERVAL;
         let is_due = reading.undoes_step || (reading.certain.is_some() && reading.now.since(view.meta.time) > MIN_STEP);
         drop(view);
         // Only the first check acts at once, because the cluster may be unable to take the step.
