@@ -151,6 +151,7 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     if command_line.get(1).is_some_and(|command| command == sandbox::COMMAND) {
         return sandbox::main(&command_line[2..]);
     }
+    crate::process::panics::install();
     let mut parser = program();
     let has_controls = command_line.iter().map(|word| word.to_string_lossy()).any(|word| escape(&word) != word);
     let matches = match parser.try_get_matches_from_mut(command_line) {

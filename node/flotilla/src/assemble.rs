@@ -15,8 +15,9 @@ use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
     Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub,
-    SigningParts, spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job, spawn_migration_job,
-    spawn_retention_job, spawn_scanning_jobs, spawn_signing_job, spawn_warming_job, spawn_watermark_eviction,
+    SigningParts, register_job_metrics, spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job,
+    spawn_migration_job, spawn_retention_job, spawn_scanning_jobs, spawn_signing_job, spawn_warming_job,
+    spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
@@ -94,6 +95,8 @@ pub async fn assemble(
 ) -> Result<AssembledNode, StartError> {
     let mut registry = Registry::default();
     let node = folder.record.node;
+    host.tasks.timetable().open(host, folder.path()).await;
+    register_job_metrics(host, &mut registry);
     let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
     let StartOptions { credentials, init, membership: Membership { node_credentials, mut founded } } = start_options;
     let joined = node_credentials.as_ref().map(|node_credentials| node_credentials.identity.cluster);
@@ -199,8 +202,6 @@ pub async fn assemble(
         config: config.collection.clone(),
     };
     Collection::start(parts, &mut registry);
-    let retention = Duration::from_secs(config.collection.metadata_retention_seconds);
-    spawn_retention_job(host, consensus.clone(), view.clone(), retention);
     spawn_watermark_eviction(host, blobs.clone());
     spawn_budget_eviction(host, blobs.clone(), view.clone());
     let mut events = config.events.clone();
@@ -247,7 +248,6 @@ pub async fn assemble(
     let services = Services::new(&parts, services_config, &mut registry);
     services.pull.keep_provisional_in(folder.join("provisional"), cluster).await;
     let admin = Admin::new(&parts, &services.audit, &mut registry);
-    spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
     spawn_warming_job(host, consensus.clone(), services.warmings.clone());
     let parts = ScanningParts {
         node,
@@ -262,7 +262,6 @@ pub async fn assemble(
         config: config.scanning.clone(),
     };
     spawn_scanning_jobs(parts, &mut registry);
-    spawn_key_rotation(host, consensus.clone(), services.keys.clone());
     let conversion = Conversion::start(ConversionParts {
         host: host.clone(),
         view: view.clone(),
@@ -274,8 +273,12 @@ pub async fn assemble(
     admin.reports.set_conversion_source(Arc::new(move || conversion.report()));
     admin.reports.set_backlog_source(replica_progress_source(host, &replicas));
     // A drill's node must leave the sources, the remotes and the bucket of the running cluster alone. It signs
-    // nothing either, because it only checks what the backup has.
+    // and expires nothing either, because it only checks what the backup has.
     if !config.upstream.is_drill {
+        let retention = Duration::from_secs(config.collection.metadata_retention_seconds);
+        spawn_retention_job(host, consensus.clone(), view.clone(), retention);
+        spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
+        spawn_key_rotation(host, consensus.clone(), services.keys.clone());
         let (group, signing) = (consensus.clone(), services.signing.clone());
         spawn_signing_job(SigningParts { host: host.clone(), node, view: view.clone(), group, signing }, &mut registry);
         spawn_migration_job(host, consensus.clone(), services.migrations.clone());

@@ -3,5 +3,6 @@
 mod log_fields;
 pub(crate) mod log_output;
 pub(crate) mod open_files;
+pub(crate) mod panics;
 pub(crate) mod systemd;
 pub(crate) mod telemetry;

@@ -3,6 +3,7 @@
 //! - `uploads` uploads and checks this node's share of the blobs.
 //! - `sweep` runs on one node, and deletes the objects that nothing needs.
 
+mod findings;
 mod metrics;
 mod sweep;
 mod uploads;
@@ -97,9 +98,7 @@ impl BucketJob {
             metrics: BucketMetrics::register(registry),
         });
         job.update(|_| {});
-        let (running, tasks) = (job.clone(), &job.replicas.host.tasks);
-        let drain = tasks.drain();
-        tasks.spawn("bucket", async move {
+        job.replicas.host.tasks.spawn_job("bucket", job.clone(), |running| async move {
             let mut views = running.replicas.view.clone();
             let work = async {
                 views.wait_until(|view| running.url.is_some() || view.bucket().is_some()).await?;
@@ -112,11 +111,7 @@ impl BucketJob {
                     () = Box::pin(running.run_sweeps()) => None,
                 }
             };
-            tokio::select! {
-                biased;
-                () = drain.begun() => {}
-                _ = work => {}
-            }
+            running.replicas.host.tasks.drain().unless_begun(work).await;
         });
         job
     }

@@ -15,12 +15,15 @@ mod records;
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Period, Periodic, Published};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 
-use crate::{CollectionConfig, RaftGroup, metrics::RemovedBlobs, run_error::RunError};
+use crate::{
+    CollectionConfig, RaftGroup, leader::spawn_leader_job, metrics::RemovedBlobs, proposer::until_time_is_certain,
+    run_error::RunError,
+};
 
 /// Number of blobs examined at a time.
 const PAGE_SIZE: usize = 256;
@@ -50,43 +53,47 @@ impl Collection {
     pub fn start(parts: CollectionParts, registry: &mut Registry) -> Arc<Self> {
         let CollectionParts { host, view, transfer, group, config } = parts;
         let job = Arc::new(Self { host, view, transfer, group, config, removed: RemovedBlobs::register(registry) });
-        let running = job.clone();
-        job.host.tasks.spawn("collection", async move { running.run_loop().await });
+        spawn_leader_job(&job.host, job.group.clone(), "record collection", job.clone(), |job| async move {
+            job.repeat("record_collection", || job.collect_records()).await;
+        });
+        job.host.tasks.spawn_job("disk collection", job.clone(), |job| async move {
+            job.host.tasks.drain().unless_begun(job.repeat("disk_collection", || job.sweep())).await;
+        });
         job
     }
 
-    async fn run_loop(&self) {
-        let drain = self.host.tasks.drain();
-        let mut view = self.view.clone();
+    /// Runs one part of the collection whenever it is due. Cancel safe: the next run finds the remaining work.
+    async fn repeat<F: Future<Output = Result<(), RunError>>>(&self, name: &'static str, part: impl Fn() -> F) {
         let interval = Duration::from_secs(self.config.every_seconds.max(1));
+        let (mut view, mut job) = (self.view.clone(), Periodic::begin(&self.host, name, Period::of(interval)));
         let mut seen = settled_epoch(&view.load());
         loop {
             let has_newly_settled = |view: &View| settled_epoch(view).is_some_and(|epoch| Some(epoch) != seen);
             tokio::select! {
-                () = drain.begun() => return,
-                () = tokio::time::sleep(interval) => {}
+                () = job.due() => {}
                 // All blobs have been moved after a change of the hash ring, so this node can delete those that now
                 // belong on other nodes.
                 moved = view.wait_until(has_newly_settled) => if moved.is_none() { return },
             }
+            until_time_is_certain(&*self.group).await;
             seen = settled_epoch(&view.load());
-            let outcome = tokio::select! {
-                () = drain.begun() => return,
-                outcome = self.run() => outcome,
-            };
-            if let Err(error) = outcome {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "garbage collection failed");
+            if let Err(error) = job.run(part()).await {
+                tracing::warn!(error = &error as &dyn std::error::Error, "garbage collection failed");
             }
         }
     }
 
-    /// Runs one collection. Cancel safe: the next run finds the remaining work.
+    async fn collect_records(&self) -> Result<(), RunError> {
+        self.unlink_orphaned_blobs().await?;
+        self.unlink_moved_layers().await?;
+        self.delete_unreferenced_records().await
+    }
+
+    /// Runs this node's parts once, without waiting for their turn.
+    #[cfg(test)]
     pub(crate) async fn run(&self) -> Result<(), RunError> {
-        if self.group.is_leader() && !self.group.is_time_in_doubt() {
-            self.unlink_orphaned_blobs().await?;
-            self.unlink_moved_layers().await?;
-            self.delete_unreferenced_records().await?;
+        if self.group.is_leader() {
+            self.collect_records().await?;
         }
         self.sweep().await
     }

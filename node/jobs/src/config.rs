@@ -1,6 +1,7 @@
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use flotilla_base::ByteLen;
+use flotilla_runtime::Period;
 use serde::{Deserialize, Serialize};
 
 /// The `[repair]` section of the configuration: how this node fetches and verifies the blob copies that it must keep.
@@ -21,6 +22,14 @@ pub struct RepairConfig {
     /// when another node is about to leave the cluster. Default: 128 MiB.
     #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub scrub_bytes_per_second: ByteLen,
+}
+
+impl RepairConfig {
+    /// Returns the timing of the repair runs. One run can take hours, when it fills a new node.
+    pub(crate) fn period(&self) -> Period {
+        let period = Period::of(Duration::from_secs(self.every_seconds.max(1)));
+        Period { patience: period.length.saturating_add(Duration::from_secs(6 * 3_600)), ..period }
+    }
 }
 
 impl Default for RepairConfig {

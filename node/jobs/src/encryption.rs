@@ -10,14 +10,14 @@ use flotilla_admin::ConversionReport;
 use flotilla_base::{ByteLen, LogIndex, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::kms::{KmsKey, PublicKey};
-use flotilla_runtime::{Backoff, Host, Published, Throttle};
+use flotilla_runtime::{Backoff, Host, Period, Periodic, Published, Throttle};
 use flotilla_service::{DataKeys, Keys};
 use flotilla_state::{Protection, View};
 use flotilla_storage::{BlobKeys, BlobStore};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::{RaftGroup, leader_ticker::LeaderTicker};
+use crate::{RaftGroup, leader::spawn_leader_job};
 
 const PASS_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The time until the next pass if more than [`MAX_WAITING`] blobs could not be converted.
@@ -91,12 +91,8 @@ impl Conversion {
     /// Starts the job, which is idle until the cluster uses encryption, or this node has a former key.
     pub fn start(parts: ConversionParts) -> Arc<Self> {
         let job = Arc::new(Self { throttle: Throttle::new(parts.bytes_per_second), parts, progress: Mutex::default() });
-        let (running, drain) = (job.clone(), job.parts.host.tasks.drain());
-        job.parts.host.tasks.spawn("blob conversion", async move {
-            tokio::select! {
-                () = drain.begun() => {}
-                _ = running.run() => {}
-            }
+        job.parts.host.tasks.spawn_job("blob conversion", job.clone(), |job| async move {
+            job.parts.host.tasks.drain().unless_begun(job.run()).await;
         });
         job
     }
@@ -121,13 +117,16 @@ impl Conversion {
         }
         let seen = views.load().applied;
         let mut schedule = Schedule { seen, pass_at: Instant::now(), retry_at: Instant::now(), retries: 0 };
+        let mut job = Periodic::begin(&self.parts.host, "blob_conversion", Period::of(PASS_INTERVAL));
+        let mut has_unreported_pass = false;
         loop {
             let view = views.load();
             let keys = KeySet::of(&view);
             let is_current = self.progress.lock().finished_for.as_ref().is_some_and(|finished| finished.suits(&keys));
             if !is_current || schedule.pass_at <= Instant::now() {
                 // An outdated state could take a key away from a blob that still needs it.
-                if !self.parts.group.barrier().await || !self.pass(&mut schedule).await {
+                has_unreported_pass = self.parts.group.barrier().await && self.pass(&mut schedule).await;
+                if !has_unreported_pass {
                     sleep(RETRY.first).await;
                 }
                 continue;
@@ -135,6 +134,10 @@ impl Conversion {
             self.progress.lock().finished_for = Some(keys);
             self.check_changed(&mut schedule).await;
             let is_waiting = !self.progress.lock().waiting.is_empty();
+            if has_unreported_pass && !is_waiting && self.progress.lock().unlisted == 0 {
+                has_unreported_pass = false;
+                job.succeeded();
+            }
             let has_changed = |now: &View| {
                 now.recent_blobs.has_any_after(schedule.seen)
                     || !Arc::ptr_eq(&now.documents, &view.documents)
@@ -283,10 +286,13 @@ impl Conversion {
 
 /// Starts the job that rotates keys on schedule while this node is the leader.
 pub fn spawn_key_rotation(host: &Host, group: Arc<dyn RaftGroup>, keys: Arc<Keys>) {
-    let (ticker, clock) = (LeaderTicker::new(host, group, ROTATION_INTERVAL), host.clock.clone());
-    host.tasks.spawn("key rotation", async move {
-        while ticker.next().await {
-            if let Err(error) = keys.rotate_due(clock.now()).await {
+    let state = (host.clone(), group.clone(), keys);
+    spawn_leader_job(host, group, "key rotation", state, |(host, group, keys)| async move {
+        let mut job = Periodic::begin(&host, "key_rotation", Period::of(ROTATION_INTERVAL));
+        loop {
+            job.due().await;
+            // A rotation by a clock that is years ahead would postpone the next one by as much.
+            if let Err(error) = job.run(keys.rotate_due(group.certain_time(host.clock.now()))).await {
                 tracing::warn!(error = causes(&error), "failed to rotate a KMS key");
             }
         }

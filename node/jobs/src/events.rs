@@ -17,21 +17,20 @@ mod receiver;
 mod tests;
 mod window;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_registry::event::Subscription;
-use flotilla_runtime::{BoxFuture, Host, Published};
+use flotilla_runtime::{BoxFuture, Host, Published, Workers};
 use flotilla_state::View;
 pub use post::{DeliveryError, Post};
 use prometheus_client::registry::Registry;
 use serde::Serialize;
-use tokio::task::{AbortHandle, JoinSet};
 
 use self::{dead_letters::DeadLetters, receiver::Receiver};
-use crate::{EventsConfig, RaftGroup, metrics::EventMetrics};
+use crate::{EventsConfig, RaftGroup, leader::while_leading, metrics::EventMetrics};
 
-/// How often to check for changed rules and for a change of leadership.
+/// How often to check for changed rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The transport that sends events to a rule's receiver.
@@ -66,9 +65,6 @@ pub struct Events {
     metrics: EventMetrics,
 }
 
-/// The running delivery tasks by the name of their subscription.
-type Receivers = BTreeMap<String, (Subscription, AbortHandle)>;
-
 impl Events {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: EventsParts, registry: &mut Registry) {
@@ -77,51 +73,28 @@ impl Events {
         let metrics = EventMetrics::register(registry);
         let job = Arc::new(Self { host, view, group, deliver, config, dead_letters, metrics });
         if let Some(path) = job.config.file.clone() {
-            let writer = job.clone();
-            job.host.tasks.spawn("event file", async move { writer.write_file(path).await });
+            let write = |(job, path): (Arc<Self>, _)| async move { job.write_file(path).await };
+            job.host.tasks.spawn_job("event file", (job.clone(), path), write);
         }
-        let running = job.clone();
-        job.host.tasks.spawn("events", async move { running.run_loop().await });
+        job.host.tasks.spawn_job("events", job.clone(), |job| async move {
+            while_leading(&*job.group, &job.host.tasks.drain(), || job.lead()).await;
+        });
     }
 
-    async fn run_loop(self: Arc<Self>) {
-        let drain = self.host.tasks.drain();
-        let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
-        let mut was_leader = false;
+    /// Runs one delivery task for each enabled subscription. A task is restarted when its subscription changes.
+    async fn lead(self: &Arc<Self>) {
+        let (drain, mut receivers) = (self.host.tasks.drain(), Workers::default());
         while !drain.is_begun() {
-            // A new leader catches up with the log before it delivers events. The log records which events the previous
-            // leader has delivered, so catching up avoids many duplicates.
-            let is_leader = self.group.is_leader() && (was_leader || self.group.barrier().await);
-            was_leader = is_leader;
-            self.reconcile(is_leader, &mut receivers, &mut tasks);
-            tokio::select! {
-                () = drain.begun() => {}
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-                Some(_) = tasks.join_next() => {}
+            let mut wanted = self.view.load().documents.subscriptions();
+            wanted.retain(|subscription| subscription.enabled);
+            receivers.retain(|subscription| wanted.contains(subscription));
+            for subscription in &wanted {
+                receivers.ensure(subscription, || Receiver::run(self.clone(), subscription.clone()));
             }
+            drain.unless_begun(tokio::time::sleep(CHECK_INTERVAL)).await;
         }
         // Wait for the delivery tasks to record which events they have delivered.
-        while tasks.join_next().await.is_some() {}
-    }
-
-    /// Makes sure that the leader runs exactly one delivery task for each enabled subscription, and that other nodes
-    /// run none. A task is restarted when its subscription changes.
-    fn reconcile(self: &Arc<Self>, is_leader: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
-        let mut wanted = if is_leader { self.view.load().documents.subscriptions() } else { Vec::new() };
-        wanted.retain(|subscription| subscription.enabled);
-        receivers.retain(|_, (subscription, task)| {
-            let stays = wanted.contains(subscription) && !task.is_finished();
-            if !stays {
-                task.abort();
-            }
-            stays
-        });
-        for subscription in wanted {
-            if !receivers.contains_key(&subscription.name) {
-                let task = tasks.spawn(Receiver::run(self.clone(), subscription.clone()));
-                receivers.insert(subscription.name.clone(), (subscription, task));
-            }
-        }
+        receivers.join().await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_base::ByteLen;
 use flotilla_registry::Prefix;
-use flotilla_runtime::{Drain, Host, Published};
+use flotilla_runtime::{Drain, Host, Period, Periodic, Published};
 use flotilla_service::{blobs_of, budget_of};
 use flotilla_state::View;
 use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, StorageError};
@@ -26,15 +26,15 @@ const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Starts the job that keeps disk usage below the high watermark. It runs until the node stops.
 pub fn spawn_watermark_eviction(host: &Host, blobs: BlobStore) {
-    let drain = host.tasks.drain();
-    host.tasks.spawn("eviction", async move {
+    host.tasks.spawn_job("eviction", (host.clone(), blobs), |(host, blobs)| async move {
+        let (drain, mut job) = (host.tasks.drain(), Periodic::begin(&host, "eviction", Period::of(CHECK_INTERVAL)));
         let mut pause = CHECK_INTERVAL;
         loop {
             tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            pause = match evict_ahead(&blobs, &drain).await {
+            pause = match job.run(evict_ahead(&blobs, &drain)).await {
                 Ok(EvictionEnd::NothingLeft) => BACKOFF,
                 Ok(_) => CHECK_INTERVAL,
                 Err(error) => {
@@ -86,22 +86,18 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
 
 /// Starts the job that enforces the disk budgets of cache rules. It runs until the node stops.
 pub fn spawn_budget_eviction(host: &Host, blobs: BlobStore, view: Published<View>) {
-    let drain = host.tasks.drain();
-    host.tasks.spawn("budgets", async move {
-        let mut pause = BUDGET_CHECK_INTERVAL;
-        loop {
-            tokio::select! {
-                () = drain.begun() => return,
-                () = tokio::time::sleep(pause) => {}
-            }
+    host.tasks.spawn_job("budgets", (host.clone(), blobs, view), |(host, blobs, view)| async move {
+        let drain = host.tasks.drain();
+        let mut job = Periodic::begin(&host, "budgets", Period::of(BUDGET_CHECK_INTERVAL));
+        while drain.unless_begun(job.due()).await.is_some() {
             let began = Instant::now();
-            if let Err(error) = trim_rules(&blobs, &view, &drain).await {
+            if let Err(error) = job.run(trim_rules(&blobs, &view, &drain)).await {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     "failed to enforce the budgets of cache rules"
                 );
             }
-            pause = BUDGET_CHECK_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+            drain.unless_begun(tokio::time::sleep(began.elapsed() * PAUSE_FACTOR)).await;
         }
     });
 }

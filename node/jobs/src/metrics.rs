@@ -1,7 +1,16 @@
+use std::fmt;
+
+use flotilla_runtime::{Clock, Host, JobStatus, Timetable, panics};
 use flotilla_transfer::Surplus;
 use prometheus_client::{
-    encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric},
+    metrics::{
+        MetricType,
+        counter::{ConstCounter, Counter},
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+    },
     registry::Registry,
 };
 
@@ -166,5 +175,42 @@ impl Lag {
 impl Drop for Lag {
     fn drop(&mut self) {
         self.waiting.remove(&self.labels);
+    }
+}
+
+/// The health of all background work: the timetable of the periodic jobs, and the number of panics.
+#[derive(Debug)]
+struct JobMetrics {
+    clock: Clock,
+    timetable: Timetable,
+}
+
+pub fn register_job_metrics(host: &Host, registry: &mut Registry) {
+    let metrics = JobMetrics { clock: host.clock.clone(), timetable: host.tasks.timetable().clone() };
+    registry.register_collector(Box::new(metrics));
+}
+
+impl Collector for JobMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let jobs = self.timetable.statuses(self.clock.now());
+        let mut family = |name, help, value: fn(&JobStatus) -> u64| {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            // Prometheus has its own label `job`.
+            jobs.iter().try_for_each(|job| {
+                ConstGauge::new(value(job)).encode(family.encode_family(&[("task", job.name.as_str())])?)
+            })
+        };
+        family("flotilla_job_last_success_timestamp_seconds", "Unix time of a job's last success here, or 0", |job| {
+            job.succeeded_at.map_or(0, |at| at.0 / 1000)
+        })?;
+        family("flotilla_job_period_seconds", "A job's period, or 0 while this node does not run it", |job| {
+            job.period.map_or(0, |period| period.as_secs())
+        })?;
+        family("flotilla_job_overdue_seconds", "Time by which a job's success is overdue, or 0", |job| {
+            job.overdue.as_secs()
+        })?;
+        let counter =
+            encoder.encode_descriptor("flotilla_panics", "Panics in this process", None, MetricType::Counter)?;
+        ConstCounter::new(panics::count()).encode(counter)
     }
 }

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use flotilla_base::Timestamp;
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::BoxFuture;
@@ -19,10 +20,16 @@ pub trait Propose: Send + Sync + 'static {
 /// Background jobs' access to Raft. They can propose changes, check whether this node leads and has a correct
 /// clock, and wait for it to catch up.
 pub trait RaftGroup: Propose {
-    /// Returns whether this node is the leader. Cluster-wide jobs run only there.
+    /// Returns [`Consensus::leads`]. Cluster-wide jobs run only on such a node.
     fn is_leader(&self) -> bool;
 
+    /// Returns whether this node's clock differs from the voters', or has not been compared with them yet.
     fn is_clock_wrong(&self) -> bool;
+
+    /// Returns `time`, or an earlier one if it is not certain that `time` has come.
+    fn certain_time(&self, time: Timestamp) -> Timestamp {
+        time
+    }
 
     /// Returns whether the time is too doubtful to delete anything for its age.
     fn is_time_in_doubt(&self) -> bool {
@@ -34,6 +41,14 @@ pub trait RaftGroup: Propose {
     fn barrier(&self) -> BoxFuture<'_, bool>;
 }
 
+/// Waits until things may be deleted for their age. A run that is due waits here, so that it need not wait for another
+/// period. Cancel safe.
+pub(crate) async fn until_time_is_certain(group: &dyn RaftGroup) {
+    while group.is_time_in_doubt() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// Proposes changes as the system principal.
 impl Propose for Consensus {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>> {
@@ -43,12 +58,16 @@ impl Propose for Consensus {
 
 impl RaftGroup for Consensus {
     fn is_leader(&self) -> bool {
-        self.status().is_leader
+        self.leads()
     }
 
     fn is_clock_wrong(&self) -> bool {
         let offset = self.status().clock_offset_ms;
-        offset.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > MAX_CLOCK_SKEW)
+        offset.is_none_or(|offset| Duration::from_millis(offset.unsigned_abs()) > MAX_CLOCK_SKEW)
+    }
+
+    fn certain_time(&self, time: Timestamp) -> Timestamp {
+        self.time_in_doubt_after().map_or(time, |certain| certain.min(time))
     }
 
     fn is_time_in_doubt(&self) -> bool {

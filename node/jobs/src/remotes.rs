@@ -20,16 +20,15 @@ mod worker;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_registry::document::Remote;
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, Workers};
 use flotilla_service::Outbound;
 use flotilla_state::View;
 use prometheus_client::registry::Registry;
-use tokio::task::{AbortHandle, JoinSet};
 
 use self::{fault::Fault, metrics::Metrics, sender::Sender, worker::Worker};
-use crate::RaftGroup;
+use crate::{RaftGroup, leader::spawn_leader_job};
 
-/// Time between two checks of the leadership and of the list of remotes.
+/// Time between two checks of the list of remotes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct RemotesParts {
@@ -52,45 +51,37 @@ impl Remotes {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: RemotesParts, registry: &mut Registry) {
         let RemotesParts { host, view, group, outbound } = parts;
-        let (tasks, drain) = (host.tasks.clone(), host.tasks.drain());
         let job = Arc::new(Self { host, view, group, outbound, metrics: Metrics::register(registry) });
-        tasks.spawn("remotes", async move {
-            tokio::select! {
-                () = drain.begun() => {}
-                () = job.supervise() => {}
-            }
+        spawn_leader_job(&job.host, job.group.clone(), "remotes", job.clone(), Self::lead);
+        job.host.tasks.spawn_job("remote metrics", job.clone(), |job| async move {
+            job.host.tasks.drain().unless_begun(job.export_counters()).await;
         });
     }
 
-    /// Keeps a worker running for each remote while this node leads. A changed remote gets a new one.
-    async fn supervise(self: Arc<Self>) {
-        let (mut view, mut tasks) = (self.view.clone(), JoinSet::new());
-        let mut workers: Vec<(Remote, AbortHandle)> = Vec::new();
-        let mut exported: BTreeSet<String> = BTreeSet::new();
+    /// Keeps a worker running for each remote. A changed remote gets a new one.
+    async fn lead(self: Arc<Self>) {
+        let mut workers = Workers::default();
         loop {
-            let is_needed = |view: &View| !exported.is_empty() || view.documents.all::<Remote>().next().is_some();
-            let Some(documents) = view.wait_until(is_needed).await.map(|view| view.documents.clone()) else { return };
-            // Every node exports the counters, so that they exist before it becomes the leader.
-            let names: BTreeSet<String> = documents.all::<Remote>().map(|(_, remote)| remote.name.clone()).collect();
+            let documents = self.view.load().documents.clone();
+            let remotes: Vec<&Remote> = documents.all::<Remote>().map(|(_, remote)| remote).collect();
+            workers.retain(|remote| remotes.contains(&remote));
+            for remote in remotes {
+                workers.ensure(remote, || Worker::new(Sender::new(self.clone(), remote.clone())).run());
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Exports each remote's counters on every node, so that they exist before it becomes the leader.
+    async fn export_counters(&self) {
+        let (mut view, mut exported) = (self.view.clone(), BTreeSet::new());
+        let is_needed = |view: &View| view.documents.all::<Remote>().next().is_some();
+        while let Some(now) = view.wait_until(|view| !exported.is_empty() || is_needed(view)).await {
+            let names: BTreeSet<String> = now.documents.all::<Remote>().map(|(_, it)| it.name.clone()).collect();
+            drop(now);
             exported.difference(&names).for_each(|name| self.metrics.forget(name));
             names.difference(&exported).for_each(|name| self.metrics.begin(name));
             exported = names;
-            let leads = self.group.is_leader() && !self.outbound.is_isolated();
-            let wanted: Vec<&Remote> = documents.all::<Remote>().map(|(_, remote)| remote).filter(|_| leads).collect();
-            workers.retain(|(remote, task)| {
-                let stays = wanted.contains(&remote) && !task.is_finished();
-                if !stays {
-                    task.abort();
-                }
-                stays
-            });
-            while tasks.try_join_next().is_some() {}
-            for remote in wanted {
-                if workers.iter().all(|(running, _)| running != remote) {
-                    let worker = Worker::new(Sender::new(self.clone(), remote.clone()));
-                    workers.push((remote.clone(), tasks.spawn(worker.run())));
-                }
-            }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

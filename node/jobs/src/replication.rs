@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_consensus::ProposeError;
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, panics};
 use flotilla_state::{BackfillStatus, MAX_REPLICATIONS, Op, ReplicationRecord, ReplicationReport, View, WaitingImage};
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
@@ -32,7 +32,7 @@ use self::{
     metrics::Metrics,
     queue::{QueueAction, QueueWorker, will_retry},
 };
-use crate::{CrossRegionLimiter, RaftGroup, ReplicationConfig};
+use crate::{CrossRegionLimiter, RaftGroup, ReplicationConfig, leader::spawn_leader_job};
 
 /// Maximum number of images that one node replicates at once.
 const MAX_CONCURRENT_IMAGES: usize = 8;
@@ -77,10 +77,9 @@ impl Replication {
         let copy_slots = Arc::new(Semaphore::new(config.concurrent.max(1)));
         let metrics = Metrics::register(registry);
         let job = Arc::new(Self { node, host, view, transfer, group, limiter, copy_slots, metrics });
-        let tasks = job.host.tasks.clone();
-        tasks.spawn("replication", job.clone().run_loop());
-        tasks.spawn("replication backlog", job.clone().watch_backlog());
-        tasks.spawn("replication backfills", job.run_leader_loop());
+        job.host.tasks.spawn_job("replication", job.clone(), Self::run_loop);
+        job.host.tasks.spawn_job("replication backlog", job.clone(), Self::watch_backlog);
+        spawn_leader_job(&job.host, job.group.clone(), "replication backfills", job.clone(), Self::lead);
     }
 
     async fn run_loop(self: Arc<Self>) {
@@ -98,11 +97,8 @@ impl Replication {
             let seen = work.schedule.seen;
             tokio::select! {
                 () = drain.begun() => return,
-                Some(ended) = work.tasks.join_next() => match ended {
-                    Ok(report) => work.push_report(report),
-                    // This should never happen, because the tasks neither panic nor get aborted. If it does, the task's
-                    // image is not retried until the node restarts.
-                    Err(error) => tracing::error!(%error, "a replication task failed"),
+                Some(ended) = work.tasks.join_next() => if let Some(report) = panics::propagate(ended) {
+                    work.push_report(report);
                 },
                 () = tokio::time::sleep_until(work.report_at), if !work.reports.is_empty() => {
                     tokio::select! {

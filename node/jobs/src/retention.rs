@@ -19,10 +19,10 @@ use flotilla_registry::{
     image::{ImageId, ImageRecord, Provenance},
     template::Scenario,
 };
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Period, Periodic, Published};
 use flotilla_state::{Op, Tables, View};
 
-use crate::{Propose, RaftGroup, leader_ticker::LeaderTicker, run_error::RunError};
+use crate::{Propose, RaftGroup, leader::spawn_leader_job, proposer::until_time_is_certain, run_error::RunError};
 
 /// How often the job runs. The retention period is weeks, so hourly is enough.
 const RUN_INTERVAL: Duration = Duration::from_secs(3600);
@@ -39,17 +39,13 @@ pub(crate) struct DeletedCounts {
 
 /// Starts the job, which runs until the node stops. It only does work on the leader.
 pub fn spawn_retention_job(host: &Host, group: Arc<dyn RaftGroup>, view: Published<View>, retention: Duration) {
-    let ticker = LeaderTicker::new(host, group.clone(), RUN_INTERVAL);
-    host.tasks.spawn("retention", async move {
-        while ticker.next().await {
-            if group.is_time_in_doubt() {
-                continue;
-            }
-            let outcome = tokio::select! {
-                () = ticker.stopped() => return,
-                outcome = delete_unused(&*group, &view, retention) => outcome,
-            };
-            match outcome {
+    let state = (host.clone(), group.clone(), view, retention);
+    spawn_leader_job(host, group, "retention", state, |(host, group, view, retention)| async move {
+        let mut job = Periodic::begin(&host, "retention", Period::of(RUN_INTERVAL));
+        loop {
+            job.due().await;
+            until_time_is_certain(&*group).await;
+            match job.run(delete_unused(&*group, &view, retention)).await {
                 Ok(DeletedCounts { images: 0, repositories: 0 }) => {}
                 Ok(DeletedCounts { images, repositories }) => {
                     tracing::info!(images, repositories, "deleted unused cached metadata");

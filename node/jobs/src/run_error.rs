@@ -15,6 +15,8 @@ pub(crate) enum RunError {
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Bucket(#[from] BucketError),
+    #[error("this node could not confirm that its state is current")]
+    NotCaughtUp,
     #[error("the bucket is not used until every node runs this release, and the cluster is at level 13")]
     BucketNeedsLevel,
 }

@@ -27,7 +27,7 @@ use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
 
 use self::metrics::Metrics;
-use crate::RaftGroup;
+use crate::{RaftGroup, leader::spawn_leader_job};
 
 pub struct ScanningParts {
     pub node: NodeId,
@@ -48,14 +48,9 @@ pub struct ScanningParts {
 pub fn spawn_scanning_jobs(parts: ScanningParts, registry: &mut Registry) {
     let parts = Arc::new(parts);
     let metrics = Metrics::register(registry, &parts);
-    let (scheduler, worker) = (scheduler::run(parts.clone()), worker::run(parts.clone(), metrics));
-    let drain = parts.host.tasks.drain();
-    parts.host.tasks.spawn("scanning", async move {
-        tokio::select! {
-            () = drain.begun() => {}
-            () = Box::pin(scheduler) => {}
-            () = Box::pin(worker) => {}
-        }
+    spawn_leader_job(&parts.host, parts.group.clone(), "scan schedule", parts.clone(), scheduler::run);
+    parts.host.tasks.spawn_job("scanning", (parts.clone(), metrics), |(parts, metrics)| async move {
+        parts.host.tasks.drain().unless_begun(Box::pin(worker::run(parts.clone(), metrics))).await;
     });
 }
 

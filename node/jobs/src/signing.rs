@@ -49,8 +49,8 @@ pub struct SigningParts {
 /// Starts the job, which runs until the node stops.
 pub fn spawn_signing_job(parts: SigningParts, registry: &mut Registry) {
     metrics::register(registry, parts.view.clone());
-    let (tasks, drain) = (parts.host.tasks.clone(), parts.host.tasks.drain());
-    let job = async move {
+    let tasks = parts.host.tasks.clone();
+    tasks.spawn_job("signing", Arc::new(parts), |parts| async move {
         let mut view = parts.view.clone();
         let work = async {
             while view.wait_until(has_waiting_images).await.is_some() {
@@ -58,12 +58,8 @@ pub fn spawn_signing_job(parts: SigningParts, registry: &mut Registry) {
                 parts.empty_queue().await;
             }
         };
-        tokio::select! {
-            () = drain.begun() => {}
-            () = work => {}
-        }
-    };
-    tasks.spawn("signing", Box::pin(job));
+        parts.host.tasks.drain().unless_begun(Box::pin(work)).await;
+    });
 }
 
 fn has_waiting_images(view: &View) -> bool {

@@ -11,6 +11,7 @@ mod regions;
 mod remote_queues;
 mod replication;
 mod retention;
+mod timetable;
 pub(crate) mod world;
 
 use std::time::Duration;

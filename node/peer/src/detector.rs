@@ -15,7 +15,7 @@ mod watchlist;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
-use flotilla_runtime::{ByteStream, Host, Published, Publisher};
+use flotilla_runtime::{ByteStream, Host, Published, Publisher, panics};
 use flotilla_state::View;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -142,7 +142,7 @@ impl FailureDetector {
                         reports.spawn(async move { peers.call::<ListTroubled>(voter, &()).await });
                     }
                 }
-                Some(pinged) = pings.join_next() => if let Ok(pinged) = pinged {
+                Some(pinged) = pings.join_next() => if let Some(pinged) = panics::propagate(pinged) {
                     self.record_ping(&mut watchlist, pinged);
                 },
                 Some(report) = reports.join_next() => match report {

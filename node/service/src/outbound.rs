@@ -67,10 +67,6 @@ impl Outbound {
         tag_of(subject)
     }
 
-    pub fn is_isolated(&self) -> bool {
-        self.pull.is_isolated()
-    }
-
     /// Returns the client for a remote.
     ///
     /// # Errors

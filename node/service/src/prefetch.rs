@@ -114,15 +114,18 @@ impl Prefetch {
             admission: Admission::default(),
             metrics: Metrics::register(registry),
         });
-        prefetch.spawn(prefetch.clone().listen(events));
-        prefetch.spawn(prefetch.clone().keep_sweeping(parts.consensus.clone()));
+        let (tasks, drain, listener) = (&parts.host.tasks, parts.host.tasks.drain(), prefetch.clone());
+        tasks.spawn("prefetch events", async move { drain.unless_begun(listener.listen(events)).await.unwrap_or(()) });
+        tasks.spawn_job("prefetch sweep", (prefetch.clone(), parts.consensus.clone()), |(job, consensus)| async move {
+            job.host.tasks.drain().unless_begun(job.keep_sweeping(&consensus)).await;
+        });
         prefetch
     }
 
-    /// Runs `work` until it ends or the node begins to stop.
+    /// Runs the `work` for one image until it ends or the node begins to stop.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let (drain, work) = (self.host.tasks.drain(), Box::pin(work));
-        self.host.tasks.spawn("prefetch", async move {
+        self.host.tasks.spawn_for_request("prefetch", async move {
             tokio::select! {
                 () = drain.begun() => {}
                 () = work => {}
@@ -131,13 +134,12 @@ impl Prefetch {
     }
 
     async fn listen(self: Arc<Self>, mut events: mpsc::Receiver<PullEvent>) {
-        // Record the platforms of pulled images in a separate task. That needs a Raft write, which must not delay the
-        // start of other prefetches.
+        // Recording the platform of a pulled image needs a Raft write, which must not delay the start of prefetches.
         let (pulls, mut pulled) = mpsc::channel::<(Name, Digest)>(MAX_IMAGES);
-        let recorder = self.clone();
-        self.spawn(async move {
+        let (recorder, drain) = (self.clone(), self.host.tasks.drain());
+        self.host.tasks.spawn("pulled platforms", async move {
             while let Some((repository, digest)) = pulled.recv().await {
-                if let Err(error) = recorder.record_platform(&repository, &digest).await {
+                if let Some(Err(error)) = drain.unless_begun(recorder.record_platform(&repository, &digest)).await {
                     tracing::debug!(%repository, %digest, %error, "failed to record the platform of a pulled image");
                 }
             }

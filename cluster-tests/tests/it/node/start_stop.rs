@@ -39,6 +39,28 @@ fn a_restart_keeps_images_keys_and_rules() {
 }
 
 #[test]
+fn a_job_that_came_due_while_the_node_was_off_runs_at_its_start() {
+    let mut flotilla = Builder::new(crate::FLOTILLA).start();
+    let tasks = ["lifecycle", "retention", "key_rotation", "record_collection", "disk_collection"];
+    let count_successes = |flotilla: &cluster_tests::Flotilla| {
+        let text = flotilla.client().get("/metrics").text();
+        let has_succeeded = |task: &&&str| {
+            let series = format!("flotilla_job_last_success_timestamp_seconds{{task=\"{task}\"}} ");
+            text.lines().any(|line| line.strip_prefix(&series).is_some_and(|at| at != "0"))
+        };
+        tasks.iter().filter(has_succeeded).count()
+    };
+    assert_eq!(count_successes(&flotilla), 0);
+    assert!(flotilla.terminate().success());
+    let file = flotilla.folder().join("n1/jobs.json");
+    let saved: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let an_hour_earlier = saved["first_start"].as_u64().unwrap() - 3_600_000;
+    fs::write(file, json!({"first_start": an_hour_earlier}).to_string()).unwrap();
+    flotilla.start_again();
+    wait_for("a success of each job", WAIT_TIMEOUT, || count_successes(&flotilla) == tasks.len());
+}
+
+#[test]
 fn the_data_folder_has_endpoint_pid_and_credentials_files() {
     let (_hub, flotilla) = with_image(&Image::oci(201, &[1]));
     let read = |name: &str| fs::read_to_string(flotilla.folder().join(name)).unwrap();

@@ -10,12 +10,12 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, Secret, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
-use flotilla_runtime::ByteStream;
+use flotilla_runtime::{ByteStream, Period, Periodic};
 use flotilla_service::ServiceError;
 use flotilla_state::{Authority, View};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use serde::{Deserialize, Serialize};
-use tokio::{task::JoinSet, time::timeout};
+use tokio::task::JoinSet;
 
 use super::Rotation;
 use crate::authorities::PURPOSE;
@@ -110,12 +110,8 @@ impl Rotation {
     /// The task syncs at once if the replicated state shows that this node lacks a new key. It also syncs periodically,
     /// because the removal of an old key is not visible in that state.
     pub(super) fn spawn_key_sync(self: &Arc<Self>) {
-        let (rotation, drain) = (self.clone(), self.host.tasks.drain());
-        self.host.tasks.spawn("keys", async move {
-            tokio::select! {
-                () = rotation.run_key_sync() => {}
-                () = drain.begun() => {}
-            }
+        self.host.tasks.spawn_job("keys", self.clone(), |rotation| async move {
+            rotation.host.tasks.drain().unless_begun(rotation.run_key_sync()).await;
         });
     }
 
@@ -123,12 +119,19 @@ impl Rotation {
         let mut view = self.view.clone();
         let keyring = &self.authorities.keyring;
         let mut unshared = Some(keyring.active_key_id());
+        let mut job = Periodic::begin(&self.host, "key_sync", Period::of(SYNC_INTERVAL));
         loop {
             let is_ahead = move |view: &View| unshared.is_some_and(|id| is_ahead(view, keyring, id));
-            match timeout(SYNC_INTERVAL, view.wait_until(|view| lacks_key(view, keyring) || is_ahead(view))).await {
-                // No further state updates will come, because the node is stopping.
-                Ok(None) => return,
-                Ok(Some(view)) if !lacks_key(&view, keyring) => {
+            let changed = tokio::select! {
+                changed = view.wait_until(|view| lacks_key(view, keyring) || is_ahead(view)) => match changed {
+                    // No further state updates will come, because the node is stopping.
+                    None => return,
+                    changed => changed,
+                },
+                () = job.due() => None,
+            };
+            match changed {
+                Some(view) if !lacks_key(&view, keyring) => {
                     drop(view);
                     if self.share_active_key().await {
                         unshared = None;
@@ -136,7 +139,7 @@ impl Rotation {
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
-                Ok(Some(_)) | Err(_) => self.sync_keys_from_peers().await,
+                _ => job.run(self.sync_keys_from_peers()).await.unwrap_or(()),
             }
             if lacks_key(&self.view.load(), keyring) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -164,7 +167,9 @@ impl Rotation {
         accepted.len() == nodes.len()
     }
 
-    pub(super) async fn sync_keys_from_peers(&self) {
+    /// Fails if no other node could be asked, if one did not answer, or if this node still lacks a key.
+    async fn sync_keys_from_peers(&self) -> Result<(), ()> {
+        let (mut has_asked, mut has_failed) = (self.nodes.others().is_empty(), false);
         let is_routine = !lacks_key(&self.view.load(), &self.authorities.keyring);
         for node in self.nodes.others() {
             // A routine comparison covers only the nodes that this node pings, which include the voters. Otherwise it
@@ -172,13 +177,20 @@ impl Rotation {
             if self.health.load().get(node).map_or(is_routine, |peer| peer.suspect) {
                 continue;
             }
+            has_asked = true;
             let result = match self.peers.call::<GetKeys>(node, &()).await {
                 Ok(answer) => self.adopt_keys(answer.head).await.map_err(|error| causes(&error)),
                 Err(error) => Err(causes(&error)),
             };
             if let Err(error) = result {
                 tracing::warn!(from = %node, error, "failed to sync the keyring from another node");
+                has_failed = true;
             }
+        }
+        if !has_asked || has_failed || lacks_key(&self.view.load(), &self.authorities.keyring) {
+            Err(())
+        } else {
+            Ok(())
         }
     }
 

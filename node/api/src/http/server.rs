@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_runtime::{Host, Publisher};
+use flotilla_runtime::{Host, Publisher, panics};
 use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
     server::conn::auto,
@@ -112,7 +112,7 @@ impl Server {
             if let Some(socket) = socket {
                 accepting.spawn(socket::accept(shared.clone(), socket));
             }
-            while accepting.join_next().await.is_some() {}
+            while accepting.join_next().await.map(panics::propagate).is_some() {}
             running.send_replace(true);
         });
         Self {

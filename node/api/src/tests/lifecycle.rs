@@ -154,8 +154,11 @@ async fn the_quota_limits_the_number_of_rules_in_a_policy() {
     let two = format!(r#"{{"rules": [{}, {}]}}"#, rule(1), rule(2));
     let refused = failure::<PutLifecyclePolicy>(&world, &put(&two)).await;
     assert!(refused.message.contains("at most 1 elements but instance has 2"), "{}", refused.message);
-    world.call::<PutQuota>(&PutQuotaInput { value: None, ..quota }).await.unwrap();
+    world.call::<PutQuota>(&PutQuotaInput { value: None, ..quota.clone() }).await.unwrap();
     world.call::<PutLifecyclePolicy>(&put(&two)).await.unwrap();
+    world.call::<PutQuota>(&quota).await.unwrap();
+    let error = world.services.lifecycle.run_all().await.expect_err("a run that skips a policy is no success");
+    assert!(error.to_string().contains("at most 1 elements"), "{error}");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{IDENTITY_FOLDER, NodeIdentity, PeerConfig, Quic};
 use flotilla_registry::access::PrincipalArn;
-use flotilla_runtime::{Backoff, Host};
+use flotilla_runtime::{Backoff, Host, Period, Periodic};
 use flotilla_state::{Op, View};
 use flotilla_storage::data_folder::DataFolder;
 use tokio::time::{sleep, timeout};
@@ -149,11 +149,13 @@ impl CredentialRenewer {
         let mut view = self.consensus.view();
         let mut pause = RETRY.first;
         let mut peers = Vec::new();
+        let mut job = Periodic::begin(&self.host, "peer_certificate", Period::of(CERTIFICATE_CHECK_INTERVAL));
         loop {
             let seen = view.load();
             self.update_seed_peers(&mut peers, &seen).await;
             let wait = match self.renew_if_needed(&seen).await {
                 Ok(()) => {
+                    job.succeeded();
                     pause = RETRY.first;
                     CERTIFICATE_CHECK_INTERVAL
                 }

@@ -13,11 +13,17 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_registry::document::BucketUse;
+use flotilla_runtime::{Period, Periodic};
 use flotilla_state::{OBJECT_FOLDER, ObjectId, View};
 use flotilla_transfer::{keep_lists, object_len};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::{sleep, timeout};
 
-use super::{Activity, BucketJob, PROBE_INTERVAL, each_blob, keep_list};
+use super::{
+    Activity, BucketJob, PROBE_INTERVAL, RETRY_INTERVAL, each_blob,
+    findings::{Findings, Objects},
+    keep_list,
+};
 use crate::run_error::RunError;
 
 /// Maximum number of objects that one sweep deletes, and of missing ones that it records.
@@ -25,8 +31,6 @@ const MAX_OBJECTS: usize = 100_000;
 const CONCURRENT_REQUESTS: usize = 8;
 /// An unfinished upload is aborted after it has been idle for this long, or for the sweeps' interval if that is longer.
 const MIN_UPLOAD_IDLE: Duration = Duration::from_secs(600);
-
-type Objects = BTreeSet<(Digest, ObjectId)>;
 
 /// The objects that other clusters and backups need.
 #[derive(Default)]
@@ -37,27 +41,43 @@ struct Kept {
 
 impl BucketJob {
     pub(super) async fn run_sweeps(&self) {
-        let (mut unneeded, mut pause) = (Objects::new(), PROBE_INTERVAL);
+        let (host, check_interval) = (&self.replicas.host, PROBE_INTERVAL.min(self.sweep_interval));
+        let period =
+            Period { first_run: check_interval, longest_retry: check_interval, ..Period::of(self.sweep_interval) };
+        let (mut findings, mut job) = (Findings::load(host).await, None);
         loop {
-            tokio::time::sleep(pause.min(self.sweep_interval)).await;
-            let (view, earlier) = (self.replicas.view.load(), std::mem::take(&mut unneeded));
-            // Two nodes may sweep at once, because each confirms its findings with the leader.
-            let is_sweeper =
-                self.replicas.transfer.uploader(&view, &Digest::Sha256([0; 32]), &[]) == Some(self.replicas.node);
-            let outcome = match is_sweeper && view.is_bucket_on() && !self.group.is_time_in_doubt() {
-                true => self.sweep(&view, &earlier, &mut unneeded).await,
-                false => Ok(()),
-            };
-            pause = self.sweep_interval;
-            if outcome.is_err() {
-                // An early retry must not count as a second sweep.
-                (unneeded, pause) = (Objects::new(), PROBE_INTERVAL);
+            if !self.is_sweeper(&self.replicas.view.load()) {
+                job = None;
+                self.record(Activity::Sweep, &Ok(()));
+                sleep(check_interval).await;
+                continue;
             }
+            let job = job.get_or_insert_with(|| Periodic::begin(host, "bucket_sweep", period));
+            let is_due = timeout(check_interval, job.due()).await.is_ok();
+            let view = self.replicas.view.load();
+            if !is_due || !self.is_sweeper(&view) {
+                continue;
+            }
+            // A retry after an interrupted sweep comes early, and must not count as a second sweep.
+            if self.group.is_time_in_doubt() || !findings.are_older_than(self.sweep_interval, &view) {
+                drop(view);
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            let (earlier, mut unneeded) = (findings.objects_for(&view), Objects::new());
+            let outcome = job.run(self.sweep(&view, &earlier, &mut unneeded)).await;
+            findings.replace(host, &view, if outcome.is_ok() { unneeded } else { Objects::new() }).await;
             // A lost majority and a conflict with another change say nothing about the bucket.
             if !matches!(outcome, Err(RunError::Propose(_))) {
                 self.record(Activity::Sweep, &outcome);
             }
         }
+    }
+
+    /// Two nodes may sweep at once, because each confirms its findings with the leader.
+    fn is_sweeper(&self, view: &View) -> bool {
+        let sweeper = self.replicas.transfer.uploader(view, &Digest::Sha256([0; 32]), &[]);
+        view.is_bucket_on() && sweeper == Some(self.replicas.node)
     }
 
     /// Finds the `unneeded` objects, and deletes those that the sweep before has found too.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use flotilla_base::causes;
 use flotilla_consensus::ProposeError;
 use flotilla_oci::Digest;
-use flotilla_runtime::{Backoff, BucketError, Throttle};
+use flotilla_runtime::{Backoff, BucketError, Throttle, panics};
 use flotilla_state::{BlobRecord, BucketObject, ObjectChange, Op, Placement, View};
 use flotilla_transfer::{TransferError, verify_object};
 use tokio::{
@@ -101,7 +101,8 @@ impl BucketJob {
             drop(view);
             tokio::select! {
                 biased;
-                Some(Ok((digest, outcome))) = running.join_next() => {
+                Some(ended) = running.join_next() => {
+                    let Some((digest, outcome)) = panics::propagate(ended) else { continue };
                     uploading.retain(|other| Some(*other) != digest);
                     if outcome.as_ref().is_err_and(is_bucket_failure) {
                         resume_at = Instant::now() + BUCKET_RETRY.delay(failures);

@@ -37,10 +37,6 @@ impl RemovalBarrier for DeletionBarrier<'_> {
 
 impl Collection {
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
-        // Delete nothing while this node's clock is wrong. New files could look old enough to be deleted.
-        if self.group.is_time_in_doubt() {
-            return Ok(());
-        }
         self.transfer.remove_stale_partials(self.grace()).await;
         let barrier = DeletionBarrier { group: &*self.group, grace: self.grace(), has_failed: AtomicBool::new(false) };
         let (mut from, mut candidates) = (Some(0), Vec::new());
@@ -68,7 +64,7 @@ impl Collection {
         if unreferenced + moved > 0 {
             tracing::info!(unreferenced, moved, "removed blobs that this node no longer has to keep");
         }
-        Ok(())
+        if barrier.has_failed.into_inner() { Err(RunError::NotCaughtUp) } else { Ok(()) }
     }
 
     /// Tries to delete a batch of blobs that this node no longer needs. For each deleted blob, returns why it was not

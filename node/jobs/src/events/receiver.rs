@@ -11,6 +11,7 @@ use flotilla_registry::{
     Refusal,
     event::{Envelope, Event, Subscription},
 };
+use flotilla_runtime::panics;
 use flotilla_state::{Op, View};
 use serde::Serialize;
 use tokio::{task::JoinSet, time::Instant};
@@ -97,8 +98,7 @@ impl Receiver {
                     return Ok(());
                 }
                 Some(ended) = running.join_next() => {
-                    // These tasks do not panic and are never aborted, so the join does not fail.
-                    if let Ok(ended) = ended {
+                    if let Some(ended) = panics::propagate(ended) {
                         self.handle_result(ended).await;
                     }
                 }

@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_consensus::ProposeError;
 use flotilla_oci::{Digest, Name};
+use flotilla_runtime::panics;
 use flotilla_state::{
     BackfillStatus, ListedImages, MAX_REPLICATIONS, Op, ReplicationOutcome, ReplicationRecord, ReplicationReport,
     ReplicationState, View, WaitingImage,
@@ -91,7 +92,7 @@ impl Worker {
         }
     }
 
-    /// Works until it is cancelled. If it returns, the job starts a new worker.
+    /// Works until it is cancelled.
     pub(super) async fn run(mut self) {
         let mut published = self.sender.job.view.clone();
         loop {
@@ -108,9 +109,8 @@ impl Worker {
             drop(view);
             let wake_at = if self.reports.is_empty() { Instant::now() + TICK } else { self.report_at };
             tokio::select! {
-                Some(ended) = self.tasks.join_next() => match ended {
-                    Ok(ended) => self.on_ended(ended),
-                    Err(error) => return tracing::error!(%error, "a task of a remote failed"),
+                Some(ended) = self.tasks.join_next() => if let Some(ended) = panics::propagate(ended) {
+                    self.on_ended(ended);
                 },
                 () = tokio::time::sleep_until(wake_at) => {}
                 changed = published.wait_until(|view| view.replication_since != seen) => if changed.is_none() {

@@ -7,6 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_runtime::Periodic;
 use flotilla_transfer::StoreOutcome;
 
 use crate::{
@@ -24,6 +25,7 @@ impl Replicas {
         let drain = self.host.tasks.drain();
         let interval = Duration::from_secs(self.config.every_seconds.max(1));
         let (mut view, mut seen) = (self.view.clone(), 0);
+        let mut job = Periodic::begin(&self.host, "cross_region_repair", self.config.period());
         loop {
             tokio::select! {
                 () = drain.begun() => return,
@@ -44,15 +46,20 @@ impl Replicas {
             if self.is_awaited(seen) {
                 self.run_now();
             }
-            if let Err(error) = walked {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to copy required replicas from other regions");
+            match walked {
+                Ok(true) => job.succeeded(),
+                Ok(false) => {}
+                Err(error) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(error, "failed to copy required replicas from other regions");
+                }
             }
         }
     }
 
-    async fn copy_from_other_regions(&self) -> Result<(), RunError> {
-        let mut walk = Walk::new();
+    /// Returns whether every copy succeeded.
+    async fn copy_from_other_regions(&self) -> Result<bool, RunError> {
+        let (mut walk, mut is_complete) = (Walk::new(), true);
         while let Some(mut page) = self.next_missing(&mut walk).await? {
             page.retain(|missing| {
                 missing.action() == RepairAction::CopyThrottled && self.transfer.is_region_head(&missing.digest)
@@ -75,11 +82,12 @@ impl Replicas {
                     }
                     kept => {
                         self.metrics.failures.inc();
+                        is_complete = false;
                         tracing::debug!(%digest, ?kept, "failed to copy a blob from another region");
                     }
                 }
             }
         }
-        Ok(())
+        Ok(is_complete)
     }
 }

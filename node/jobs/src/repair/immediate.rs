@@ -11,7 +11,7 @@ use std::{
 use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
-use flotilla_runtime::Backoff;
+use flotilla_runtime::{Backoff, panics};
 use flotilla_state::Placement;
 use tokio::{
     task::JoinSet,
@@ -107,7 +107,7 @@ impl Replicas {
                     node_returns = Box::pin(self.transfer.wait_for_node_recovery());
                     schedule.make_all_due(Instant::now());
                 }
-                Some(Ok((digest, failures, is_done))) = running.join_next() => if !is_done {
+                Some(ended) = running.join_next() => if let Some((digest, failures, false)) = panics::propagate(ended) {
                     let wait = Backoff { first: FIRST_RETRY, max: longest_wait }.delay(failures.min(16));
                     schedule.add(digest, Instant::now() + wait, failures + 1);
                     if failures + 1 >= ATTEMPTS_UNTIL_STUCK {

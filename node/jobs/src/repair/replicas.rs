@@ -15,7 +15,7 @@ use std::{
 };
 
 use flotilla_base::NodeId;
-use flotilla_runtime::{Backoff, Host, Published, Publisher, Throttle};
+use flotilla_runtime::{Backoff, Host, Periodic, Published, Publisher, Throttle};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 use prometheus_client::registry::Registry;
@@ -129,6 +129,7 @@ impl Replicas {
         let mut wait = Duration::ZERO;
         // Counts the consecutive runs that left work undone since the hash ring last changed.
         let mut tries = 0;
+        let mut job = Periodic::begin(&self.host, "repair", self.config.period());
         while !drain.is_begun() {
             let due = tokio::select! {
                 () = drain.begun() => return,
@@ -160,6 +161,9 @@ impl Replicas {
                 tracing::warn!(error, "failed to fetch this node's required replicas");
                 true
             });
+            if !has_work_left {
+                job.succeeded();
+            }
             let interval = Duration::from_secs(self.config.every_seconds.max(1));
             wait = if has_work_left {
                 Backoff { first: INITIAL_RETRY, max: interval }.delay(tries.min(10))

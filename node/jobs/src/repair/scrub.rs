@@ -7,7 +7,7 @@ use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
 use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
-use flotilla_runtime::{Throttle, read_file, write_file};
+use flotilla_runtime::{Period, Periodic, Throttle, read_file, write_file};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -69,14 +69,16 @@ impl Scrub {
         let state = saved.ok().flatten().and_then(|content| serde_json::from_slice(&content).ok()).unwrap_or_default();
         let state = Mutex::new(state);
         let scrub = Arc::new(Self { replicas, file, state, requested: Notify::new() });
-        scrub.replicas.host.tasks.spawn("scrub", scrub.clone().run());
+        scrub.replicas.host.tasks.spawn_job("scrub", scrub.clone(), Self::run);
         scrub
     }
 
     async fn run(self: Arc<Self>) {
         let drain = self.replicas.host.tasks.drain();
+        let mut job = Periodic::begin(&self.replicas.host, "scrub", Period::of(self.period()));
         while !drain.is_begun() {
-            let verified_s = self.state.lock().verified_at.map_or(0, |at| at.0 / 1_000);
+            let verified_at = self.state.lock().verified_at.inspect(|at| job.succeeded_at(*at));
+            let verified_s = verified_at.map_or(0, |at| at.0 / 1_000);
             self.replicas.metrics.verified_at.set(i64::try_from(verified_s).unwrap_or(i64::MAX));
             tokio::select! {
                 () = drain.begun() => {}

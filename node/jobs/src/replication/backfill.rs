@@ -12,6 +12,7 @@ use flotilla_registry::{
     Repository,
     document::{Destination, DocumentId, Remote, Replication as Rules},
 };
+use flotilla_runtime::{Period, Periodic};
 use flotilla_state::{
     Backfill, BackfillPage, BackfillStatus, MAX_REPLICATIONS, Op, ReplicationOutcome, ReplicationReport, View,
     WaitingImage,
@@ -31,29 +32,18 @@ type Position = (Name, Option<Digest>);
 type Images = Vec<(Name, Digest)>;
 
 impl Replication {
-    pub(super) async fn run_leader_loop(self: Arc<Self>) {
-        let drain = self.host.tasks.drain();
+    pub(super) async fn lead(self: Arc<Self>) {
         let (mut view, mut swept) = (self.view.clone(), None);
+        let mut job = Periodic::begin(&self.host, "backfill", Period::of(MAX_SCAN_INTERVAL));
         loop {
             let now = self.view.load();
             let seen = now.replication_since;
-            if self.group.is_leader() {
-                let outcome = tokio::select! {
-                    () = drain.begun() => return,
-                    outcome = self.leader_step(&now, &mut swept) => outcome,
-                };
-                if let Err(error) = outcome {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, "failed to find the images for a backfill");
-                }
+            if let Err(error) = job.run(self.leader_step(&now, &mut swept)).await {
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to find the images for a backfill");
             }
             drop(now);
+            tokio::time::sleep(MIN_SCAN_INTERVAL).await;
             tokio::select! {
-                () = drain.begun() => return,
-                () = tokio::time::sleep(MIN_SCAN_INTERVAL) => {}
-            }
-            tokio::select! {
-                () = drain.begun() => return,
                 () = tokio::time::sleep(MAX_SCAN_INTERVAL) => {}
                 changed = view.wait_until(|view| view.replication_since != seen) => if changed.is_none() { return },
             }

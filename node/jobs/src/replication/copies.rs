@@ -8,6 +8,7 @@ use std::sync::Arc;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::ReplicationFailure;
+use flotilla_runtime::panics;
 use flotilla_state::{ReplicationOutcome, ReplicationReport, WaitingImage};
 use flotilla_transfer::{COPIES, StoreOutcome, SurveyResult, blob_key, uses_bucket};
 use tokio::task::JoinSet;
@@ -88,8 +89,7 @@ impl Replication {
             });
         }
         while let Some(ended) = copies.join_next().await {
-            // These tasks do not panic and are never aborted, so the join does not fail.
-            result = worse(result, ended.unwrap_or(Err(CopyFailure::Failed)));
+            result = worse(result, panics::propagate(ended).unwrap_or(Err(CopyFailure::Failed)));
         }
         result
     }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::causes;
 use flotilla_oci::{Digest, Name, Tag};
+use flotilla_runtime::panics;
 use flotilla_scanner::{DatabaseKind, ScanError, Scanner};
 use flotilla_service::{Freshness, ScanInputs};
 use tokio::{
@@ -75,7 +76,9 @@ impl DatabaseSource {
             self.failures.clear();
             self.try_next_source(parts, scanner);
         }
-        while let Ok(Some(Ok((repository, layer)))) = timeout_at(deadline, self.download.join_next()).await {
+        while let Ok(Some(ended)) = timeout_at(deadline, self.download.join_next()).await
+            && let Some((repository, layer)) = panics::propagate(ended)
+        {
             let install = Box::pin(async { self.install(parts, scanner, &repository, layer?).await });
             match within_timeout(install).await {
                 Ok(()) => self.problem = None,

@@ -11,7 +11,7 @@ use prometheus_client::{
 
 use super::{ScanningParts, newest_database};
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Metrics {
     scans: Family<ResultLabels, Counter>,
     pub(super) sboms: Counter,

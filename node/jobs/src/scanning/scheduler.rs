@@ -9,12 +9,13 @@ use flotilla_registry::{
     image::ImageRecord,
     scan::{INSTALL_HINT, unscannable_type},
 };
+use flotilla_runtime::{Period, Periodic};
 use flotilla_service::SCANNER_WAIT;
 use flotilla_state::{ImageScan, MAX_SCANNED_IMAGES, Op, ScanDetails, ScanFailure, View};
 use tokio::time::Instant;
 
 use super::{ScanningParts, newest_database, task};
-use crate::{leader_ticker::LeaderTicker, run_error::RunError};
+use crate::run_error::RunError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,10 +29,11 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const PAGE_SIZE: usize = 256;
 
 pub(super) async fn run(parts: Arc<ScanningParts>) {
-    let ticker = LeaderTicker::new(&parts.host, parts.group.clone(), CHECK_INTERVAL);
+    let mut job = Periodic::begin(&parts.host, "scan_schedule", Period::of(CHECK_INTERVAL));
     let mut progress = Progress::default();
-    while ticker.next().await {
-        if let Err(error) = check(&parts, &mut progress).await {
+    loop {
+        job.due().await;
+        if let Err(error) = job.run(check(&parts, &mut progress)).await {
             tracing::warn!(error = causes(&error), "failed to schedule scans");
         }
     }
@@ -42,8 +44,8 @@ struct Progress {
     last_pass: Option<(PassInputs, Instant)>,
     /// Since when scans have been queued although no node has Trivy.
     unserved: Option<Instant>,
-    /// The first and the latest of the consecutive checks that found no reachable scanner.
-    unreachable: Option<(Instant, Instant)>,
+    /// Since when no scanner has been reachable.
+    unreachable: Option<Instant>,
 }
 
 /// The facts whose change can make images due.
@@ -62,9 +64,8 @@ async fn check(
 ) -> Result<(), RunError> {
     let (view, now) = (parts.view.load(), Instant::now());
     let scanners = parts.reachable_scanners(&view)?;
-    // A long pause between two checks means that another node was the leader meanwhile.
-    let since = unreachable.filter(|(_, latest)| now - *latest < PASS_INTERVAL / 10).map_or(now, |(since, _)| since);
-    *unreachable = scanners.is_empty().then_some((since, now));
+    let since = unreachable.unwrap_or(now);
+    *unreachable = scanners.is_empty().then_some(since);
     let has_scanners = !view.tables().scanners()?.is_empty();
     *unserved = (!has_scanners && view.tables().queued_scans()? > 0).then(|| unserved.unwrap_or(now));
     if scanners.is_empty()

@@ -56,7 +56,7 @@ impl Fleet {
     }
 
     /// Uploads a blob to the node `to`, which completes it but does not record it.
-    async fn upload(&self, to: NodeId, seed: u64) -> Result<Digest, UploadError> {
+    pub(super) async fn upload(&self, to: NodeId, seed: u64) -> Result<Digest, UploadError> {
         let (bytes, blobs) = (content(seed), &self.node(to).blobs);
         let digest = digest_of(&bytes);
         let mut upload = blobs.upload(blobs.start_upload(Vec::new()).await?).await?;
@@ -219,7 +219,11 @@ async fn nothing_is_deleted_without_a_majority() {
     fleet.run(delete_repository("hub/a"));
     fleet.advance_clock(MINUTE * 60);
     fleet.set_quorum(false);
-    fleet.collect().await;
+    let mut failures = 0;
+    for node in [N1, N2, N3] {
+        failures += usize::from(fleet.node(node).collection.run().await.is_err());
+    }
+    assert!(failures > 0, "a node that could not delete its copies must report that");
     for digest in &blobs {
         assert!(fleet.is_stored(digest).await);
     }

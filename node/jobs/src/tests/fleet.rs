@@ -80,6 +80,8 @@ impl Fleet {
     }
 
     async fn start(&mut self, id: NodeId, host: Host) {
+        host.disk.create_dir("/data".as_ref()).unwrap();
+        host.tasks.timetable().open(&host, "/data".as_ref()).await;
         let views = self.world.views.clone();
         let mut registry = Registry::default();
         let config = BlobConfig {

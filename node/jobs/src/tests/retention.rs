@@ -14,7 +14,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 impl Fleet {
     /// Imports a unique image into `hub/NAME`, by tag or by digest.
-    fn import(&self, name: &str, tag: Option<&str>) -> Digest {
+    pub(super) fn import(&self, name: &str, tag: Option<&str>) -> Digest {
         let config = digest_of(format!("{name}{tag:?}").as_bytes());
         let manifest = format!(
             r#"{{"schemaVersion":2,"mediaType":"{}","config":{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{config}","size":2}},"layers":[]}}"#,
@@ -37,7 +37,7 @@ impl Fleet {
         digest
     }
 
-    fn is_image(&self, name: &str, digest: &Digest) -> bool {
+    pub(super) fn is_image(&self, name: &str, digest: &Digest) -> bool {
         let repository = format!("hub/{name}").parse().unwrap();
         self.view().tables().image(&repository, digest).unwrap().is_some()
     }

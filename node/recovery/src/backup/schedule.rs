@@ -13,7 +13,7 @@ use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_cli::{Client, Progress};
 use flotilla_consensus::Consensus;
 use flotilla_registry::document::{BackupHistory, FailedBackup, GoodBackup};
-use flotilla_runtime::{Backoff, Host, OpenBucket};
+use flotilla_runtime::{Backoff, Host, OpenBucket, Period, Periodic};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -62,7 +62,7 @@ impl Schedule {
     pub fn start(parts: ScheduleParts) -> Self {
         let (stop, stopped) = watch::channel(());
         let tasks = parts.host.tasks.clone();
-        tasks.spawn("backup schedule", follow(Arc::new(parts), stopped));
+        tasks.spawn_job("backup schedule", (Arc::new(parts), stopped), |(parts, stopped)| follow(parts, stopped));
         Self(stop)
     }
 
@@ -81,13 +81,15 @@ async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
     }
     let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
+    let mut job = None;
     loop {
         planner.turn_id = parts.host.entropy.u64();
         let setting = tokio::select! {
             biased;
             _ = stopped.changed() => return,
-            setting = wait_for_turn(&parts, &mut planner) => setting,
+            setting = wait_for_turn(&parts, &mut planner, &mut job) => setting,
         };
+        job.get_or_insert_with(|| begin_job(&parts));
         let (started, turn_id) = (parts.host.clock.now(), planner.turn_id);
         let Some(outcome) = back_up(parts.clone(), setting.clone(), turn_id, stopped.clone()).await else {
             let release = |history: &mut BackupHistory, _| history.turn.take_if(|turn| turn.id == turn_id);
@@ -100,11 +102,12 @@ async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
 }
 
 /// Keeps the recorded schedule equal to this node's setting, until the node has the turn to make a backup.
-async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner) -> Setting {
+async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner, job: &mut Option<Periodic>) -> Setting {
     let mut not_due_at = Instant::now();
     loop {
         let (view, now) = (parts.consensus.view().load(), parts.host.clock.now());
         let known = view.documents.only::<BackupHistory>().cloned().unwrap_or_default();
+        follow_history(parts, &known, job);
         let can_change = view.meta.knows_buckets() && !parts.consensus.is_isolated();
         if !can_change || !plan::is_due(&known, now) {
             not_due_at = Instant::now();
@@ -126,6 +129,23 @@ async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner) -> Setting 
         drop(view);
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Shows the schedule in the timetable of the node that makes the backups.
+fn follow_history(parts: &ScheduleParts, history: &BackupHistory, job: &mut Option<Periodic>) {
+    let Some(schedule) = history.schedule.as_ref().filter(|schedule| schedule.node == parts.node) else {
+        *job = None;
+        return;
+    };
+    let job = job.get_or_insert_with(|| begin_job(parts));
+    // A backup from before the schedule would make it look overdue at once. State time may lag, hence the interval.
+    if let Some(good) = history.last_good.as_ref().filter(|it| it.taken_at.plus(schedule.interval) >= schedule.since) {
+        job.succeeded_at(good.taken_at);
+    }
+}
+
+fn begin_job(parts: &ScheduleParts) -> Periodic {
+    Periodic::begin(&parts.host, "backup", Period::of(Duration::from_secs(parts.config.every_seconds)))
 }
 
 /// Makes one backup, and returns its report and location. Returns `None` if the node stops first.

@@ -202,12 +202,13 @@ impl Lifecycle {
     /// the next run.
     ///
     /// # Errors
-    /// Fails if the state cannot be read, or while this node's clock is wrong.
+    /// Fails if the state cannot be read, or while this node's clock is wrong. If a repository has failed, it returns
+    /// that error after it has run the others.
     pub async fn run_all(&self) -> Result<LifecycleCounts, ServiceError> {
-        let (mut after, mut all) = (None, LifecycleCounts::default());
+        let (mut after, mut all, mut failure) = (None, LifecycleCounts::default(), None);
         loop {
             let page = self.view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
-            let Some(last) = page.last() else { return Ok(all) };
+            let Some(last) = page.last() else { return failure.map_or(Ok(all), Err) };
             after = Some(last.name.clone());
             for repository in page {
                 let Some(text) = &repository.settings.lifecycle else { continue };
@@ -218,7 +219,8 @@ impl Lifecycle {
                         all.archived += counts.archived;
                     }
                     Err(error) => {
-                        tracing::debug!(repository = %repository.name, %error, "failed to run a lifecycle policy; retrying in the next run");
+                        tracing::warn!(repository = %repository.name, %error, "failed to run a lifecycle policy");
+                        failure = Some(error);
                     }
                 }
             }

@@ -3,18 +3,18 @@
 //! An old and a new leader may briefly run the same migration. That is harmless, because a push can be repeated, and
 //! the state accepts the saves of only one of them.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::causes;
 use flotilla_registry::{
     Refusal,
     document::{MigrationRun, RunNote},
 };
+use flotilla_runtime::Workers;
 use flotilla_state::{Op, SaveMigration};
 use futures_util::FutureExt;
 use tokio::{
     sync::Notify,
-    task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
 
@@ -31,26 +31,21 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const NOTES_PER_SAVE: usize = 32;
 
 impl Migrations {
-    /// Runs all migrations that are due, side by side, for as long as it is awaited. Call it only on the leader.
+    /// Runs all migrations that are due, side by side, for as long as it is awaited. Call it only on a leader that
+    /// has caught up.
     /// Cancel safe: the next leader continues from the last save.
     pub async fn lead(self: Arc<Self>) {
-        while self.proposer.barrier().await.is_err() {
-            sleep(RETRY_PAUSE).await;
-        }
-        let (mut view, mut tasks) = (self.view.clone(), JoinSet::new());
-        let mut running: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+        let (mut view, mut runs) = (self.view.clone(), Workers::default());
         loop {
-            while tasks.try_join_next().is_some() {}
-            running.retain(|_, task| !task.is_finished());
             // A node whose state cannot be read stops, and logs the cause elsewhere.
             if let Ok(all) = StoredMigration::all(&self.view.load()) {
-                let is_replaced = |revision: &u64| all.iter().all(|stored| stored.revision != *revision);
-                running.iter().filter(|(revision, _)| is_replaced(revision)).for_each(|(_, task)| task.abort());
+                runs.retain(|revision| all.iter().any(|stored| stored.revision == *revision));
                 let now = self.host.clock.now();
                 for stored in all {
                     let migration = &stored.migration;
                     if migration.run.ended_at.is_none() || migration.next_run_at().is_some_and(|at| at <= now) {
-                        running.entry(stored.revision).or_insert_with(|| tasks.spawn(self.clone().run(stored)));
+                        let revision = stored.revision;
+                        runs.ensure(&revision, || self.clone().run(stored));
                     }
                 }
             }

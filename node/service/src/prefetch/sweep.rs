@@ -10,6 +10,7 @@ use flotilla_base::causes;
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::image::{ImageRecord, Provenance};
+use flotilla_runtime::{Period, Periodic};
 use tokio::time::{Instant, sleep};
 
 use super::{MAX_IMAGES, Prefetch};
@@ -32,22 +33,25 @@ const MAX_RESUMED_SIGNATURES: usize = 256;
 const PAGE_SIZE: usize = 256;
 
 impl Prefetch {
-    pub(super) async fn keep_sweeping(self: Arc<Self>, consensus: Arc<Consensus>) {
+    pub(super) async fn keep_sweeping(self: &Arc<Self>, consensus: &Consensus) {
         // Catch up first: the state on this node's disk may lack the latest imports.
         while self.proposer.barrier().await.is_err() {
             sleep(Duration::from_secs(1)).await;
         }
-        let mut is_first = true;
+        let (mut is_first, mut job) = (true, None);
         loop {
-            let (began, is_leader) = (Instant::now(), consensus.status().is_leader);
-            if !is_leader {
+            let (began, leads) = (Instant::now(), consensus.leads());
+            if leads {
+                job.get_or_insert_with(|| Periodic::begin(&self.host, "prefetch_sweep", Period::of(MIN_PAUSE)));
+            } else {
+                job = None;
                 self.metrics.stop_counting();
             }
-            let min_age = if is_first { Duration::ZERO } else { IMPORTER_GRACE_PERIOD };
-            if (is_first || is_leader)
-                && let Err(error) = self.sweep(min_age, is_leader).await
-            {
-                tracing::warn!(error = causes(&error), "failed to look for incomplete cached images");
+            if is_first || leads {
+                match self.sweep(if is_first { Duration::ZERO } else { IMPORTER_GRACE_PERIOD }, leads).await {
+                    Ok(()) => job.iter_mut().for_each(Periodic::succeeded),
+                    Err(error) => tracing::warn!(error = causes(&error), "failed to look for incomplete cached images"),
+                }
             }
             is_first = false;
             sleep(MIN_PAUSE.max(began.elapsed() * PAUSE_FACTOR)).await;

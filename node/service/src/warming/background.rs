@@ -18,7 +18,7 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::{DocumentId, DocumentRecord, DocumentType, Family, MAX_BYTES, Warming, WarmingEnd, WarmingImage},
 };
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, panics};
 use flotilla_state::{Op, Outcome, View};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -228,14 +228,8 @@ impl BackgroundWarmer {
                     (at, warmed)
                 });
             }
-            match running.join_next().await {
-                Some(Ok((at, warmed))) => {
-                    fetched.insert(at, warmed);
-                }
-                // These tasks do not panic and are never aborted, so this does not happen.
-                Some(Err(_)) => {}
-                None => return Ok(fetched),
-            }
+            let Some((at, warmed)) = running.join_next().await.and_then(panics::propagate) else { return Ok(fetched) };
+            fetched.insert(at, warmed);
         }
     }
 

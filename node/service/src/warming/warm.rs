@@ -15,7 +15,7 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, Manifest, Name, Platform, Reference};
 use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
-use flotilla_runtime::Published;
+use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{Blob, Presence, StoreOutcome, Transfer};
@@ -289,7 +289,7 @@ impl Warmer {
             let Ok(Some(kept)) = timeout_at(deadline, running.join_next()).await else {
                 return nodes.into_values().collect();
             };
-            let Ok((node, rest, kept)) = kept else { continue };
+            let Some((node, rest, kept)) = panics::propagate(kept) else { continue };
             let Some(warmed) = nodes.get_mut(&node) else { continue };
             let failure = match kept {
                 StoreOutcome::Stored => {

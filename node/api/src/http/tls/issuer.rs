@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_admin::Authorities;
 use flotilla_base::{Timestamp, causes};
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Period, Periodic, Published};
 use tokio::time::sleep;
 
 use super::Certificates;
@@ -54,6 +54,7 @@ impl CertificateIssuer {
     /// Renews the certificate whenever needed, until the node stops.
     pub(in crate::http) async fn run(mut self, mut settings: Published<ReloadableSettings>) {
         let drain = self.host.tasks.drain();
+        let mut job = Periodic::begin(&self.host, "http_certificate", Period::of(CHECK_INTERVAL));
         loop {
             tokio::select! {
                 () = drain.begun() => return,
@@ -63,11 +64,14 @@ impl CertificateIssuer {
                 () = self.authorities.http_issuer_changed(self.authority.as_deref()) => {}
                 () = sleep(CHECK_INTERVAL) => {}
             }
-            self.renew_if_needed(&settings.load().names).await;
+            if self.renew_if_needed(&settings.load().names).await {
+                job.succeeded();
+            }
         }
     }
 
-    async fn renew_if_needed(&mut self, names: &BTreeSet<String>) {
+    /// Returns whether the certificate is now current.
+    async fn renew_if_needed(&mut self, names: &BTreeSet<String>) -> bool {
         let now = self.host.clock.now();
         self.authority = self.authorities.http_issuer();
         if self
@@ -75,7 +79,7 @@ impl CertificateIssuer {
             .as_ref()
             .is_some_and(|served| served.authority == self.authority && served.is_current(names, now))
         {
-            return;
+            return true;
         }
         let issued = self.authorities.certify_server(names.iter().cloned().collect()).await;
         let served = issued.map_err(|error| causes(&error)).and_then(|issued| {
@@ -87,10 +91,12 @@ impl CertificateIssuer {
                 tracing::info!(?names, "issued a TLS certificate from the cluster's authority");
                 let authority = self.authority.clone();
                 self.served = Some(CurrentCertificate { names: names.clone(), authority, issued_at: now, not_after });
+                true
             }
             Err(error) => {
                 let is_trusted = self.served.is_some();
                 tracing::warn!(error, is_trusted, "failed to issue a TLS certificate; will retry");
+                false
             }
         }
     }
