@@ -269,6 +269,25 @@ groups:
 
   - name: flotilla-background
     rules:
+      # `for` would start anew with each restart and each change of the leader, so this counts minutes instead.
+      - alert: FlotillaJobOverdue
+        expr: |
+          last_over_time(flotilla_job_overdue_seconds[15m]) > 0
+            and count_over_time((flotilla_job_overdue_seconds > 0)[1h:1m]) >= 5
+        labels:
+          severity: warning
+        annotations:
+          summary: "The periodic job {{ $labels.task }} on {{ $labels.instance }} has not succeeded in time."
+          runbook_url: docs/troubleshooting.md#flotillajoboverdue
+
+      - alert: FlotillaPanicked
+        expr: increase(flotilla_panics_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A request or a job on {{ $labels.instance }} hit a bug in the last hour."
+          runbook_url: docs/troubleshooting.md#flotillapanicked
+
       - alert: FlotillaReplicationLagging
         expr: flotilla_replication_lag_seconds > 900
         for: 5m

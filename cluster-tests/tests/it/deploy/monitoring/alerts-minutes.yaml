@@ -487,3 +487,35 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="FlotillaImageReportsOutdated", job="silent"}', value: 1}
+
+  - name: a periodic job is overdue, also on a node that keeps restarting or losing the leadership
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_job_overdue_seconds{instance="failing", task="lifecycle"}', values: '60+60x20'}
+      - {series: 'flotilla_job_overdue_seconds{instance="failing", task="scrub"}', values: '0x20'}
+      - series: 'flotilla_job_overdue_seconds{instance="restarting", task="lifecycle"}'
+        values: '9 9 stale _ 9 9 stale _ 9 9 stale _ 9 9 stale _ 9 9 stale _ 9'
+      - series: 'flotilla_job_overdue_seconds{instance="flapping", task="lifecycle"}'
+        values: '9 9 0 0 9 9 0 0 9 9 0 0 9 9 0 0 9 9 9 0 9'
+      - {series: 'flotilla_job_overdue_seconds{instance="follower", task="lifecycle"}', values: '9x9 0x10'}
+      - {series: 'flotilla_job_overdue_seconds{instance="elected", task="lifecycle"}', values: '0x16 9000 9060 0 0'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 3m, exp_samples: []}
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="FlotillaJobOverdue", instance="failing"}', value: 1}
+          - {labels: '{alertname="FlotillaJobOverdue", instance="restarting"}', value: 1}
+          - {labels: '{alertname="FlotillaJobOverdue", instance="flapping"}', value: 1}
+
+  - name: a panic is reported for an hour
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_panics_total{instance="bad"}', values: '0 1x70'}
+      - {series: 'flotilla_panics_total{instance="fine"}', values: '0x70'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="FlotillaPanicked", instance="bad"}', value: 1}
+      - {expr: *firing, eval_time: 65m, exp_samples: []}
