@@ -82,6 +82,9 @@ fn a_certificate_needs_a_trusted_authority_and_a_key_pair_of_its_own() {
     assert_eq!(world.cluster().by_spki(&[7; 32]).unwrap().id(), NodeId(2));
     world.set_node_state(2, Lost).unwrap();
     assert!(world.cluster().by_spki(&[7; 32]).is_none(), "the key pair of a lost node must not identify a member");
+    // A lost node needs a valid certificate to resume.
+    world.ok(certificate(2, 7, 1));
+    world.set_node_state(2, Removed).unwrap();
     assert_eq!(world.run(certificate(2, 7, 1)), Err(Refusal::NodeGone(NodeId(2))));
 }
 
