@@ -80,7 +80,7 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
     let region = map.region_of(node).unwrap_or_default();
     let has_other_copies = match &record.placement {
         Placement::Placed => true,
-        Placement::Copies(copies) => !copies.contains(&node) && !record.homes.is_empty(),
+        Placement::Copies(copies) => copies.len() > 1 && !copies.contains(&node) && !record.homes.is_empty(),
         Placement::Cached | Placement::Bucket(_) => false,
     };
     has_other_copies

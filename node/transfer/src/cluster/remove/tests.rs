@@ -87,6 +87,5 @@ fn a_copy_of_a_blob_homed_in_another_region_is_not_removed_as_surplus() {
     );
     assert_eq!(on(edge).decide(Some(&pushed), false, true), RemovalDecision::DeleteIfStoredOn(owners("r")));
     let of_both = BlobRecord { homes: homes(&["far", "r"]), ..pushed };
-    let all = [owners("far"), owners("r")].concat();
-    assert_eq!(on(far).decide(Some(&of_both), false, true), RemovalDecision::DeleteIfStoredOn(all));
+    assert_eq!(on(far).decide(Some(&of_both), false, true), RemovalDecision::DeleteIfStoredOn(owners("far")));
 }
