@@ -88,8 +88,8 @@ impl Replicas {
             verified_epoch: AtomicU64::new(0),
             metrics,
         });
-        let (immediate, drain) = (job.clone(), job.host.tasks.drain());
-        job.host.tasks.spawn("immediate repair", async move {
+        job.host.tasks.spawn_job("immediate repair", job.clone(), |immediate| async move {
+            let drain = immediate.host.tasks.drain();
             tokio::select! {
                 () = drain.begun() => {}
                 () = immediate.clone().run_immediate_repair() => {}
@@ -97,10 +97,9 @@ impl Replicas {
                 () = immediate.transfer.blobs().watch_quarantine() => {}
             }
         });
-        let running = job.clone();
-        job.host.tasks.spawn("replicas", async move { running.run_loop().await });
+        job.host.tasks.spawn_job("replicas", job.clone(), |job| async move { job.run_loop().await });
         if job.limiter.is_limited() {
-            job.host.tasks.spawn("cross-region repair", job.clone().run_cross_region_repair());
+            job.host.tasks.spawn_job("cross-region repair", job.clone(), Self::run_cross_region_repair);
         }
         job
     }

@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use flotilla_runtime::panics;
 use flotilla_state::{ClusterNode, Op};
 use flotilla_transfer::TransferError;
 use tokio::{task::JoinSet, time::Instant};
@@ -210,8 +211,7 @@ impl Replicas {
                 _ = view.wait_until(|view| view.cluster.map.epoch() != epoch) => return Ok(Some(StopReason::RingChanged)),
             };
             let Some(ended) = ended else { return Ok(None) };
-            // These tasks do not panic and are never aborted, so the join does not fail.
-            let Ok(ended) = ended else { continue };
+            let Some(ended) = panics::propagate(ended) else { continue };
             let (copy, taken) = ended?;
             match taken {
                 Ok(()) => self.record_copy(&copy),
