@@ -13,7 +13,10 @@ mod disk;
 mod moved_layers;
 mod records;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use flotilla_runtime::{Host, Period, Periodic, Published};
 use flotilla_state::View;
@@ -25,6 +28,7 @@ use crate::{
     run_error::RunError,
 };
 
+const DISK_JOB: &str = "disk_collection";
 /// Number of blobs examined at a time.
 const PAGE_SIZE: usize = 256;
 /// The pause between two pages. A million blobs then take about a minute, without noticeable load.
@@ -46,18 +50,24 @@ pub struct Collection {
     group: Arc<dyn RaftGroup>,
     config: CollectionConfig,
     removed: RemovedBlobs,
+    /// The time until which a blob without a record may be one that was cached without a majority, whatever its age.
+    unrecorded_until: AtomicU64,
 }
 
 impl Collection {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: CollectionParts, registry: &mut Registry) -> Arc<Self> {
         let CollectionParts { host, view, transfer, group, config } = parts;
-        let job = Arc::new(Self { host, view, transfer, group, config, removed: RemovedBlobs::register(registry) });
+        // An outage may end with a restart, as after a promotion.
+        let was_cut_off = host.tasks.timetable().has_failed(DISK_JOB);
+        let unrecorded_until = AtomicU64::new(if was_cut_off { disk::UNTIL_FURTHER_NOTICE.0 } else { 0 });
+        let removed = RemovedBlobs::register(registry);
+        let job = Arc::new(Self { host, view, transfer, group, config, removed, unrecorded_until });
         spawn_leader_job(&job.host, job.group.clone(), "record collection", job.clone(), |job| async move {
             job.repeat("record_collection", || job.collect_records()).await;
         });
         job.host.tasks.spawn_job("disk collection", job.clone(), |job| async move {
-            job.host.tasks.drain().unless_begun(job.repeat("disk_collection", || job.sweep())).await;
+            job.host.tasks.drain().unless_begun(job.repeat(DISK_JOB, || job.sweep())).await;
         });
         job
     }

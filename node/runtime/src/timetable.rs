@@ -120,6 +120,11 @@ impl Timetable {
         self.0.table.lock().folder.clone()
     }
 
+    /// Returns whether the job's last run failed or was interrupted, even if that was before a restart.
+    pub fn has_failed(&self, name: &str) -> bool {
+        self.0.table.lock().jobs.get(name).is_some_and(|record| record.attempts > 0)
+    }
+
     /// Lists the jobs that this node runs or has ever run.
     pub fn statuses(&self, now: Timestamp) -> Vec<JobStatus> {
         let status = |(name, record): (&String, &Record)| JobStatus {

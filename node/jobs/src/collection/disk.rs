@@ -6,16 +6,21 @@ use std::{
     time::Duration,
 };
 
+use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_runtime::BoxFuture;
 use flotilla_transfer::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus};
 
 use super::{Collection, PAGE_PAUSE, PAGE_SIZE};
-use crate::{RaftGroup, run_error::RunError};
+use crate::run_error::RunError;
+
+/// The time that all nodes get, once there is a majority again, to record what they cached without one.
+const RECORDING_TIME: Duration = Duration::from_secs(300);
+/// The value of `Collection::unrecorded_until` while there is no majority.
+pub(super) const UNTIL_FURTHER_NOTICE: Timestamp = Timestamp(u64::MAX);
 
 struct DeletionBarrier<'a> {
-    group: &'a dyn RaftGroup,
-    grace: Duration,
+    job: &'a Collection,
     /// Whether the last attempt to catch up with the leader failed. The local state may then be too old to decide what
     /// to delete.
     has_failed: AtomicBool,
@@ -24,21 +29,29 @@ struct DeletionBarrier<'a> {
 impl RemovalBarrier for DeletionBarrier<'_> {
     fn pass(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let passes = self.group.barrier().await;
+            let passes = self.job.group.barrier().await;
+            let until = &self.job.unrecorded_until;
+            if passes {
+                let recorded_at = self.job.host.clock.now().plus(self.job.grace().min(RECORDING_TIME));
+                until.fetch_min(recorded_at.0, Ordering::Relaxed);
+            } else {
+                until.store(UNTIL_FURTHER_NOTICE.0, Ordering::Relaxed);
+            }
             self.has_failed.store(!passes, Ordering::Relaxed);
             passes
         })
     }
 
     fn grace(&self) -> Duration {
-        self.grace
+        let may_be_unrecorded = self.job.host.clock.now().0 < self.job.unrecorded_until.load(Ordering::Relaxed);
+        if may_be_unrecorded { Duration::MAX } else { self.job.grace() }
     }
 }
 
 impl Collection {
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
         self.transfer.remove_stale_partials(self.grace()).await;
-        let barrier = DeletionBarrier { group: &*self.group, grace: self.grace(), has_failed: AtomicBool::new(false) };
+        let barrier = DeletionBarrier { job: self, has_failed: AtomicBool::new(false) };
         let (mut from, mut candidates) = (Some(0), Vec::new());
         let (mut unreferenced, mut moved) = (0, 0);
         while let Some(at) = from {

@@ -232,6 +232,26 @@ async fn nothing_is_deleted_without_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_blob_cached_without_a_majority_gets_time_to_be_recorded() {
+    let fleet = Fleet::of_three().await;
+    fleet.set_quorum(false);
+    let (cached, abandoned) = (fleet.upload(N1, PUSHED).await.unwrap(), fleet.upload(N1, PUSHED + 1).await.unwrap());
+    for _ in 0..2 {
+        fleet.advance_clock(MINUTE * 60);
+        fleet.node(N1).collection.run().await.unwrap_err();
+    }
+    fleet.set_quorum(true);
+    for _ in 0..2 {
+        fleet.collect().await;
+        assert!(fleet.is_stored(&cached).await, "the outage must not use up the grace period");
+        fleet.advance_clock(MINUTE);
+    }
+    fleet.run(fleet.link("a", cached, &[]));
+    fleet.wait_until_collected(&[abandoned]).await;
+    assert!(fleet.is_stored(&cached).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_link_added_during_deletion_keeps_the_blob() {
     let mut fleet = Fleet::of_three().await;
     let blobs = fleet.add_cached_blobs(N1, 6).await;
