@@ -98,12 +98,16 @@ impl RegistryClient {
         Ok(reply.status() == StatusCode::OK)
     }
 
-    /// Returns whether the repository serves a blob.
+    /// Returns whether the repository serves a blob. Starts a download to find out, because a `HEAD` also denies a blob
+    /// whose nodes are unreachable, so that a pusher uploads it again.
     pub(super) async fn has_blob(&self, repository: &str, digest: &Digest) -> Result<bool, CliError> {
-        let target = format!("/v2/{repository}/blobs/{digest}");
-        let reply = self.send_with_retries(Method::HEAD, &target, &[], Bytes::new()).await?;
-        let reply = expect(&format!("blob {digest} of {repository}"), &[StatusCode::OK, StatusCode::NOT_FOUND], reply)?;
-        Ok(reply.status() == StatusCode::OK)
+        let target = path(&format!("/v2/{repository}/blobs/{digest}"))?;
+        let reply = self.transport.open(self.request(Method::GET, target, &[], Bytes::new())?, REQUEST_TIMEOUT).await?;
+        match reply.status() {
+            StatusCode::OK => Ok(true),
+            StatusCode::NOT_FOUND => Ok(false),
+            _ => Err(refusal(&format!("blob {digest} of {repository}"), reply).await),
+        }
     }
 
     /// Lists the referrers of an image, such as signatures and attestations.

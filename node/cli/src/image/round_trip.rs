@@ -187,7 +187,8 @@ impl Contents {
             self.blobs.insert((repository.to_owned(), digest), bytes);
             return Some(status(201, ""));
         }
-        if let Some((repository, digest)) = path.split_once("/blobs/") {
+        // A node's `HEAD` denies a blob that lacks copies, so an export must not rely on it.
+        if let Some((repository, digest)) = path.split_once("/blobs/").filter(|_| head.method != Method::HEAD) {
             let bytes = self.blobs.get(&(repository.to_owned(), digest.to_owned()))?.clone();
             if let Some(range) = head.headers.get("range") {
                 let from: usize =
