@@ -28,7 +28,6 @@ use crate::{
     run_error::RunError,
 };
 
-const DISK_JOB: &str = "disk_collection";
 /// Number of blobs examined at a time.
 const PAGE_SIZE: usize = 256;
 /// The pause between two pages. A million blobs then take about a minute, without noticeable load.
@@ -58,24 +57,20 @@ impl Collection {
     /// Starts the job, which runs until the node stops.
     pub fn start(parts: CollectionParts, registry: &mut Registry) -> Arc<Self> {
         let CollectionParts { host, view, transfer, group, config } = parts;
-        // An outage may end with a restart, as after a promotion.
-        let was_cut_off = host.tasks.timetable().has_failed(DISK_JOB);
-        let unrecorded_until = AtomicU64::new(if was_cut_off { disk::UNTIL_FURTHER_NOTICE.0 } else { 0 });
         let removed = RemovedBlobs::register(registry);
-        let job = Arc::new(Self { host, view, transfer, group, config, removed, unrecorded_until });
+        let job = Arc::new(Self { host, view, transfer, group, config, removed, unrecorded_until: AtomicU64::new(0) });
         spawn_leader_job(&job.host, job.group.clone(), "record collection", job.clone(), |job| async move {
             job.repeat("record_collection", || job.collect_records()).await;
         });
         job.host.tasks.spawn_job("disk collection", job.clone(), |job| async move {
-            job.host.tasks.drain().unless_begun(job.repeat(DISK_JOB, || job.sweep())).await;
+            job.host.tasks.drain().unless_begun(job.repeat(disk::JOB, || job.sweep_when_due())).await;
         });
         job
     }
 
     /// Runs one part of the collection whenever it is due. Cancel safe: the next run finds the remaining work.
     async fn repeat<F: Future<Output = Result<(), RunError>>>(&self, name: &'static str, part: impl Fn() -> F) {
-        let interval = Duration::from_secs(self.config.every_seconds.max(1));
-        let (mut view, mut job) = (self.view.clone(), Periodic::begin(&self.host, name, Period::of(interval)));
+        let (mut view, mut job) = (self.view.clone(), Periodic::begin(&self.host, name, Period::of(self.interval())));
         let mut seen = settled_epoch(&view.load());
         loop {
             let has_newly_settled = |view: &View| settled_epoch(view).is_some_and(|epoch| Some(epoch) != seen);
@@ -106,6 +101,10 @@ impl Collection {
             self.collect_records().await?;
         }
         self.sweep().await
+    }
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(self.config.every_seconds.max(1))
     }
 
     fn grace(&self) -> Duration {

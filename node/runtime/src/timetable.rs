@@ -120,9 +120,9 @@ impl Timetable {
         self.0.table.lock().folder.clone()
     }
 
-    /// Returns whether the job's last run failed or was interrupted, even if that was before a restart.
-    pub fn has_failed(&self, name: &str) -> bool {
-        self.0.table.lock().jobs.get(name).is_some_and(|record| record.attempts > 0)
+    /// Returns when the job last succeeded on this node, even if that was before a restart.
+    pub fn succeeded_at(&self, name: &str) -> Option<Timestamp> {
+        self.0.table.lock().jobs.get(name)?.succeeded_at
     }
 
     /// Lists the jobs that this node runs or has ever run.

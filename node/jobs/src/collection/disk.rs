@@ -6,21 +6,21 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_runtime::BoxFuture;
 use flotilla_transfer::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus};
 
 use super::{Collection, PAGE_PAUSE, PAGE_SIZE};
-use crate::run_error::RunError;
+use crate::{RaftGroup, run_error::RunError};
 
+/// The name of the periodic job.
+pub(super) const JOB: &str = "disk_collection";
 /// The time that all nodes get, once there is a majority again, to record what they cached without one.
 const RECORDING_TIME: Duration = Duration::from_secs(300);
-/// The value of `Collection::unrecorded_until` while there is no majority.
-pub(super) const UNTIL_FURTHER_NOTICE: Timestamp = Timestamp(u64::MAX);
 
 struct DeletionBarrier<'a> {
-    job: &'a Collection,
+    group: &'a dyn RaftGroup,
+    grace: Duration,
     /// Whether the last attempt to catch up with the leader failed. The local state may then be too old to decide what
     /// to delete.
     has_failed: AtomicBool,
@@ -29,29 +29,33 @@ struct DeletionBarrier<'a> {
 impl RemovalBarrier for DeletionBarrier<'_> {
     fn pass(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let passes = self.job.group.barrier().await;
-            let until = &self.job.unrecorded_until;
-            if passes {
-                let recorded_at = self.job.host.clock.now().plus(self.job.grace().min(RECORDING_TIME));
-                until.fetch_min(recorded_at.0, Ordering::Relaxed);
-            } else {
-                until.store(UNTIL_FURTHER_NOTICE.0, Ordering::Relaxed);
-            }
+            let passes = self.group.barrier().await;
             self.has_failed.store(!passes, Ordering::Relaxed);
             passes
         })
     }
 
     fn grace(&self) -> Duration {
-        let may_be_unrecorded = self.job.host.clock.now().0 < self.job.unrecorded_until.load(Ordering::Relaxed);
-        if may_be_unrecorded { Duration::MAX } else { self.job.grace() }
+        self.grace
     }
 }
 
 impl Collection {
+    /// Runs a walk that is due. No walk succeeds without a majority, so a long gap since the last success may have been
+    /// an outage. A blob that was cached during it has no record yet, although its grace period is over.
+    pub(super) async fn sweep_when_due(&self) -> Result<(), RunError> {
+        let (now, longest_gap) = (self.host.clock.now(), self.grace().max(self.interval().saturating_mul(2)));
+        if self.host.tasks.timetable().succeeded_at(JOB).is_some_and(|at| now.since(at) > longest_gap) {
+            self.unrecorded_until.store(now.plus(self.grace().min(RECORDING_TIME)).0, Ordering::Relaxed);
+        }
+        self.sweep().await
+    }
+
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
         self.transfer.remove_stale_partials(self.grace()).await;
-        let barrier = DeletionBarrier { job: self, has_failed: AtomicBool::new(false) };
+        let may_be_unrecorded = self.host.clock.now().0 < self.unrecorded_until.load(Ordering::Relaxed);
+        let grace = if may_be_unrecorded { Duration::MAX } else { self.grace() };
+        let barrier = DeletionBarrier { group: &*self.group, grace, has_failed: AtomicBool::new(false) };
         let (mut from, mut candidates) = (Some(0), Vec::new());
         let (mut unreferenced, mut moved) = (0, 0);
         while let Some(at) = from {

@@ -234,18 +234,21 @@ async fn nothing_is_deleted_without_a_majority() {
 #[tokio::test(start_paused = true)]
 async fn a_blob_cached_without_a_majority_gets_time_to_be_recorded() {
     let fleet = Fleet::of_three().await;
+    let walked_at = || fleet.node(N1).host.tasks.timetable().succeeded_at("disk_collection");
+    let next_walk = async || {
+        let before = walked_at();
+        while walked_at() == before {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        }
+    };
+    next_walk().await;
     fleet.set_quorum(false);
     let (cached, abandoned) = (fleet.upload(N1, PUSHED).await.unwrap(), fleet.upload(N1, PUSHED + 1).await.unwrap());
-    for _ in 0..2 {
-        fleet.advance_clock(MINUTE * 60);
-        fleet.node(N1).collection.run().await.unwrap_err();
-    }
+    fleet.advance_clock(MINUTE * 60);
+    fleet.advance_clock(MINUTE * 60);
     fleet.set_quorum(true);
-    for _ in 0..2 {
-        fleet.collect().await;
-        assert!(fleet.is_stored(&cached).await, "the outage must not use up the grace period");
-        fleet.advance_clock(MINUTE);
-    }
+    next_walk().await;
+    assert!(fleet.is_stored(&cached).await, "the outage must not use up the grace period");
     fleet.run(fleet.link("a", cached, &[]));
     fleet.wait_until_collected(&[abandoned]).await;
     assert!(fleet.is_stored(&cached).await);
