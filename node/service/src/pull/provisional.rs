@@ -13,7 +13,7 @@
 mod file;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -293,8 +293,9 @@ impl Provisional {
         if self.context.barrier().await.is_err() {
             return false;
         }
+        let mut silent_hosts = BTreeSet::new();
         while let Some(entry) = self.first_image() {
-            if !self.record_image(&entry).await {
+            if !self.record_image(&entry, &mut silent_hosts).await {
                 return false;
             }
             self.change(|entries| entries.images.retain(|kept| !Arc::ptr_eq(kept, &entry)));
@@ -313,8 +314,8 @@ impl Provisional {
     }
 
     /// Writes one queued image to the replicated state. Returns `false` if it must be retried later. An image is
-    /// dropped if its repository, rule or tag has changed since it was fetched.
-    async fn record_image(&self, entry: &ProvisionalImage) -> bool {
+    /// dropped if its repository or rule has changed since it was fetched.
+    async fn record_image(&self, entry: &ProvisionalImage, silent_hosts: &mut BTreeSet<String>) -> bool {
         let (repository, digest) = (&entry.repository, entry.image.digest);
         let target = Target {
             repository: repository.clone(),
@@ -336,7 +337,7 @@ impl Provisional {
                 // clients' requests will run into it too.
                 Err(_) => return true,
             };
-            let tag = self.tag_to_record(entry, &read.resolved).await;
+            let tag = self.tag_to_record(entry, &read.resolved, silent_hosts).await;
             let read = ImportBasis { deletions: tag.and(read.deletions), ..read };
             match self.importer.import(&target, &read, tag, &entry.image).await {
                 Ok(ImportOutcome::NotRecorded) => return false,
@@ -358,9 +359,20 @@ impl Provisional {
 
     /// Returns the image's tag, unless it is due and the upstream says that it has moved. A recorded tag counts as just
     /// checked, but dropping it would end the pulls of the image for as long as the upstream is down.
-    async fn tag_to_record<'a>(&self, entry: &'a ProvisionalImage, resolved: &ResolvedOrigin) -> Option<&'a Tag> {
+    ///
+    /// An upstream in `silent_hosts` is not asked again, so that recording ends before blobs are collected.
+    async fn tag_to_record<'a>(
+        &self,
+        entry: &'a ProvisionalImage,
+        resolved: &ResolvedOrigin,
+        silent_hosts: &mut BTreeSet<String>,
+    ) -> Option<&'a Tag> {
         let tag = entry.tag.as_ref()?;
-        if self.is_provisional_tag_fresh(entry, tag) {
+        // If the state has the tag by now, this image must still be served by its digest.
+        if matches!(self.context.view.load().tables().tag(&entry.repository, tag), Ok(Some(_))) {
+            return None;
+        }
+        if self.is_provisional_tag_fresh(entry, tag) || silent_hosts.contains(&resolved.host) {
             return Some(tag);
         }
         let (reference, wait) = (Reference::Tag(tag.clone()), self.context.config.revalidate_wait_seconds);
@@ -368,7 +380,10 @@ impl Provisional {
         let has_moved = match timeout(Duration::from_secs(wait), upstream.head(&resolved.name, &reference)).await {
             Ok(Ok(head)) => head.digest != Some(entry.image.digest),
             Ok(Err(error)) => error.is_definite_absence(),
-            Err(_) => false,
+            Err(_) => {
+                silent_hosts.insert(resolved.host.clone());
+                false
+            }
         };
         (!has_moved).then_some(tag)
     }
