@@ -67,8 +67,8 @@ impl Router {
         // An old epoch is still accepted from two kinds of callers:
         // - A new node that has no state yet. It sends epoch 0.
         // - A current member. It joined after the recovery and is still replaying the log. Excluded nodes cannot pass
-        //   as members, because the state lists them as lost.
-        let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
+        //   as members, because a recovery also ends every lost node's right to resume.
+        let has_joined = || view.cluster.admits(from.node);
         if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));
         }
