@@ -221,7 +221,7 @@ impl Consensus {
     /// Handles a report from the node `by` that the cluster no longer accepts this node's id. This node then stops
     /// acknowledging changes. Unlike [`Consensus::left_behind`], this saves nothing to disk.
     pub fn reported_lost(&self, by: NodeId) {
-        self.fence.left_behind(by);
+        self.fence.give_up(by);
     }
 
     /// Returns whether this node has left Raft because it must rejoin. Its state is intact, but no longer changes.

@@ -62,9 +62,14 @@ impl Fence {
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
+        self.give_up(by);
+        true
+    }
+
+    /// Halts this node even if its state does not list it. A voter that has lost its log must not vote.
+    pub(crate) fn give_up(&self, by: NodeId) {
         self.halt.set(&LeftBehind);
         self.request_restart(RestartReason::LeftBehind { by });
-        true
     }
 
     pub(crate) fn request_restart(&self, reason: RestartReason) {
