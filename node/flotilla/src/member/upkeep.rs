@@ -178,8 +178,14 @@ impl CredentialRenewer {
     /// Rewrites the `members` file if the members have changed. The node uses that file to find the other nodes when it
     /// has no usable replicated state, for example when it has to rejoin.
     async fn update_seed_peers(&self, stored: &mut Vec<SeedPeer>, view: &View) {
+        if view.cluster.get(self.node).is_none() {
+            return;
+        }
+        // The state forgets a removed node at some time, after which a seed would admit it again.
+        let is_gone = |node: NodeId| view.cluster.get(node).is_some() && !view.cluster.admits(node);
+        self.client.known_peers.write().retain(|peer| !is_gone(peer.node));
         let peers = seed_peers::from_view(view, self.node);
-        if view.cluster.get(self.node).is_none() || peers == *stored {
+        if peers == *stored {
             return;
         }
         let (host, folder, written) = (self.host.clone(), self.folder.clone(), peers.clone());
