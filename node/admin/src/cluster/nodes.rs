@@ -135,7 +135,7 @@ impl Nodes {
         if let Some(obstacle) = obstacle {
             return Err(ServiceError::NotNow(format!("'{name}' is running, and {obstacle}, or stop it")));
         }
-        if !view.record.state.is_gone() {
+        if self.view.load().cluster.admits(node) {
             self.check_majority_without(&view)?;
         }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
