@@ -76,9 +76,10 @@ impl SettlingIn {
 
 /// Returns whether the node has never had its share of the blobs.
 fn is_new(cluster: &Cluster, node: NodeId) -> bool {
-    cluster
-        .get(node)
-        .is_none_or(|own| own.placed() == 0 && cluster.present().count() > 1 && !has_rejoined(cluster, node))
+    let Some(own) = cluster.get(node) else { return true };
+    // A node without a share of the ring never reports that it has its blobs.
+    let has_no_share = own.record.state == NodeState::Active && own.weight() == 0;
+    own.placed() == 0 && !has_no_share && cluster.present().count() > 1 && !has_rejoined(cluster, node)
 }
 
 /// Returns whether the node's folder was a member before, under another id.

@@ -22,6 +22,8 @@ const MIN_COPIES: usize = 2;
 const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The pause after a walk that could not judge every blob.
 const WALK_PAUSE: Duration = Duration::from_secs(15);
+/// Number of counts of the same blobs between two warnings.
+const ROUNDS_PER_WARNING: u32 = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Copies {
@@ -66,6 +68,9 @@ impl Replicas {
                     break;
                 }
                 report(true);
+                if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
+                    tracing::warn!(blob = %open[0], "this new node is not ready, because a pushed blob still lacks copies");
+                }
                 sleep(RECOUNT.delay(round.min(10))).await;
             }
             tokio::task::yield_now().await;
