@@ -120,3 +120,19 @@ async fn a_provisional_tag_outlasts_its_ttl_while_the_upstream_fails() {
     wait_for_view(&bench, |view| view.tables().tag(&name, &tag).unwrap().is_some_and(|it| it.digest == digests[2]))
         .await;
 }
+
+#[tokio::test]
+async fn a_provisional_image_whose_tag_was_taken_is_recorded_by_its_digest() {
+    let bench = Bench::new().await;
+    bench.pull.manifests.provisional().set_recording(false);
+    let provisional = bench.upstream.put_manifest(TRUSTED, "some/app", "1", &manifest("one", &[]));
+    pull_without_majority(&bench, "dh/some/app", "1").await;
+    bench.advance(EXPIRED);
+    let recorded = bench.upstream.put_manifest(TRUSTED, "some/app", "1", &manifest("other", &[]));
+    assert_eq!(bench.manifest("dh/some/app", "1").await.unwrap().digest, recorded);
+    bench.upstream.answer_all_with(Some(503));
+    bench.pull.manifests.provisional().set_recording(true);
+    let (name, tag) = ("dh/some/app".parse().unwrap(), "1".parse().unwrap());
+    wait_for_view(&bench, |view| view.tables().image(&name, &provisional).unwrap().is_some()).await;
+    assert_eq!(bench.consensus.view().load().tables().tag(&name, &tag).unwrap().unwrap().digest, recorded);
+}
