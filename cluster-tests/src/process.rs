@@ -161,7 +161,20 @@ impl Builder {
     ///
     /// # Errors
     /// Returns the end of the server's log if it exits or is not ready in time. The process is then killed.
-    pub fn try_start(mut self) -> Result<Flotilla, String> {
+    pub fn try_start(self) -> Result<Flotilla, String> {
+        self.try_launch(true)
+    }
+
+    /// Starts the server without waiting until it is ready. Its [`Flotilla::endpoint`] is therefore empty.
+    ///
+    /// # Panics
+    /// If the program cannot be run.
+    #[track_caller]
+    pub fn spawn(self) -> Flotilla {
+        self.try_launch(false).unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    fn try_launch(mut self, awaits_ready: bool) -> Result<Flotilla, String> {
         let temporary = self.folder.is_none().then(|| TempDir::new().expect("a temporary folder"));
         let folder = self.folder.clone().or_else(|| temporary.as_ref().map(|t| t.path().join("data")));
         let folder = folder.expect("a given or a temporary folder");
@@ -172,7 +185,7 @@ impl Builder {
         if !self.program.ends_with("flotilla") {
             self.environment.push((REFUSALS_VARIABLE.to_owned(), refusals.path().display().to_string()));
         }
-        let launched = self.launch(&folder, port, &log);
+        let launched = self.launch(&folder, port, &log, awaits_ready);
         self.first_start_arguments.clear();
         let (child, endpoint) = launched.map_err(|why| format!("{why}\n{}", tail(&log)))?;
         Ok(Flotilla { builder: self, _temporary: temporary, folder, port, child, endpoint, log, refusals })
@@ -217,7 +230,13 @@ impl Builder {
         command
     }
 
-    fn launch(&self, folder: &Path, port: u16, log: &Arc<Mutex<Vec<String>>>) -> Result<(Child, String), String> {
+    fn launch(
+        &self,
+        folder: &Path,
+        port: u16,
+        log: &Arc<Mutex<Vec<String>>>,
+        awaits_ready: bool,
+    ) -> Result<(Child, String), String> {
         let mut child =
             self.command(folder, port).spawn().map_err(|error| format!("{}: {error}", self.program.display()))?;
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -238,6 +257,9 @@ impl Builder {
                 let _keep_until_eof = &stderr_open;
                 push(&log, line);
             });
+        }
+        if !awaits_ready {
+            return Ok((child, String::new()));
         }
         match is_ready.recv_timeout(START_DEADLINE) {
             Ok(endpoint) => Ok((child, endpoint)),
@@ -402,7 +424,7 @@ impl Flotilla {
     /// # Errors
     /// Returns the end of the server's log if it exits or is not ready in time.
     pub fn try_start_again(&mut self) -> Result<(), String> {
-        let launched = self.builder.launch(&self.folder, self.port, &self.log);
+        let launched = self.builder.launch(&self.folder, self.port, &self.log, true);
         (self.child, self.endpoint) = launched.map_err(|why| format!("{why}\n{}", tail(&self.log)))?;
         Ok(())
     }
@@ -425,6 +447,11 @@ impl Flotilla {
     /// Returns the lines that the server has written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lock().clone()
+    }
+
+    /// Like [`Flotilla::log`], but returns each line only once.
+    pub fn take_log(&self) -> Vec<String> {
+        std::mem::take(&mut self.log.lock())
     }
 }
 

@@ -7,12 +7,12 @@
 //! Only the link drawn as `═` is limited. A real client runs on its node's machine, so client requests bypass that link
 //! through the `clients` bridge. The bridges are in a namespace of their own, where the host's firewall does not apply.
 
-use std::{net::Ipv4Addr, ops::Range};
+use std::{net::Ipv4Addr, ops::Range, process::Command};
 
 use serde_json::Value;
 
 use super::{QueueStats, Tools, WireEnd, command, succeeds, unique_name};
-use crate::clients::run;
+use crate::clients::{find, run};
 
 /// A rate in bits per second that is too high to limit anything. The queues stay in place, and keep counting.
 pub const UNLIMITED: u64 = 10_000_000_000;
@@ -138,6 +138,21 @@ impl Network {
     fn try_rate(&self, machine: usize, bits_per_second: u64) -> bool {
         self.tools.limit(Some(&self.namespace(machine)), "eth0", bits_per_second)
             && self.tools.limit(Some(&self.name), &format!("port{machine}"), bits_per_second)
+    }
+
+    /// Replaces the machine's firewall by one that silently drops the UDP datagrams from the machines `senders`, and
+    /// all those to `closed_port`.
+    ///
+    /// # Panics
+    /// If iptables is missing or refuses the rules.
+    pub fn drop_datagrams(&self, machine: usize, senders: &[usize], closed_port: Option<u16>) {
+        let senders = senders.iter().map(|sender| format!("-s {}", self.end(*sender).address));
+        let matches = senders.chain(closed_port.map(|port| format!("--dport {port}")));
+        let rules: String = matches.map(|matched| format!("-A INPUT -p udp {matched} -j DROP\n")).collect();
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(&file, format!("*filter\n{rules}COMMIT\n")).expect("a file for the rules");
+        let (launcher, restore) = (self.end(machine).launcher, find("iptables-restore").expect("iptables"));
+        run(Command::new(&launcher[0]).args(&launcher[1..]).arg(restore.0).arg(file.path()));
     }
 
     /// Returns the counters of the traffic that a machine has sent over its limited link, including all headers.
