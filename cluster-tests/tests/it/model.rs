@@ -3,12 +3,15 @@
 //!
 //! A new feature joins with a variant of [`plan::Operation`], its rule in [`reference`], its requests in
 //! [`operations`], and whatever it promises in [`compare`].
+//!
+//! [`life`] uses the same site for faults that last long and overlap, beside clients that never stop.
 
 mod bucket;
 mod catalogue;
 mod client;
 mod compare;
 mod faults;
+mod life;
 mod operations;
 mod plan;
 mod reference;

@@ -6,6 +6,7 @@ use std::{path::PathBuf, process::Command, time::Duration};
 use cluster_tests::{Client, Content, Image, aws::Aws, http::Response, image::ACCEPT_ALL};
 use serde_json::Value;
 
+use super::site::program;
 use crate::support::{
     common::{blob_path, manifest_path},
     push::signed_in,
@@ -57,7 +58,7 @@ impl Node {
     /// Runs a command of `flotilla`, and returns its standard output.
     pub fn run(&self, line: &str) -> Attempt<String> {
         let mut command = Command::new("timeout");
-        command.arg((4 * self.patience.as_secs()).to_string()).arg(crate::FLOTILLA).args(line.split(' '));
+        command.arg((4 * self.patience.as_secs()).to_string()).arg(program()).args(line.split(' '));
         command.env("FLOTILLA_ENDPOINT", format!("http://{}", self.aws.client.address())).env_remove("AWS_PROFILE");
         command.envs(self.variables.clone());
         let output = command.env("AWS_SHARED_CREDENTIALS_FILE", &self.credentials).output().unwrap();

@@ -209,8 +209,13 @@ pub struct Files(Vec<BTreeSet<String>>);
 
 impl Files {
     pub fn of(site: &Site<'_>) -> Self {
+        Self::in_folders(&site.machines.iter().map(|machine| machine.data()).collect::<Vec<_>>())
+    }
+
+    /// Reads these data folders. [`Files::holders`] then returns places in this list.
+    pub fn in_folders(folders: &[PathBuf]) -> Self {
         let digest = |file: &PathBuf| file.file_stem().unwrap().to_string_lossy().replace('-', ":");
-        Self(site.machines.iter().map(|machine| blob_files(&machine.data()).iter().map(digest).collect()).collect())
+        Self(folders.iter().map(|folder| blob_files(folder).iter().map(digest).collect()).collect())
     }
 
     pub fn holders(&self, blob: &Content) -> Vec<usize> {

@@ -21,7 +21,7 @@ use super::{
     bucket::Bucket,
     client::{done_if, ensure},
     plan::{Fault, Outage, Target},
-    site::{DISK_SIZE, Site, eventually},
+    site::{DISK_SIZE, Site, eventually, program},
 };
 
 const READS: &str = "pread64,preadv2";
@@ -143,7 +143,7 @@ fn afflict(site: &mut Site<'_>, node: usize, fault: Fault) -> Option<Process> {
         Fault::ClonedVolume(_) => {
             while_frozen(site, node, || copy(&data, &site.path("clone")));
             let config = site.configure(node, &site.path("clone"), ports::free(), ports::free());
-            let mut command = Command::new(crate::FLOTILLA);
+            let mut command = Command::new(program());
             command.args(["serve", "--config"]).arg(config).stdout(Stdio::null()).stderr(Stdio::null());
             let mut clone = Process(command.spawn().unwrap(), Signal::KILL);
             let ask = format!("admin --data {} node list", site.path("clone").display());
@@ -154,7 +154,7 @@ fn afflict(site: &mut Site<'_>, node: usize, fault: Fault) -> Option<Process> {
             return Some(clone);
         }
         Fault::ClockJump { days, .. } => {
-            site.set_clock(node, days);
+            site.set_clock(node, i64::from(days) * 24 * 3600);
             let is_skewed = || site.node(node).flotilla("ListNodes", &json!({})).is_err();
             eventually(|| ensure(is_skewed(), || "the node's clock has not jumped".to_owned()));
         }

@@ -1,8 +1,8 @@
 //! The real side of a run: machines with disks of their own, the upstreams, and the operator's work on nodes.
 
 use std::{
-    fs,
-    net::SocketAddr,
+    env, fs,
+    net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -39,6 +39,11 @@ pub const DISK_SIZE: &str = "12g";
 /// How long a request to a healthy node may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Returns the binary that the nodes and the commands run. A variable can name another one, such as a release.
+pub fn program() -> PathBuf {
+    env::var_os("FLOTILLA_MODEL_PROGRAM").map_or_else(|| crate::FLOTILLA.into(), PathBuf::from)
+}
+
 /// The programs that cause faults, and the scanner.
 pub struct Tools {
     pub strace: Tool,
@@ -66,16 +71,22 @@ pub struct Machine {
     pub process: Option<Flotilla>,
     pub disk: Tmpfs,
     pub name: String,
-    http: SocketAddr,
-    peer: SocketAddr,
+    pub http: SocketAddr,
+    pub peer: SocketAddr,
 }
 
 impl Machine {
+    /// Mounts an empty disk, and chooses ports on the addresses for clients and for other nodes.
+    pub fn new(index: usize, addresses: [Ipv4Addr; 2]) -> Self {
+        let [http, peer] = addresses.map(|address| (address, ports::free().port()).into());
+        Self { process: None, disk: Tmpfs::mount(DISK_SIZE).unwrap(), name: format!("n{}", index + 1), http, peer }
+    }
+
     pub fn data(&self) -> PathBuf {
         self.disk.path().join("data")
     }
 
-    fn empty(&mut self) {
+    pub fn empty(&mut self) {
         self.process = None;
         let _ = fs::remove_dir_all(self.data());
     }
@@ -98,7 +109,7 @@ pub struct Site<'a> {
     newest_backup: String,
     root: Option<Aws>,
     pub scans: bool,
-    fakes_clocks: bool,
+    pub fakes_clocks: bool,
     pub folder: TempDir,
 }
 
@@ -119,42 +130,50 @@ pub fn eventually<T>(mut attempt: impl FnMut() -> Attempt<T>) -> T {
 }
 
 impl<'a> Site<'a> {
-    /// Starts an empty cluster in the plan's layout.
-    pub fn start(tools: &'a Tools, plan: &Plan) -> Self {
-        let machine = |index: usize| Machine {
-            process: None,
-            disk: Tmpfs::mount(DISK_SIZE).unwrap(),
-            name: format!("n{}", index + 1),
-            http: ports::free(),
-            peer: ports::free(),
-        };
+    /// Prepares a site on which no node runs yet. The nodes reach the public upstream at `upstream_address`.
+    pub fn new(tools: &'a Tools, machines: Vec<Machine>, upstream_address: Ipv4Addr) -> Self {
         let [user, password] = LOGIN.map(str::to_owned);
-        let machines: Vec<Machine> = (0..plan.layout.nodes()).map(machine).collect();
-        let agent = |of: &Machine| Agent::start(crate::FLOTILLA.as_ref(), &[format!("http://{}", of.http)], &[]);
-        let mut site = Self {
+        let site = Self {
             tools,
-            agents: machines.iter().map(agent).collect(),
+            agents: Vec::new(),
             machines,
-            upstreams: [Upstream::start(), Upstream::with_auth(Auth::Basic { user, password })],
+            upstreams: [Upstream::start_at(upstream_address), Upstream::with_auth(Auth::Basic { user, password })],
             remote: Upstream::start(),
-            bucket: plan.has_bucket().then(|| Bucket::start(plan.seed)),
+            bucket: None,
             keys: Vec::new(),
             restores: 0,
             newest_backup: String::new(),
             root: None,
-            scans: plan.steps.iter().any(|step| matches!(step, Step::Do(Operation::Gate { .. }))),
-            fakes_clocks: plan.steps.iter().any(|step| matches!(step, Step::Break(Fault::ClockJump { .. }))),
+            scans: false,
+            fakes_clocks: false,
             folder: TempDir::new().unwrap(),
         };
         site.write_private("passphrase", "correct horse battery staple");
         (0..site.machines.len()).for_each(|node| site.set_clock(node, 0));
-        let founder = site.process(0).arg_once("--init").start();
-        fs::copy(founder.credentials(), site.path("credentials")).unwrap();
-        site.root = Some(Aws::root(&founder));
-        site.machines[0].process = Some(founder);
+        site
+    }
+
+    /// Starts an empty cluster in the plan's layout.
+    pub fn start(tools: &'a Tools, plan: &Plan) -> Self {
+        let machines = (0..plan.layout.nodes()).map(|index| Machine::new(index, [Ipv4Addr::LOCALHOST; 2]));
+        let mut site = Self::new(tools, machines.collect(), Ipv4Addr::LOCALHOST);
+        let agent = |of: &Machine| Agent::start(&program(), &[format!("http://{}", of.http)], &[]);
+        site.agents = site.machines.iter().map(agent).collect();
+        site.bucket = plan.has_bucket().then(|| Bucket::start(plan.seed));
+        site.scans = plan.steps.iter().any(|step| matches!(step, Step::Do(Operation::Gate { .. })));
+        site.fakes_clocks = plan.steps.iter().any(|step| matches!(step, Step::Break(Fault::ClockJump { .. })));
+        site.found(site.process(0).arg_once("--init"));
         (1..site.machines.len()).for_each(|node| site.join(node, 0));
         site.settle();
         site
+    }
+
+    /// Starts the process that creates the cluster on the first machine, and keeps root's keys.
+    pub fn found(&mut self, process: process::Builder) {
+        let founder = process.start();
+        fs::copy(founder.credentials(), self.path("credentials")).unwrap();
+        self.root = Some(Aws::root(&founder));
+        self.machines[0].process = Some(founder);
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -187,8 +206,9 @@ impl<'a> Site<'a> {
         eventually(|| self.all_nodes().into_iter().find(leads).ok_or_else(|| "no node leads".to_owned()))
     }
 
-    pub fn set_clock(&self, node: usize, days: i32) {
-        fs::write(self.path("clock"), format!("{days:+}d\n")).unwrap();
+    /// Sets how far the node's clock is ahead. The node notices that within a second.
+    pub fn set_clock(&self, node: usize, seconds: i64) {
+        fs::write(self.path("clock"), format!("{seconds:+}\n")).unwrap();
         fs::rename(self.path("clock"), self.path(&format!("clock-{node}"))).unwrap();
     }
 
@@ -212,10 +232,10 @@ impl<'a> Site<'a> {
         self.write_private(&format!("{}.toml", http.port()), &text)
     }
 
-    fn process(&self, node: usize) -> process::Builder {
+    pub fn process(&self, node: usize) -> process::Builder {
         let machine = &self.machines[node];
         let config = self.configure(node, &machine.data(), machine.http, machine.peer);
-        let process = process::Builder::new(crate::FLOTILLA).data(&machine.data()).serve(&config);
+        let process = process::Builder::new(program()).data(&machine.data()).serve(&config);
         if !self.fakes_clocks {
             return process;
         }
@@ -227,7 +247,7 @@ impl<'a> Site<'a> {
             .fold(process, |process, name| process.env(name, "1"))
     }
 
-    fn write_private(&self, name: &str, text: &str) -> PathBuf {
+    pub fn write_private(&self, name: &str, text: &str) -> PathBuf {
         fs::write(self.path(name), text).unwrap();
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o600)).unwrap();
         self.path(name)
