@@ -95,7 +95,7 @@ tests:
       - expr: *firing
         eval_time: 70m
         exp_samples:
-          - {labels: '{alertname="FlotillaNodeLost", instance="n1", region="dr"}', value: 1}
+          - {labels: '{alertname="FlotillaNodeLost", instance="n1"}', value: 1}
 
   - name: peers are refused again and again
     interval: 1m
