@@ -237,9 +237,13 @@ async fn a_blob_cached_without_a_majority_gets_time_to_be_recorded() {
     let walked_at = || fleet.node(N1).host.tasks.timetable().succeeded_at("disk_collection");
     let next_walk = async || {
         let before = walked_at();
-        while walked_at() == before {
-            tokio::time::sleep(Duration::from_secs(10)).await;
-        }
+        let walked = async {
+            while walked_at() == before {
+                fleet.advance_clock(MINUTE);
+                tokio::time::sleep(MINUTE).await;
+            }
+        };
+        tokio::time::timeout(TEST_TIMEOUT, walked).await.expect("the disk must be walked");
     };
     next_walk().await;
     fleet.set_quorum(false);
