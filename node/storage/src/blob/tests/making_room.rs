@@ -129,6 +129,8 @@ async fn a_blob_used_twice_stays_protected_after_a_restart() {
     let (disk, mut registry) = (disk.crash(None), Registry::default());
     let store = open_small(&disk, &mut registry).await;
     assert_eq!(metric(&registry, "flotilla_storage_protected_bytes"), 500);
+    // Only tokio's clock has advanced, so the files look as if they had just been added.
+    advance_past_reuse_window().await;
     assert!(!pull(&store, &content(600, 3)).await);
     assert!(pull(&store, &content(400, 4)).await);
     assert!(is_stored(&store, &used_twice).await && !is_stored(&store, &once).await);

@@ -126,9 +126,6 @@ impl UploadCommit {
             }
         }
         inner.rename_into_place(&self.from, digest)?;
-        // The last write may have been long ago. Update the time, so that the garbage collector's grace period starts
-        // now.
-        let _ = disk.set_modified(&inner.layout.complete(digest).data, inner.host.clock.now());
         let blob = Arc::new(OpenBlob::complete(*digest, len, self.workers.disk.file.clone(), self.hashes.clone()));
         let mut sums = self.workers.disk.sums.clone();
         sums.mark_hashed(inner.now_s());

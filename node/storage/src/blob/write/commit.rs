@@ -87,6 +87,11 @@ impl Inner {
             disk.rename(&from.data, &to.data).map_err(io_error("rename", &from.data))?;
             disk.sync_dir(&shard).map_err(io_error("sync", &shard))
         })();
+        if placed.is_ok() {
+            // The grace period of the collection starts now, by this node's clock. The last write may have been long
+            // ago, and a file server has a clock of its own.
+            let _ = disk.set_modified(&to.data, self.host.clock.now());
+        }
         if let (Ok(()), Ok(replaced)) = (&placed, replaced) {
             self.count_removed(digest, replaced.len_bytes);
             if old != to {
