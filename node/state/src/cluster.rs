@@ -60,10 +60,15 @@ impl Cluster {
         self.get(node).is_some_and(|known| !known.record.state.is_gone()) || self.may_resume(node)
     }
 
-    /// Returns the lost nodes that the operator still counts on, because no later node has taken their names.
+    /// Returns the lost nodes that the operator still counts on, because no later node has taken their names in
+    /// their regions.
     pub fn missing(&self) -> impl Iterator<Item = &ClusterNode> {
         let is_replaced = |lost: &NodeRecord| {
-            let mut namesakes = self.nodes.values().map(|node| &node.record).filter(|other| other.name == lost.name);
+            let mut namesakes = self
+                .nodes
+                .values()
+                .map(|node| &node.record)
+                .filter(|other| other.name == lost.name && other.region == lost.region);
             namesakes.any(|other| !other.state.is_gone() || other.joined_at > lost.joined_at)
         };
         self.nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(&node.record))
@@ -119,11 +124,15 @@ impl ClusterNode {
         self.record.state == NodeState::Draining
     }
 
+    /// Returns whether the node is active or draining. The ring says nothing about which blobs any other node needs.
+    pub fn takes_part(&self) -> bool {
+        matches!(self.record.state, NodeState::Active | NodeState::Draining)
+    }
+
     /// Returns whether the node is marked as a disaster recovery node, and is active or draining. A joining node does
     /// not count, because it has not caught up yet.
     pub fn is_for_recovery(&self) -> bool {
-        let takes_part = matches!(self.record.state, NodeState::Active | NodeState::Draining);
-        takes_part && self.member.as_ref().is_some_and(|member| member.dr)
+        self.takes_part() && self.member.as_ref().is_some_and(|member| member.dr)
     }
 
     /// Returns the node's weight, which sets its share of the hash ring. Only an active node has a weight above 0. Its

@@ -23,7 +23,7 @@ use std::{collections::BTreeMap, time::Duration};
 use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
-use flotilla_registry::{NodeState, document::BucketUse};
+use flotilla_registry::document::BucketUse;
 use flotilla_runtime::BoxFuture;
 use flotilla_state::{BlobRecord, Placement, View};
 use flotilla_storage::{HiddenBlob, StorageError};
@@ -267,17 +267,16 @@ struct BlobPlacement<'a> {
     map: &'a ClusterMap,
     bucket: Option<&'a BucketUse>,
     node: NodeId,
-    /// Whether this node is still joining the cluster. The ring assigns no blobs to a joining node, but the node must
-    /// not delete the ones it has. The cluster may have only one other copy, and the ring may soon assign the blob to
-    /// this node.
-    is_joining: bool,
+    /// Whether this node is joining or lost. The ring assigns no blobs to such a node, but the node must not delete the
+    /// ones it has. The cluster may have only one other copy, and the ring may soon assign the blob to this node.
+    is_off_ring: bool,
     digest: &'a Digest,
 }
 
 impl<'a> BlobPlacement<'a> {
     fn of(view: &'a View, node: NodeId, digest: &'a Digest) -> Self {
-        let is_joining = view.cluster.get(node).is_some_and(|known| known.record.state == NodeState::Joining);
-        Self { map: &view.cluster.map, bucket: view.bucket(), node, is_joining, digest }
+        let is_off_ring = view.cluster.get(node).is_some_and(|known| !known.takes_part());
+        Self { map: &view.cluster.map, bucket: view.bucket(), node, is_off_ring, digest }
     }
 
     /// Returns why this node's copy of the blob may be deleted, or `None` if it must stay. The result is always `None`
@@ -287,7 +286,7 @@ impl<'a> BlobPlacement<'a> {
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
         let here = self.map.region_of(self.node).unwrap_or_default();
         let is_kept = replica_requirement(self.map, self.bucket, here, record) == ReplicaRequirement::Durable;
-        let is_moved = is_kept && !is_named && !self.is_joining && !self.owns(DURABLE_COPIES);
+        let is_moved = is_kept && !is_named && !self.is_off_ring && !self.owns(DURABLE_COPIES);
         is_moved.then_some(Surplus::Moved)
     }
 

@@ -77,7 +77,8 @@ pub fn keepers(map: &ClusterMap, bucket: Option<&BucketUse>, digest: &Digest, re
 /// example, it may just have been rebuilt with empty nodes. Other regions do not matter, so that a full one cannot fill
 /// the disks of all others.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
-    let region = map.region_of(node).unwrap_or_default();
+    // A lost node is in no region, but its blobs count again as soon as it resumes.
+    let Some(region) = map.region_of(node) else { return false };
     let has_other_copies = match &record.placement {
         Placement::Placed => true,
         Placement::Copies(copies) => copies.len() > 1 && !copies.contains(&node) && !record.homes.is_empty(),

@@ -30,7 +30,7 @@ fn removal_depends_on_the_record_the_ring_and_the_read_barrier() {
     let digest = Digest::Sha256([3; 32]);
     let order = map.candidates("r", blob_key(&digest), 8);
     let (owner, edge) = (order.as_slice()[0], order.as_slice()[5]);
-    let on = |node| BlobPlacement { map: &map, bucket: None, node, is_joining: false, digest: &digest };
+    let on = |node| BlobPlacement { map: &map, bucket: None, node, is_off_ring: false, digest: &digest };
     let (old, young) = (false, true);
     let [unsure, needed, too_young] =
         [Removal::Unconfirmed, Removal::Needed, Removal::TooRecent].map(RemovalDecision::Keep);
@@ -76,7 +76,7 @@ fn a_copy_of_a_blob_homed_in_another_region_is_not_removed_as_surplus() {
     let digest = Digest::Sha256([3; 32]);
     let last = |region: &str| map.candidates(region, blob_key(&digest), 5).as_slice()[4];
     let (edge, far) = (last("r"), last("far"));
-    let on = |node| BlobPlacement { map: &map, bucket: None, node, is_joining: false, digest: &digest };
+    let on = |node| BlobPlacement { map: &map, bucket: None, node, is_off_ring: false, digest: &digest };
     let homes = |homes: &[&str]| homes.iter().map(|home| (*home).to_owned()).collect();
     let pushed = BlobRecord { pushed_references: 1, placement: Placement::Placed, homes: homes(&["r"]), ..cached() };
     let owners = |region: &str| map.owners(region, blob_key(&digest), DURABLE_COPIES).as_slice().to_vec();
