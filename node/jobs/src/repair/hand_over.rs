@@ -50,11 +50,11 @@ impl Replicas {
             after = Some(*last);
             let doubtful =
                 page.iter().filter(|(digest, record)| relies_on_other_regions(&view, region, digest, record));
-            let doubtful: Vec<Digest> = doubtful.map(|(digest, _)| *digest).collect();
+            let doubtful = Vec::from_iter(doubtful.map(|(digest, record)| (*digest, record.size.unwrap_or_default())));
             drop(view);
-            for digest in &doubtful {
-                if self.transfer.holds(digest).await? && !self.transfer.is_intact_elsewhere(digest).await {
-                    tracing::info!(%digest, "the drain waits: the nodes that must keep a blob have not verified it");
+            for (digest, len) in &doubtful {
+                if self.transfer.holds(digest).await? && !self.transfer.hand_over(digest, *len).await {
+                    tracing::info!(%digest, "the drain waits: too few other nodes have an intact copy of a blob");
                     return Ok(false);
                 }
             }

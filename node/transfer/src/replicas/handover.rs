@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::NodeId;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Flight, SingleFlight, TtlCache};
@@ -176,9 +176,24 @@ impl Transfer {
     }
 
     /// Returns whether two of the other nodes that must keep the blob, or the only one, have verified their copies.
-    pub async fn is_intact_elsewhere(&self, digest: &Digest) -> bool {
+    async fn is_intact_elsewhere(&self, digest: &Digest) -> bool {
         let keepers = self.other_keepers(digest);
         self.verify_on(&keepers, digest).await.len() >= keepers.len().clamp(1, COPIES_FOR_EVICTION)
+    }
+
+    /// Makes sure that a durable blob does not need the disk of this draining node, and returns whether that is so.
+    ///
+    /// If its keepers are full or silent, other active nodes take copies in their place. No node gives up a durable
+    /// blob before its keepers have verified theirs.
+    pub async fn hand_over(&self, digest: &Digest, len: ByteLen) -> bool {
+        if self.is_intact_elsewhere(digest).await {
+            return true;
+        }
+        let copies = self.reach_write_quorum(digest, len).await.ok().flatten().unwrap_or_default();
+        let nodes = self.core.cluster.nodes();
+        let staying = copies.into_iter().filter(|node| nodes.get(*node).is_some_and(|known| known.weight() > 0));
+        let holders: BTreeSet<NodeId> = staying.chain(self.other_keepers(digest)).collect();
+        self.verify_on(&Vec::from_iter(holders), digest).await.len() >= COPIES_FOR_EVICTION
     }
 
     /// Returns the other nodes that must keep the blob permanently. The list is empty if the blob is only cached.
