@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_admin::LocalNode;
-use flotilla_base::NodeId;
+use flotilla_base::{NodeId, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_jobs::Replicas;
 use flotilla_peer::Health;
@@ -57,16 +57,21 @@ impl SettlingIn {
         self.replicas.wait_for_copies(&self.health, &report).await;
     }
 
-    /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow.
+    /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
+    /// silent voter counts only if the majority would survive the loss of another.
     fn has_its_place(&self) -> bool {
         let (cluster, health) = (self.cluster(), self.health.load());
-        let state = cluster.get(self.node).map(|own| own.record.state);
         let Some(voters) = self.consensus.settled_voters() else { return false };
         let can_vote = |node: &&ClusterNode| !node.is_for_recovery() && !health.is_suspect(node.id());
         let wanted = voters_for(cluster.active(None).filter(can_vote).count());
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
-        matches!(state, Some(NodeState::Active | NodeState::Draining))
+        // A node that has just started suspects nobody yet.
+        let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
+        let answering = voters.iter().filter(|voter| **voter == self.node || has_answered(**voter)).count();
+        let can_spare_one = answering.saturating_sub(1) * 2 > voters.len();
+        cluster.get(self.node).is_some_and(ClusterNode::takes_part)
             && (working >= wanted || voters.contains(&self.node))
+            && (can_spare_one || answering >= wanted.min(voters.len()))
     }
 
     fn cluster(&self) -> Arc<Cluster> {
@@ -74,12 +79,13 @@ impl SettlingIn {
     }
 }
 
-/// Returns whether the node has never had its share of the blobs.
+/// Returns whether the node, or another of its region, has yet to get the blobs that its joining has moved.
 fn is_new(cluster: &Cluster, node: NodeId) -> bool {
     let Some(own) = cluster.get(node) else { return true };
     // A node without a share of the ring never reports that it has its blobs.
     let has_no_share = own.record.state == NodeState::Active && own.weight() == 0;
-    own.placed() == 0 && !has_no_share && cluster.present().count() > 1 && !has_rejoined(cluster, node)
+    let is_moving = own.placed() == 0 || own.weight() > 0 && !cluster.map.has_settled_on(node);
+    is_moving && !has_no_share && cluster.present().count() > 1 && !has_rejoined(cluster, node)
 }
 
 /// Returns whether the node's folder was a member before, under another id.

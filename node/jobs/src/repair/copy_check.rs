@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::walk::{PAGE_SIZE, is_needed};
 use crate::{Replicas, run_error::RunError};
 
-/// The copies that a blob needs even if its region has a single node.
+/// The number of copies that survives the loss of the next node.
 const MIN_COPIES: usize = 2;
 /// The pauses between two counts of the blobs that lack copies.
 const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
@@ -25,17 +25,17 @@ const WALK_PAUSE: Duration = Duration::from_secs(15);
 /// Number of counts of the same blobs between two warnings.
 const ROUNDS_PER_WARNING: u32 = 150;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Copies {
     Enough,
-    /// Only silent nodes could add a copy, so waiting would keep pulls from this node for nothing.
+    /// Only silent nodes could add a copy, and the loss of the next node would not take the last one.
     Unknown,
     Lacking,
 }
 
 impl Replicas {
     /// Returns once every blob that this region must keep has its copies. Until then, tells `report` whenever it finds
-    /// that a blob lacks a copy which can be made (`true`), or that none does (`false`). Cancel safe.
+    /// that this node must wait for a copy (`true`), or that it need not (`false`). Cancel safe.
     pub async fn wait_for_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) {
         loop {
             match self.walk_copies(health, report).await {
@@ -100,8 +100,9 @@ impl Replicas {
         let have_all_answered = answering.len() == cluster.present().count();
         let judged = blobs.iter().zip(keeping).zip(holders).map(|(((digest, _), keepers), holders)| {
             let reachable: Vec<NodeId> = keepers.iter().copied().filter(|node| answering.contains(node)).collect();
-            let (possible, all) = (wanted_copies(&reachable, is_near), wanted_copies(&keepers, is_near));
-            (*digest, judge(holders.len(), possible, all, have_all_answered))
+            let lists = [&holders, &reachable, &keepers];
+            let near = lists.map(|nodes| nodes.iter().filter(|node| is_near(**node)).count());
+            (*digest, judge(near, lists.map(Vec::len), have_all_answered))
         });
         Ok(judged.collect())
     }
@@ -119,19 +120,27 @@ impl Replicas {
 
 type KeptBlob = (Option<ByteLen>, Vec<NodeId>);
 
-/// Returns the number of copies to wait for. More than two are expected only from this node's region, so that another
-/// one that is full does not keep it waiting.
-fn wanted_copies(keepers: &[NodeId], is_near: impl Fn(NodeId) -> bool) -> usize {
-    keepers.iter().filter(|keeper| is_near(**keeper)).count().max(keepers.len().min(MIN_COPIES))
-}
+/// The numbers of a blob's copies, of its keepers that answer, and of all its keepers.
+type Count = [usize; 3];
 
-/// Judges a blob with `held` copies. It should have `all`, and the nodes that answer can make `possible` of them.
-fn judge(held: usize, possible: usize, all: usize, have_all_answered: bool) -> Copies {
+/// Judges a blob by its numbers in this node's region and in the whole cluster. Beyond two copies, only this region
+/// counts, so that another one that is full does not keep the node waiting.
+fn judge(near: Count, anywhere: Count, have_all_answered: bool) -> Copies {
+    let [held, reachable, keepers] = anywhere;
     match held {
         // No wait brings back a blob that is lost. The repair job reports it.
         0 if have_all_answered => Copies::Enough,
-        _ if held >= all => Copies::Enough,
-        1.. if held < possible => Copies::Lacking,
+        0 => Copies::Unknown,
+        _ => judge_count(near).max(judge_count([held, reachable.min(MIN_COPIES), keepers.min(MIN_COPIES)])),
+    }
+}
+
+fn judge_count([held, reachable, keepers]: Count) -> Copies {
+    match held {
+        _ if held >= keepers => Copies::Enough,
+        // The next node to be replaced may have the last copy. Once the silent keepers are lost, others take over.
+        1 => Copies::Lacking,
+        _ if held < reachable => Copies::Lacking,
         _ => Copies::Unknown,
     }
 }
@@ -141,25 +150,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_copies_that_can_be_made_are_waited_for() {
+    fn a_node_waits_for_copies_that_can_be_made_and_for_a_second_one() {
         use Copies::{Enough, Lacking, Unknown};
-        for (held, possible, all, have_all_answered, expected) in [
-            (3, 3, 3, true, Enough),
-            (2, 3, 3, true, Lacking),
-            (1, 2, 3, false, Lacking),
-            (2, 2, 3, false, Unknown),
-            (3, 2, 3, false, Enough),
-            (0, 2, 3, false, Unknown),
-            (0, 3, 3, true, Enough),
+        for (near, anywhere, have_all_answered, expected) in [
+            ([3, 3, 3], [3, 3, 3], true, Enough),
+            ([2, 3, 3], [2, 3, 3], true, Lacking),
+            ([2, 2, 3], [2, 2, 3], false, Unknown),
+            ([1, 1, 3], [1, 1, 3], false, Lacking),
+            ([3, 2, 3], [3, 2, 3], false, Enough),
+            ([0, 2, 3], [0, 2, 3], false, Unknown),
+            ([0, 3, 3], [0, 3, 3], true, Enough),
+            // Another region counts towards the second copy, but not for this region.
+            ([1, 1, 1], [1, 4, 4], true, Lacking),
+            ([1, 1, 1], [2, 4, 4], true, Enough),
+            ([0, 3, 3], [3, 6, 6], true, Lacking),
         ] {
-            assert_eq!(judge(held, possible, all, have_all_answered), expected, "{held} of {possible} or {all}");
+            assert_eq!(judge(near, anywhere, have_all_answered), expected, "{near:?} here, {anywhere:?} anywhere");
         }
-    }
-
-    #[test]
-    fn other_regions_count_only_towards_the_second_copy() {
-        let wanted =
-            |keepers: &[u64]| wanted_copies(&Vec::from_iter(keepers.iter().map(|id| NodeId(*id))), |id| id.0 < 10);
-        assert_eq!([wanted(&[1]), wanted(&[1, 11]), wanted(&[1, 2, 11, 12]), wanted(&[1, 2, 3, 11])], [1, 2, 2, 3]);
     }
 }
