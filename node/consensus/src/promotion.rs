@@ -117,7 +117,10 @@ impl Consensus {
         is_again: bool,
     ) -> Result<PromotionConsent, PromotionError> {
         let epoch = Epoch(self.view.load().meta.cluster_epoch.0.saturating_add(1));
-        let (others, own) = (self.other_nodes(), self.node);
+        let (mut others, own) = (self.other_nodes(), self.node);
+        // The operator may know that a lost node is back.
+        let lost = Vec::from_iter(among.iter().filter(|node| **node != own && !others.contains(node)).copied());
+        others.extend(lost);
         let has_own_promise = || self.promised_to() == Some(own);
         let answering = match self.check_majority_lost(&others).await {
             Ok(answering) => answering,
@@ -184,7 +187,10 @@ impl Consensus {
             return Ok(None);
         };
         if promise.to == self.node {
-            self.release_promises(promise.epoch, &self.other_nodes()).await?;
+            // A lost node that an operator has named may have promised too.
+            let lost = self.view.load().cluster.resumable.clone().into_iter().filter(|node| *node != self.node);
+            let others: BTreeSet<NodeId> = lost.chain(self.other_nodes()).collect();
+            self.release_promises(promise.epoch, &Vec::from_iter(others)).await?;
         } else {
             let promises = self.promises.clone();
             self.blocking.run(move || promises.release_if(|_| true)).await?;

@@ -268,7 +268,9 @@ impl DisasterRecovery {
         }
         // Skip the nodes that just failed to answer, to avoid waiting for them again.
         let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
-        let mut survey = Survey { answering: answering.map(|node| node.record.id).collect(), ..Survey::default() };
+        // This node has no report while it counts as lost.
+        let answering = answering.map(|node| node.record.id).chain([self.node.node]);
+        let mut survey = Survey { answering: answering.collect(), ..Survey::default() };
         let mut after: Option<Digest> = None;
         while survey.blobs < MAX_SURVEYED_BLOBS {
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
@@ -424,13 +426,17 @@ impl DisasterRecovery {
     }
 
     fn participants(&self, view: &View, options: &PromotionOptions) -> Result<BTreeSet<NodeId>, ServiceError> {
+        // A lost node may be back, and cannot resume without a majority.
+        let lost = |name: &str| view.cluster.missing().find(|node| node.record.name == name).cloned();
         let mut participants = BTreeSet::new();
         for node in &options.nodes {
-            participants.insert(look_up(view, node).ok_or_else(|| ServiceError::NoNode(node.clone()))?.id());
+            let found = look_up(view, node).or_else(|| lost(node));
+            participants.insert(found.ok_or_else(|| ServiceError::NoNode(node.clone()))?.id());
         }
         if options.nodes.is_empty() {
             let region = options.region.as_deref().unwrap_or(&self.node.region);
-            let region_nodes = view.cluster.present().filter(|node| node.record.region == region);
+            let own = view.cluster.get(self.node.node).filter(|own| view.cluster.admits(own.id()));
+            let region_nodes = view.cluster.present().chain(own).filter(|node| node.record.region == region);
             participants = region_nodes.map(ClusterNode::id).collect();
         }
         if !participants.contains(&self.node.node) {
