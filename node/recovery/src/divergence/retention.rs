@@ -43,23 +43,10 @@ pub async fn retain_replayable_layers(host: &Host, folder: &Path, blobs: &BlobSt
     if !retainer.refresh().await {
         return;
     }
-    let drain = host.tasks.drain();
-    host.tasks.spawn("void pushes", async move {
-        let refreshing = async {
-            loop {
-                tokio::time::sleep(REFRESH_INTERVAL).await;
-                if !retainer.refresh().await {
-                    return;
-                }
-            }
-        };
-        tokio::select! {
-            () = refreshing => {}
-            () = drain.begun() => {}
-        }
-    });
+    host.tasks.spawn_job("void pushes", retainer, LayerRetainer::run);
 }
 
+#[derive(Clone)]
 struct LayerRetainer {
     host: Host,
     folder: PathBuf,
@@ -67,6 +54,17 @@ struct LayerRetainer {
 }
 
 impl LayerRetainer {
+    async fn run(self) {
+        let drain = self.host.tasks.drain();
+        let refreshing = async {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            while self.refresh().await {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+            }
+        };
+        drain.unless_begun(refreshing).await;
+    }
+
     /// Tells the blob store to keep the layers of pushes that were lost in a disaster recovery, so that they can be
     /// pushed again. Returns `false` once nothing has to be kept any more, and no further call is needed.
     async fn refresh(&self) -> bool {
