@@ -112,11 +112,15 @@ fn a_push_relies_only_on_blobs_that_can_be_read_and_brings_them_to_its_region() 
 fn assert_nothing_vouches_for(cluster: &Cluster, base: &Image) {
     let (node, layer) = (push::root(cluster, 0), &base.layers()[0]);
     let (blob, manifest) = (blob_path(APP, layer), manifest_path(APP, "base"));
+    let crane = node.clone().with("User-Agent", "crane/0.20.2 go-containerregistry/0.20.2");
     for path in [&blob, &manifest] {
-        assert_eq!([node.head(path).status, pusher(&node).head(&blob).status], [404; 2], "{path}");
+        assert_eq!([crane.head(path).status, pusher(&node).head(&blob).status], [404; 2], "{path}");
         assert_eq!(cluster.client(0).head(path).status, 200, "a puller must not be told that {path} is absent");
     }
-    assert_eq!(node.clone().with("User-Agent", "cosign/v2.4.0").head(&manifest).status, 200);
+    // These ask in order to sign or delete the image. oras would report an absent one as deleted.
+    for agent in ["cosign/v2.4.0 go-containerregistry/v0.20.2", "oras/1.2.0", "unknown"] {
+        assert_eq!(node.clone().with("User-Agent", agent).head(&manifest).status, 200, "{agent}");
+    }
     cluster.aws(0).ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
     for repository in [APP, "own/other"] {
         let mount = format!("/v2/{repository}/blobs/uploads/?mount={}&from={APP}", layer.digest());

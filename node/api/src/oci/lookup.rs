@@ -71,15 +71,15 @@ fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Optio
     }
 }
 
-/// Returns whether the client may skip a whole push if this lookup finds the manifest, as crane does.
+/// Returns whether the client is known to skip a whole push if this lookup finds the manifest. Those are containerd's
+/// pusher and the programs that are built on crane's library.
 ///
-/// Signers, this program's commands and other clusters never do. They ask in order to sign, export or delete the image,
-/// and must find it wherever its blobs are.
-pub(super) fn may_skip_push(app: &AppState, caller: &Caller, lookup: Lookup, head: &request::Parts) -> bool {
-    lookup != Lookup::Subject
-        && !is_one_of(&head.headers, &SIGNERS)
-        && !is_one_of(&head.headers, &["flotilla/"])
-        && app.services.access.other_account(caller).is_none()
+/// Any other client must find a stored image wherever its blobs are. It may ask in order to delete the image, and would
+/// report that as done.
+pub(super) fn skips_push(lookup: Lookup, head: &request::Parts) -> bool {
+    let agent = head.headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let is_crane = agent.contains("go-containerregistry") && !is_one_of(&head.headers, &SIGNERS);
+    lookup != Lookup::Subject && (is_crane || containerd_role(&head.headers) == Some(Containerd::Pusher))
 }
 
 /// Returns whether a request without credentials may be a lookup, from a client that signs in if it gets a 401.

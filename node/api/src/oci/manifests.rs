@@ -4,7 +4,7 @@ use flotilla_service::{Lookup, Permit, ServedPull, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::{
-    lookup::may_skip_push,
+    lookup::skips_push,
     reply::{self, ETag},
 };
 use crate::{
@@ -27,7 +27,7 @@ pub(super) async fn get(
         Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await?,
         None => app.services.pull.manifest(permit, target, reference).await?,
     };
-    if let Some(lookup) = lookup.filter(|lookup| may_skip_push(app, permit.caller(), *lookup, head)) {
+    if let Some(lookup) = lookup.filter(|lookup| skips_push(*lookup, head)) {
         Box::pin(app.services.pull.check_readable(permit, target, (reference, &manifest.digest), lookup)).await?;
     }
     context.log.update(|fields| {
