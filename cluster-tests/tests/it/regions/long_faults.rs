@@ -198,3 +198,34 @@ fn a_full_recovery_region_holds_up_no_drain_elsewhere() {
     }
     assert_eq!(is_recovery_safe(&cluster, 0), Some(false));
 }
+
+#[test]
+fn a_replacement_under_a_new_name_is_not_ready_while_a_dead_node_keeps_its_vote() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3));
+    cluster.kill(2);
+    let token = cluster.token(&json!({}));
+    let new = cluster.newcomer(&token).1.start();
+    let client = new.client();
+    wait_for("the new node to have its blobs", WAIT_TIMEOUT, || {
+        listed(&cluster, "n4")["placedEpoch"].as_u64().is_some_and(|epoch| epoch > 0)
+    });
+    assert!(!is_ready(&client), "the loss of the next machine would end the majority");
+    wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n3"})).is_ok());
+    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&client));
+}
+
+#[test]
+fn a_lost_node_that_runs_again_takes_part_in_a_promotion() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).config(SOON_LOST).start();
+    let token = cluster.token(&json!({}));
+    let third = cluster.newcomer(&token).1.start();
+    cluster.adopt(third);
+    cluster.kill(2);
+    wait_until_lost(&cluster, 1, 2);
+    cluster.kill(0);
+    cluster.restart(2);
+    wait_for("a promotion", WAIT_TIMEOUT, || {
+        let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --nodes n2,n3 --data /var/lib/flotilla");
+        cluster.aws(1).try_flotilla("GetStatus", &json!({})).is_ok_and(|it| it["cluster"]["clusterEpoch"] == 2)
+    });
+}
