@@ -7,6 +7,7 @@ mod encryption;
 mod eviction;
 mod fleet;
 mod integrity;
+mod membership;
 mod regions;
 mod remote_queues;
 mod replication;

@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -11,7 +14,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
-use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Publisher, Tasks};
+use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Published, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
 use flotilla_transfer::{COPIES, DURABLE_COPIES, EvictionPolicy, NoRecords, Origins, Transfer, blob_key};
@@ -52,6 +55,7 @@ pub(super) struct Node {
     pub transfer: Arc<Transfer>,
     pub refetch: Arc<EvictionPolicy>,
     health: Publisher<Health>,
+    seen_health: Published<Health>,
     registry: Registry,
 }
 
@@ -96,7 +100,7 @@ impl Fleet {
         let blobs = BlobStore::open(host.clone(), config, refetch.clone(), &mut registry).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, "/keyring".as_ref()).unwrap());
         let upstreams = Upstreams::new(host.clone(), UpstreamConfig::default(), &mut registry).unwrap();
-        let (health, lives) = Publisher::new(Health::default());
+        let (health, seen_health) = Publisher::new(Health::default());
         let peers = Peers::new(self.hub.port(id), views.clone());
         let parts = flotilla_transfer::TransferParts {
             node: id,
@@ -104,7 +108,7 @@ impl Fleet {
             blobs: blobs.clone(),
             origins: Arc::new(Origins::new(views.clone(), upstreams, keyring)),
             peers: peers.clone(),
-            health: lives,
+            health: seen_health.clone(),
             view: views.clone(),
             records: Arc::new(NoRecords),
         };
@@ -145,7 +149,7 @@ impl Fleet {
             config: CollectionConfig::default(),
         };
         let collection = Collection::start(parts, &mut registry);
-        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, registry });
+        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, seen_health, registry });
     }
 
     /// Restarts a node with its existing disk.
@@ -376,6 +380,14 @@ impl Node {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         self.refetch.evictable(digests)
+    }
+
+    /// Returns whether the node, if it were new, would still wait for copies after ten minutes.
+    pub(super) async fn waits_for_copies(&self) -> bool {
+        let (health, is_waiting) = (&self.seen_health, AtomicBool::new(true));
+        let report = |lacks_copies| is_waiting.store(lacks_copies, Ordering::Relaxed);
+        let waited = tokio::time::timeout(Duration::from_mins(10), self.job.wait_for_copies(health, &report)).await;
+        waited.is_err() && is_waiting.load(Ordering::Relaxed)
     }
 
     /// Waits until the repair job has finished `runs` runs.

@@ -1,0 +1,90 @@
+//! Tests that no blob loses its copies while nodes are replaced, drained or lost.
+
+use flotilla_oci::Digest;
+
+use super::*;
+
+const N4: NodeId = NodeId(4);
+const FAR: [NodeId; 2] = [NodeId(11), NodeId(12)];
+
+impl Fleet {
+    /// Starts three nodes in the first region, and `far` in another.
+    async fn of_three_and(far: &[NodeId]) -> Self {
+        let mut fleet = Self::founded(RepairConfig::default()).await;
+        for (region, node) in [("r", N2), ("r", N3)].into_iter().chain(far.iter().map(|node| ("far", *node))) {
+            fleet.join_in(region, node).await;
+            fleet.wait_until_settled().await;
+        }
+        fleet
+    }
+
+    /// Pushes blobs to each of the regions `homes`, and waits until they have all their copies.
+    async fn add_placed_blobs(&mut self, homes: &[&str]) -> Vec<Digest> {
+        let blobs = self.add_cached_blobs(N1, 60).await;
+        for (digest, home) in blobs.iter().flat_map(|digest| homes.iter().map(move |home| (digest, home))) {
+            self.run(self.push_in(home, *digest, N1));
+        }
+        self.wait_for_placement(&blobs, &Placement::Placed).await;
+        blobs
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_waits_while_silent_owners_leave_a_blob_with_one_copy() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    let blobs = fleet.add_placed_blobs(&["r"]).await;
+    fleet.kill(N3);
+    fleet.join(N4).await;
+    fleet.suspect(&[N3]);
+    assert!(!fleet.node(N4).waits_for_copies().await, "two copies survive the loss of the next node");
+
+    fleet.kill(N2);
+    fleet.suspect(&[N2, N3]);
+    assert!(blobs.iter().any(|digest| !fleet.durable_owners(digest).contains(&N4)), "the new node owns every blob");
+    assert!(fleet.node(N4).waits_for_copies().await);
+    [N2, N3].into_iter().for_each(|node| fleet.set_state(node, NodeState::Lost));
+    assert!(!fleet.node(N4).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_in_another_region_do_not_end_the_wait_of_a_new_node() {
+    let mut fleet = Fleet::of_three_and(&FAR).await;
+    fleet.add_placed_blobs(&["r", "far"]).await;
+    fleet.kill(N3);
+    fleet.set_state(N3, NodeState::Removed);
+    fleet.set_capacity(N4, ByteLen(LEN / 2));
+    fleet.join(N4).await;
+    assert!(fleet.node(N4).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_read_that_it_is_lost_keeps_its_blobs() {
+    let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
+    let blobs = fleet.add_placed_blobs(&["far"]).await;
+    fleet.set_state(FAR[0], NodeState::Lost);
+    fleet.wait_until_settled().await;
+    fleet.node(FAR[0]).collection.run().await.unwrap();
+    for digest in &blobs {
+        assert!(fleet.holders(digest).await.contains(&FAR[0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_draining_node_passes_on_the_copies_for_which_another_region_has_no_room() {
+    let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
+    let blobs = fleet.add_cached_blobs(FAR[0], 4).await;
+    fleet.set_capacity(FAR[1], ByteLen(LEN / 2));
+    fleet.join_in("far", FAR[1]).await;
+    for digest in &blobs {
+        fleet.node(N3).transfer.replicate(digest, ByteLen(LEN), &FAR[..1]).await.unwrap();
+        fleet.run(fleet.push_in("far", *digest, FAR[0]));
+    }
+    fleet.set_state(N3, NodeState::Draining);
+    let mut views = fleet.world().views.clone();
+    let drained = views.wait_until(|view| view.cluster.has_handed_over(view.cluster.get(N3).unwrap()));
+    tokio::time::timeout(TEST_TIMEOUT, drained).await.expect("the drain must end");
+    for digest in &blobs {
+        let holders = fleet.holders(digest).await;
+        assert!(holders.iter().filter(|node| **node != N3).count() >= 2, "only {holders:?} have the blob");
+    }
+}
