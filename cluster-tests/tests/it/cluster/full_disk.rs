@@ -20,6 +20,7 @@ fn a_node_with_a_full_disk_passes_blobs_through_and_reports_it() {
     let cluster = cluster_with_hub(&hub, 3).data(1, &disk.path().join("data")).start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
     pull(&cluster.client(1), APP, "latest", &image);
+    wait_for("the node to settle in", WAIT_TIMEOUT, || cluster.client(1).get("/readyz").status == 200);
     cluster.freeze(1);
     disk.shrink_to_leave(8 * MIB);
     cluster.thaw(1);

@@ -14,6 +14,8 @@ use crate::{
 fn a_node_whose_disk_was_full_catches_up_by_itself() {
     let Some(disk) = Tmpfs::mount("64m") else { return };
     let cluster = cluster_with_hub(&Upstream::start(), 3).data(2, &disk.path().join("data")).start();
+    // A new node answers 503 at first, too.
+    wait_for("the node to settle in", WAIT_TIMEOUT, || cluster.client(2).get("/readyz").status == 200);
     let ballast = disk.path().join("ballast");
     fs::write(&ballast, vec![0; 64 << 20]).expect_err("the disk must become full");
     let mut count = 0;
