@@ -98,11 +98,17 @@ impl Replicas {
         let holders = self.transfer.census(&mut answering, &blobs).await;
         let is_near = |node: NodeId| cluster.map.region_of(node) == cluster.map.region_of(self.node);
         let have_all_answered = answering.len() == cluster.present().count();
+        let health = health.load();
+        let is_other_full = |node| node != self.node && health.get(node).is_some_and(|peer| peer.sample.disk_full);
         let judged = blobs.iter().zip(keeping).zip(holders).map(|(((digest, _), keepers), holders)| {
-            let reachable: Vec<NodeId> = keepers.iter().copied().filter(|node| answering.contains(node)).collect();
-            let lists = [&holders, &reachable, &keepers];
-            let near = lists.map(|nodes| nodes.iter().filter(|node| is_near(**node)).count());
-            (*digest, judge(near, lists.map(Vec::len), have_all_answered))
+            let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
+                held: holders.iter().filter(|node| is_counted(**node)).count(),
+                reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
+                keepers: keepers.iter().filter(|node| is_counted(**node)).count(),
+            };
+            // This node may have been added to relieve the full ones, so it must not wait for their copies.
+            let near = count(&|node| is_near(node) && (holders.contains(&node) || !is_other_full(node)));
+            (*digest, judge(near, count(&|_| true), have_all_answered))
         });
         Ok(judged.collect())
     }
@@ -120,22 +126,29 @@ impl Replicas {
 
 type KeptBlob = (Option<ByteLen>, Vec<NodeId>);
 
-/// The numbers of a blob's copies, of its keepers that answer, and of all its keepers.
-type Count = [usize; 3];
+/// The numbers of nodes that have a blob, and that must keep it.
+#[derive(Clone, Copy)]
+struct Count {
+    held: usize,
+    /// The keepers that answer.
+    reachable: usize,
+    keepers: usize,
+}
 
 /// Judges a blob by its numbers in this node's region and in the whole cluster. Beyond two copies, only this region
 /// counts, so that another one that is full does not keep the node waiting.
 fn judge(near: Count, anywhere: Count, have_all_answered: bool) -> Copies {
-    let [held, reachable, keepers] = anywhere;
+    let Count { held, reachable, keepers } = anywhere;
+    let up_to_two = Count { held, reachable: reachable.min(MIN_COPIES), keepers: keepers.min(MIN_COPIES) };
     match held {
         // No wait brings back a blob that is lost. The repair job reports it.
         0 if have_all_answered => Copies::Enough,
         0 => Copies::Unknown,
-        _ => judge_count(near).max(judge_count([held, reachable.min(MIN_COPIES), keepers.min(MIN_COPIES)])),
+        _ => judge_count(near).max(judge_count(up_to_two)),
     }
 }
 
-fn judge_count([held, reachable, keepers]: Count) -> Copies {
+fn judge_count(Count { held, reachable, keepers }: Count) -> Copies {
     match held {
         _ if held >= keepers => Copies::Enough,
         // The next node to be replaced may have the last copy. Once the silent keepers are lost, others take over.
@@ -152,6 +165,7 @@ mod tests {
     #[test]
     fn a_node_waits_for_copies_that_can_be_made_and_for_a_second_one() {
         use Copies::{Enough, Lacking, Unknown};
+        let count = |[held, reachable, keepers]: [usize; 3]| Count { held, reachable, keepers };
         for (near, anywhere, have_all_answered, expected) in [
             ([3, 3, 3], [3, 3, 3], true, Enough),
             ([2, 3, 3], [2, 3, 3], true, Lacking),
@@ -165,7 +179,8 @@ mod tests {
             ([1, 1, 1], [2, 4, 4], true, Enough),
             ([0, 3, 3], [3, 6, 6], true, Lacking),
         ] {
-            assert_eq!(judge(near, anywhere, have_all_answered), expected, "{near:?} here, {anywhere:?} anywhere");
+            let judged = judge(count(near), count(anywhere), have_all_answered);
+            assert_eq!(judged, expected, "{near:?} here, {anywhere:?} anywhere");
         }
     }
 }

@@ -206,6 +206,15 @@ impl Fleet {
         }
     }
 
+    /// Makes every node hear that exactly the nodes `ids` have full disks.
+    pub(super) fn report_full(&self, ids: &[NodeId]) {
+        let mut full = PeerHealth::default();
+        full.sample.disk_full = true;
+        for node in self.nodes.values() {
+            node.health.publish(Health::new(ids.iter().map(|id| (*id, full.clone())).collect()));
+        }
+    }
+
     /// Disconnects the node from all others, without marking it as suspect.
     pub(super) fn disconnect(&self, id: NodeId) {
         for other in (1..=3).chain(11..=12).map(NodeId).filter(|other| *other != id) {

@@ -58,6 +58,21 @@ async fn copies_in_another_region_do_not_end_the_wait_of_a_new_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_node_does_not_wait_for_the_copies_of_a_full_neighbour() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    fleet.set_capacity(FAR[0], ByteLen(LEN / 2));
+    fleet.join_in("far", FAR[0]).await;
+    fleet.wait_until_settled().await;
+    for digest in fleet.add_placed_blobs(&["r"]).await {
+        fleet.run(fleet.push_in("far", digest, N1));
+    }
+    fleet.join_in("far", FAR[1]).await;
+    assert!(fleet.node(FAR[1]).waits_for_copies().await, "a neighbour with room would still make its copies");
+    fleet.report_full(&FAR[..1]);
+    assert!(!fleet.node(FAR[1]).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_has_read_that_it_is_lost_keeps_its_blobs() {
     let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
     let blobs = fleet.add_placed_blobs(&["far"]).await;
