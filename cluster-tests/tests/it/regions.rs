@@ -3,4 +3,5 @@
 pub(crate) mod long_faults;
 pub(crate) mod promotion;
 pub(crate) mod replication;
+mod returning_voters;
 mod skipped_blobs;

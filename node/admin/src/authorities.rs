@@ -1,9 +1,8 @@
 //! The certificate authorities that issue node certificates. Their keys are stored encrypted in the replicated state,
 //! so that any node can issue a certificate. A key is decrypted only while it is in use.
 //!
-//! Invariant: a certificate is recorded in the replicated state before it is handed out, because peers reject a key
-//! that is not recorded there. The record holds the hash of the public key, the serial and the expiry. See
-//! `docs/protocols.md#connections`.
+//! Invariant: a certificate is handed out only for a key that the replicated state records, because peers reject any
+//! other. The record also holds the serial and the expiry. See `docs/protocols.md#connections`.
 
 mod http;
 pub(crate) mod http_rotation;
@@ -19,6 +18,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_service::{Proposer, ServiceError};
 use flotilla_state::{Authority, Op, Promotion, View};
 use flotilla_storage::{ExportedKeys, Keyring};
+use serde::{Deserialize, Serialize};
 
 /// The purpose label with which the keyring encrypts the authorities' private keys. Decrypting them requires the same
 /// label.
@@ -35,7 +35,7 @@ pub struct Authorities {
 }
 
 /// A node's certificate and the authorities that it trusts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCredentials {
     /// The node's certificate, in DER.
     pub certificate: Bytes,
@@ -112,6 +112,21 @@ impl Authorities {
         Ok(self.credentials(certificate))
     }
 
+    /// Issues a certificate for the key that is already recorded for `node`. That needs no majority. The record keeps
+    /// describing the previous certificate, so the node renews once more when it has a leader.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or has another key, or if the cluster does not admit the node.
+    pub fn certify_recorded_key(&self, node: NodeId, request: &[u8]) -> Result<NodeCredentials, ServiceError> {
+        let cluster = self.view.load().cluster.clone();
+        let known = cluster.get(node).filter(|_| cluster.admits(node)).ok_or(Refusal::NoNode(node))?;
+        let (_, issued) = self.issue(node, request)?;
+        if known.member.as_ref().is_none_or(|member| member.spki != issued.spki) {
+            return Err(Refusal::OtherKeyPair(node).into());
+        }
+        Ok(self.credentials(issued.certificate))
+    }
+
     /// Signs the announcement that one node has taken over the cluster after a disaster. Uses the key of the newest
     /// certificate authority, so that all members can verify the signature.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
@@ -139,8 +154,8 @@ impl Authorities {
         Ok((authority.id, opened))
     }
 
-    /// Issues a certificate for `node`, and returns it with the id of the signing authority. The caller must record the
-    /// certificate in the replicated state before giving it to the node.
+    /// Issues a certificate for `node`, and returns it with the id of the signing authority. The certificate's key must be
+    /// recorded in the replicated state before the node gets it.
     pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, IssuedCertificate), ServiceError> {
         let cluster = self.view.load().meta.cluster;
         let cluster =

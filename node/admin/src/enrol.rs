@@ -8,13 +8,18 @@
 //! - A token is reported as unknown only after this node has caught up with the leader.
 
 mod bootstrap;
+mod introduction;
 mod metrics;
 mod resume;
 #[cfg(test)]
 mod tests;
 mod wire;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_base::{NodeId, Timestamp, causes};
@@ -23,10 +28,13 @@ use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, Promotion, View};
+pub use introduction::IntroducedNodes;
 use ipnet::IpNet;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
-pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinParams, RejoinParams, SeedStatus};
+pub use wire::{
+    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Introduction, JoinParams, RejoinParams, SeedStatus,
+};
 
 use crate::{
     Authorities, Joining, NodeCredentials,
@@ -44,6 +52,7 @@ pub struct Enrolment {
     authorities: Authorities,
     /// `None` if only join tokens admit nodes.
     joining: Option<Arc<Joining>>,
+    introduced: OnceLock<IntroducedNodes>,
     metrics: Metrics,
 }
 
@@ -92,7 +101,7 @@ pub fn node_with_key(view: &View, spki: &[u8; 32]) -> Option<NodeId> {
 
 impl Enrolment {
     pub fn new(authorities: Authorities, registry: &mut Registry) -> Self {
-        Self { authorities, joining: None, metrics: Metrics::register(registry) }
+        Self { authorities, joining: None, introduced: OnceLock::new(), metrics: Metrics::register(registry) }
     }
 
     /// Also admits nodes that have the bootstrap secret, once `joining` has been given one.
@@ -129,6 +138,7 @@ impl Enrolment {
                 self.rejoin(node, proven.spki, *params).await
             }
             (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
+            (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender),
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
             (EnrolRequest::Probe { nonce }, _) => Ok(self.answer_probe(&proven.spki, &nonce).await),
             (
@@ -333,6 +343,7 @@ impl Enrolment {
             }
             EnrolAnswer::Unproven => self.metrics.count(EnrolOutcome::Unproven),
             EnrolAnswer::Seed { .. } => {}
+            EnrolAnswer::Introduced(_) => tracing::info!(%from, "a member without a leader has introduced itself"),
             EnrolAnswer::LeftBehind => tracing::warn!(%from, "another node was promoted; this node was left behind"),
         }
     }

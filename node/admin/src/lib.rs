@@ -26,5 +26,6 @@ pub use cluster::{
     SupportedLevel, UpstreamHealth,
 };
 pub use enrol::{
-    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, SeedStatus, node_with_key,
+    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, IntroducedNodes, Introduction, JoinParams,
+    RejoinParams, SeedStatus, node_with_key,
 };

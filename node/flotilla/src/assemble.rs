@@ -300,6 +300,7 @@ pub async fn assemble(
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());
         }
+        admin.enrolment.list_introductions_in(port.introduced());
         port.quic().set_enrol_handler(admin.enrolment.clone());
         port.serve(services.mount(admin.mount(transfer.mount(consensus.mount(router)))), view);
         let upkeep = MembershipUpkeep::new(host, folder, config, &consensus, port, advertised);

@@ -11,6 +11,7 @@ mod config_drift;
 mod directory;
 mod enrolment;
 mod founding;
+mod introducing;
 mod joining;
 pub(crate) mod maintenance;
 mod next_state;

@@ -23,7 +23,8 @@ pub use key::NodeKey;
 pub use node::NodeIdentity;
 pub use server::{ServerAuthority, ServerCertificate, certificate_pem};
 pub(crate) use tls::{
-    client_config, empty_server_config, join_client_config, probe_client_config, renew_client_config, server_config,
+    client_config, empty_server_config, introduction_client_config, join_client_config, probe_client_config,
+    renew_client_config, server_config,
 };
 pub(crate) use trust::{TrustStore, UnverifiedCertificate, VerifiedCertificate};
 

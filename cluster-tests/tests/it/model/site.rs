@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     node::full_disk::Tmpfs,
-    support::common::{DOCKER_HUB, WAIT_TIMEOUT},
+    support::common::{DOCKER_HUB, WAIT_TIMEOUT, find_faketime},
 };
 
 pub const FAR_REGION: &str = "eu-west-1";
@@ -54,13 +54,10 @@ pub struct Tools {
 impl Tools {
     pub fn find() -> Option<Self> {
         required(is_root().then_some(()), "the right to mount a tmpfs")?;
-        let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
-        let faketime =
-            folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.exists());
         required(installed("minio"), "minio")?;
         Some(Self {
             strace: required(find("strace"), "strace")?,
-            faketime: required(faketime, "libfaketime")?,
+            faketime: required(find_faketime(), "libfaketime")?,
             trivy: required(Trivy::find(), "trivy")?,
         })
     }

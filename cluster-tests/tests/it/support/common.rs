@@ -2,6 +2,8 @@
 //! pull that verifies every byte.
 
 use std::{
+    fs,
+    path::PathBuf,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -135,4 +137,10 @@ pub fn assert_fetched_once(hub: &Upstream, blob: &Content) {
     let end = parts.iter().try_fold(parts[0].0, |end, (start, sent)| (*start == end).then_some(end + sent));
     assert_eq!(end, Some(blob.len()), "the ranges must neither overlap nor leave a gap: {parts:?}");
     assert!(first.sent_bytes <= parts[0].0 + 16 * MIB, "the first stream must end where the ranges begin: {gets:?}");
+}
+
+/// Returns the library that sets a process's clocks.
+pub(crate) fn find_faketime() -> Option<PathBuf> {
+    let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+    folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.exists())
 }

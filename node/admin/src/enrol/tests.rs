@@ -22,7 +22,10 @@ use flotilla_state::{ClusterNode, Founding, JoinToken, MAX_LEVEL, Op, Promotion}
 use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
-use super::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, approve};
+use super::{
+    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, IntroducedNodes, Introduction, JoinParams,
+    RejoinParams, approve,
+};
 use crate::{Authorities, sha256::sha256};
 
 const FOUNDER: NodeId = NodeId(700);
@@ -347,6 +350,43 @@ async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
     assert_eq!(admitted(world.enrol(&original, proven).await).node, NodeId(10), "a copy must not lock the node out");
     assert_eq!(world.node(NodeId(9)).record.state, NodeState::Removed);
     assert_eq!(identity(key, &answer).node, NodeId(9));
+}
+
+#[tokio::test]
+async fn an_introduction_needs_a_recorded_key_or_the_cluster_key() {
+    let (world, other_cluster, nodes) = (World::new().await, World::new().await, IntroducedNodes::default());
+    world.add_token(b"secret", |token| token).await;
+    let [key, other_key] = [(); 2].map(|()| NodeKey::generate().unwrap());
+    admitted(world.join(&key, b"secret").await);
+    let member = world.authorities.introduction(NEWCOMER, &key, vec!["moved.example:7000".into()]).unwrap();
+    let answer = |key: &NodeKey, sender: &Introduction| world.enrolment.accept_introduction(&nodes, key.pin(), sender);
+    let later = Introduction { node: NodeId(9), joined_at: Timestamp(u64::MAX), ..member.clone() };
+    let foreign_proof = other_cluster.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap().proof;
+    for (key, sender) in [
+        (&other_key, member.clone()),
+        (&other_key, later.clone()),
+        (&key, Introduction { proof: foreign_proof, ..later.clone() }),
+        (&key, Introduction { joined_at: Timestamp(0), ..later.clone() }),
+    ] {
+        assert_eq!(answer(key, &sender).unwrap(), EnrolAnswer::Unproven, "{sender:?}");
+    }
+    world.enrolment.list_introductions_in(nodes.clone());
+    assert!(world.enrolment.introduce(key.pin(), &member).is_err(), "a node with a leader takes no introduction");
+    assert_eq!(nodes.list(), []);
+
+    assert_eq!(answer(&key, &member).unwrap(), EnrolAnswer::Introduced(None));
+    assert_eq!(nodes.get(NEWCOMER).unwrap().peer_addresses, member.peer_addresses);
+    world.authorities.create().await.unwrap();
+    assert_eq!(answer(&key, &later).unwrap(), EnrolAnswer::Introduced(None), "an unknown node gets no certificate");
+    assert_eq!(nodes.get(later.node).unwrap().spki, key.pin());
+    let EnrolAnswer::Introduced(Some(renewed)) = answer(&key, &member).unwrap() else { panic!("no certificate") };
+    assert_eq!((spki_pin(&renewed.certificate).unwrap(), renewed.authorities.len()), (key.pin(), 2));
+    let for_other_key = Introduction { certificate_request: other_key.request().unwrap().into(), ..member.clone() };
+    assert!(answer(&key, &for_other_key).is_err());
+
+    let removal = Op::SetNodeState { node: NEWCOMER, state: NodeState::Removed };
+    world.consensus.propose(&PrincipalArn::system(), None, removal).await.unwrap();
+    assert_eq!(answer(&key, &member).unwrap(), EnrolAnswer::Unproven);
 }
 
 #[tokio::test]

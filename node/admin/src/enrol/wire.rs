@@ -5,13 +5,15 @@ use std::fmt;
 
 use bytes::Bytes;
 use flotilla_base::{
-    ByteLen, ClusterId, NodeId,
+    ByteLen, ClusterId, NodeId, Timestamp,
     codec::{self, CodecError},
 };
-use flotilla_registry::Refusal;
+use flotilla_registry::{Encrypted, Refusal};
 use flotilla_state::{ClusterNode, Promotion};
 use flotilla_storage::ExportedKeys;
 use serde::{Deserialize, Serialize};
+
+use crate::NodeCredentials;
 
 const FORMAT: u8 = 1;
 
@@ -42,6 +44,22 @@ pub enum EnrolRequest {
     /// the addresses. A lost node that the receiver can then reach is joining again, under the same id. Release 0.3.0
     /// does not understand this request.
     Resume(Box<RejoinParams>),
+    /// The request of a member without a leader to another that it cannot connect to. It needs no majority. Release
+    /// 0.3.0 does not understand it.
+    Introduce(Box<Introduction>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Introduction {
+    pub node: NodeId,
+    pub joined_at: Timestamp,
+    pub peer_addresses: Vec<String>,
+    /// The id of the authority that issued the sender's last recorded certificate.
+    pub authority: u64,
+    /// The certificate request: PKCS #10 in DER.
+    pub certificate_request: Bytes,
+    /// The hash of the sender's public key, encrypted with the cluster key.
+    pub proof: Encrypted,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +110,8 @@ pub enum EnrolAnswer {
         proof: [u8; 32],
         status: SeedStatus,
     },
+    /// The answer to an `Introduce` request. It has credentials if the receiver knows a newer authority.
+    Introduced(Option<NodeCredentials>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,7 +182,7 @@ impl EnrolledMember {
     /// Maximum number of members listed in a response. It keeps the response far below the size limit for messages. A
     /// joining node needs only some members, and learns about the others from them.
     pub(super) const MAX: usize = 64;
-    const MAX_ADDRESSES: usize = 2;
+    pub(super) const MAX_ADDRESSES: usize = 2;
 
     /// Returns `None` for a node without a peer address.
     pub(super) fn of(node: &ClusterNode) -> Option<Self> {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_admin::IntroducedNodes;
 use flotilla_base::{BootId, ByteLen, NodeId};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{
@@ -37,6 +38,7 @@ pub struct PeerPort {
     quic: Arc<Quic>,
     peers: OnceLock<Peers>,
     known_peers: KnownPeers,
+    introduced: IntroducedNodes,
     consensus: ConsensusSlot,
     blobs: Arc<OnceLock<BlobStore>>,
     upstreams: Arc<OnceLock<Upstreams>>,
@@ -90,6 +92,7 @@ impl PeerPort {
             quic: Arc::new(quic),
             peers: OnceLock::new(),
             known_peers: Arc::new(credentials.seed_peers.into()),
+            introduced: IntroducedNodes::default(),
             consensus,
             blobs,
             upstreams,
@@ -117,9 +120,9 @@ impl PeerPort {
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
         let (quic, seeds, consensus) = (self.quic.clone(), self.known_peers(), self.consensus.clone());
         let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refusals: self.refusals() });
-        let opened = self.opened.subscribe();
+        let (opened, introduced) = (self.opened.subscribe(), self.introduced());
         Box::new(move |view| {
-            let members = Arc::new(MemberDirectory::new(node, view.clone(), seeds, consensus));
+            let members = Arc::new(MemberDirectory::new(node, view.clone(), seeds, introduced, consensus));
             quic.connect(view.clone(), members, greeting);
             Peers::new(Arc::new(DeferredNetwork { quic, opened }), view)
         })
@@ -158,6 +161,10 @@ impl PeerPort {
 
     pub(crate) fn known_peers(&self) -> KnownPeers {
         self.known_peers.clone()
+    }
+
+    pub(crate) fn introduced(&self) -> IntroducedNodes {
+        self.introduced.clone()
     }
 
     pub(crate) fn refusals(&self) -> Refusals {

@@ -1,6 +1,6 @@
 use std::sync::{Arc, OnceLock, Weak};
 
-use flotilla_admin::node_with_key;
+use flotilla_admin::{IntroducedNodes, node_with_key};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
 use flotilla_peer::{Departure, Directory, DirectoryEntry};
@@ -14,11 +14,12 @@ use super::seed_peers::KnownPeers;
 ///
 /// They normally come from the replicated state. But a node that has just joined has an incomplete or outdated copy of
 /// that state. Until its copy lists the node itself, it prefers `seeds`. A node that was away also finds the nodes
-/// there that have joined meanwhile.
+/// that have joined or moved meanwhile, in `seeds` or `introduced`.
 pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,
     seeds: KnownPeers,
+    introduced: IntroducedNodes,
     consensus: Arc<OnceLock<Weak<Consensus>>>,
 }
 
@@ -28,9 +29,10 @@ impl MemberDirectory {
         node: NodeId,
         view: Published<View>,
         seeds: KnownPeers,
+        introduced: IntroducedNodes,
         consensus: Arc<OnceLock<Weak<Consensus>>>,
     ) -> Self {
-        Self { node, view, seeds, consensus }
+        Self { node, view, seeds, introduced, consensus }
     }
 
     fn seeds(&self, node: NodeId) -> Option<DirectoryEntry> {
@@ -48,7 +50,12 @@ impl Directory for MemberDirectory {
         {
             return Some(known);
         }
-        let Some(known) = view.cluster.get(node) else { return self.seeds(node) };
+        let introduced = self.introduced.get(node);
+        let Some(known) = view.cluster.get(node) else {
+            let introduced =
+                introduced.map(|it| DirectoryEntry { addresses: it.peer_addresses, spki: it.spki, gone: None });
+            return self.seeds(node).or(introduced);
+        };
         // A node that started out standalone has no `member` data until it announces its addresses. It cannot be
         // contacted before then.
         let member = known.member.as_ref()?;
@@ -60,7 +67,14 @@ impl Directory for MemberDirectory {
             NodeState::Removed => Some(Departure::Removed),
             NodeState::Joining | NodeState::Active | NodeState::Draining => None,
         };
-        Some(DirectoryEntry { addresses: member.peer_addresses.clone(), spki: member.spki, gone })
+        // The recorded addresses come first, because a copy of the node's folder may have introduced itself.
+        let moved =
+            introduced.into_iter().flat_map(|it| it.peer_addresses).filter(|it| !member.peer_addresses.contains(it));
+        Some(DirectoryEntry {
+            addresses: member.peer_addresses.iter().cloned().chain(moved).collect(),
+            spki: member.spki,
+            gone,
+        })
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {

@@ -84,9 +84,11 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<NodeCredentials, M
             }
         }
         EnrolAnswer::Refused(refusal) => Err(MemberError::Refused(refusal)),
-        EnrolAnswer::Waiting { .. } | EnrolAnswer::Unproven | EnrolAnswer::LeftBehind | EnrolAnswer::Seed { .. } => {
-            Err(MemberError::Unproven)
-        }
+        EnrolAnswer::Waiting { .. }
+        | EnrolAnswer::Unproven
+        | EnrolAnswer::LeftBehind
+        | EnrolAnswer::Seed { .. }
+        | EnrolAnswer::Introduced(_) => Err(MemberError::Unproven),
     }
 }
 

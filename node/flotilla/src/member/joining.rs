@@ -57,7 +57,10 @@ pub(super) async fn join(
                     pause = pause.max(MIN_APPROVAL_PAUSE);
                 }
                 EnrolAnswer::Refused(refusal) => return Err(MemberError::Refused(refusal)),
-                EnrolAnswer::Unproven | EnrolAnswer::LeftBehind | EnrolAnswer::Seed { .. } => {
+                EnrolAnswer::Unproven
+                | EnrolAnswer::LeftBehind
+                | EnrolAnswer::Seed { .. }
+                | EnrolAnswer::Introduced(_) => {
                     return Err(MemberError::Unproven);
                 }
             },

@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_admin::EnrolRequest;
+use flotilla_admin::{EnrolRequest, IntroducedNodes};
 use flotilla_base::{BootId, NodeId, causes};
 use flotilla_consensus::{DownloadError, RestartReason, download_state, empty_greeting};
 use flotilla_peer::{Greeting, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Quic, QuicParts};
@@ -125,7 +125,13 @@ impl Rejoin {
             metrics: PeerMetrics::default(),
         })?);
         let (view, members) = (self.client.consensus.view(), Arc::new(credentials.seed_peers.clone().into()));
-        let directory = MemberDirectory::new(credentials.identity.node, view.clone(), members, Arc::default());
+        let directory = MemberDirectory::new(
+            credentials.identity.node,
+            view.clone(),
+            members,
+            IntroducedNodes::default(),
+            Arc::default(),
+        );
         quic.connect(view.clone(), Arc::new(directory), greeting);
         let next = NextState::in_folder(&self.host, &self.folder);
         let downloaded = self.download(&Peers::new(quic.clone(), view.clone()), &credentials.seed_peers, &next).await;

@@ -1,6 +1,6 @@
 //! Background tasks that maintain a node's membership: they announce its addresses, and renew its certificate.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_admin::{Authorities, EnrolRequest};
 use flotilla_base::{NodeId, Timestamp, causes};
@@ -10,9 +10,12 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Backoff, Host, Period, Periodic};
 use flotilla_state::{Op, View};
 use flotilla_storage::data_folder::DataFolder;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Mutex,
+    time::{sleep, timeout},
+};
 
-use super::{Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, resuming, seed_peers};
+use super::{Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, introducing, resuming, seed_peers};
 use crate::{Config, PeerPort};
 
 /// The pauses between attempts of an operation that is retried indefinitely.
@@ -111,13 +114,15 @@ impl MembershipUpkeep {
             client: client.clone(),
             authorities,
             folder: folder.clone(),
+            installing: Mutex::new(()),
         };
-        let refusals = port.refusals();
+        let (refusals, introduced) = (port.refusals(), port.introduced());
         let drain = host.tasks.drain();
         host.tasks.spawn("papers", async move {
             tokio::select! {
                 () = renewer.run() => {}
                 () = resuming::run(&renewer, &refusals) => {}
+                () = introducing::run(&renewer, &introduced) => {}
                 () = drain.begun() => {}
             }
         });
@@ -140,8 +145,10 @@ pub(super) struct CredentialRenewer {
     consensus: Arc<Consensus>,
     quic: Arc<Quic>,
     pub(super) client: EnrolmentClient,
-    authorities: Authorities,
+    pub(super) authorities: Authorities,
     folder: PathBuf,
+    /// Keeps the file and the port's identity alike when two certificates arrive at once.
+    installing: Mutex<()>,
 }
 
 impl CredentialRenewer {
@@ -196,36 +203,45 @@ impl CredentialRenewer {
     }
 
     async fn renew_if_needed(&self, view: &View) -> Result<(), MemberError> {
-        let identity = self.quic.identity();
-        let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
         // Do nothing until the replicated state includes this node. Before that, the state is outdated, and may not
         // list the certificate authority that issued this node's certificate.
-        if view.cluster.get(self.node).is_none() || authorities.is_empty() {
+        let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
+        let (Some(own), Some(newest)) = (view.cluster.get(self.node), newest) else { return Ok(()) };
+        self.stay_connectable(view).await?;
+        let (identity, now) = (self.quic.identity(), self.host.clock.now());
+        let is_current =
+            identity.authorities().next() == Some(&*newest.certificate) && !is_due(identity.not_after(), now);
+        // A certificate that was issued without a majority is not recorded.
+        let is_recorded =
+            own.member.as_ref().is_some_and(|it| it.authority == newest.id && !is_due(it.certificate_not_after, now));
+        if is_current && is_recorded {
             return Ok(());
         }
-        let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
-        let issuer = identity.authorities().next();
-        let is_from_newest = newest.is_some_and(|newest| issuer == Some(&*newest.certificate));
-        let renewed = if !is_from_newest || is_due(&identity, self.host.clock.now()) {
-            match founding::issue_certificate(&self.authorities, self.node, identity.key().clone()).await {
-                Ok(issued) => issued,
-                // A node that missed a key rotation cannot decrypt the new authority. It cannot fetch the key either,
-                // until it trusts that authority. The error makes the caller check the result.
-                Err(error) => return self.request_certificate().await.and(Err(error)),
-            }
-        } else if !identity.authorities().eq(authorities.iter().map(|certificate| &**certificate)) {
-            let mut known: Vec<_> = identity.authorities().collect();
-            known.sort_unstable();
-            let mut wanted: Vec<_> = authorities.iter().map(|certificate| &**certificate).collect();
-            wanted.sort_unstable();
-            if known == wanted {
-                return Ok(());
-            }
-            identity.renewed(identity.certificate(), &authorities)?
-        } else {
+        match founding::issue_certificate(&self.authorities, self.node, identity.key().clone()).await {
+            Ok(issued) => self.install(issued).await,
+            // A node that missed a key rotation cannot decrypt the new authority. It cannot fetch the key either,
+            // until it trusts that authority. The error makes the caller check the result.
+            Err(error) => self.request_certificate().await.and(Err(error)),
+        }
+    }
+
+    /// Replaces an expired certificate, and trusts the authorities in `view`. Neither may wait for a majority, because
+    /// the voters need them to form one.
+    async fn stay_connectable(&self, view: &View) -> Result<(), MemberError> {
+        let identity = self.quic.identity();
+        if self.host.clock.now() > identity.not_after()
+            && let Ok(issued) = self.authorities.certify_recorded_key(self.node, &identity.key().request()?)
+        {
+            return self.install(identity.renewed(&issued.certificate, &issued.authorities)?).await;
+        }
+        let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
+        let wanted: BTreeSet<&[u8]> = authorities.iter().map(|certificate| &**certificate).collect();
+        // A state that lacks the issuer is older than the certificate, or has retired that authority.
+        let has_issuer = identity.authorities().next().is_some_and(|issuer| wanted.contains(issuer));
+        if !has_issuer || wanted == identity.authorities().collect() {
             return Ok(());
-        };
-        self.install(renewed).await
+        }
+        self.install(identity.renewed(identity.certificate(), &authorities)?).await
     }
 
     /// Gets a certificate and the trusted authorities from another node, and installs them.
@@ -240,7 +256,8 @@ impl CredentialRenewer {
         self.install(credentials.identity).await
     }
 
-    async fn install(&self, renewed: NodeIdentity) -> Result<(), MemberError> {
+    pub(super) async fn install(&self, renewed: NodeIdentity) -> Result<(), MemberError> {
+        let _installing = self.installing.lock().await;
         let (host, saved, folder) = (self.host.clone(), renewed.clone(), self.folder.join(IDENTITY_FOLDER));
         self.host.blocking.run(move || saved.save(&host, &folder)).await?;
         self.quic.set_identity(renewed)?;
@@ -253,6 +270,6 @@ fn trusted(view: &View) -> impl Iterator<Item = u64> {
     view.cluster.trusted().map(|authority| authority.id)
 }
 
-fn is_due(identity: &NodeIdentity, now: Timestamp) -> bool {
-    now.plus(RENEW_BEFORE) >= identity.not_after()
+fn is_due(not_after: Timestamp, now: Timestamp) -> bool {
+    now.plus(RENEW_BEFORE) >= not_after
 }

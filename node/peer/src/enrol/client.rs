@@ -23,7 +23,7 @@ use tokio::{
 use super::{ANSWER, FAULT, MAX_PAYLOAD_BYTES};
 use crate::{
     BootstrapSecret, Fault, FaultKind, IdentityError, NodeIdentity, NodeKey, PeerMetrics, PeerRefusal,
-    identity::{join_client_config, probe_client_config, renew_client_config},
+    identity::{introduction_client_config, join_client_config, probe_client_config, renew_client_config},
     quic::{SERVER_NAME, bind},
 };
 
@@ -123,6 +123,20 @@ pub async fn renew(
             () = sleep(NEXT_NODE_DELAY), if waiting.len() > 0 => {}
         }
     }
+}
+
+/// Sends `request` to the member whose public key has the hash `pin`, and proves to it only that this node has `key`.
+///
+/// # Errors
+/// As [`join`].
+pub async fn introduce(
+    addresses: &[String],
+    pin: [u8; 32],
+    key: &NodeKey,
+    request: Bytes,
+) -> Result<Bytes, EnrolError> {
+    let tls = introduction_client_config(key, pin, PeerMetrics::default().refusals).map_err(EnrolError::Tls)?;
+    try_addresses(addresses, tls, request).await
 }
 
 /// Sends `request` to whichever node listens at `address`, and proves to it that this node has `secret`. The server is

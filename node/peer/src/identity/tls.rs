@@ -97,6 +97,16 @@ pub(crate) fn renew_client_config(
     client(ServerTrust::Pinned(pins.to_vec()), refusals, (identity.chain(), identity.private_key()), JOIN_ALPN)
 }
 
+/// Returns the client configuration for a member that the server may not know. It shows only its key, because a server
+/// refuses a certificate that names an unknown node.
+pub(crate) fn introduction_client_config(
+    key: &NodeKey,
+    pin: [u8; 32],
+    refusals: RefusalCounter,
+) -> Result<ClientConfig, IdentityError> {
+    client(ServerTrust::Pinned(vec![pin]), refusals, (vec![key.self_signed_certificate()?], key.tls()), JOIN_ALPN)
+}
+
 type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn client(

@@ -1,0 +1,77 @@
+//! Tests that two intact voters of three are a majority, whatever has changed while one of them was away.
+
+use cluster_tests::{Cluster, clients::required, cluster::Builder, ports, wait_for};
+use serde_json::{Value, json};
+
+use crate::support::{
+    common::{WAIT_TIMEOUT, find_faketime},
+    runbook::run_on_node,
+};
+
+/// Runs a command through the node's admin socket, which needs no signature and so no right clock.
+fn admin(cluster: &Cluster, node: usize, line: &str) -> Option<Value> {
+    let output = run_on_node(cluster, node, &format!("flotilla admin --data /var/lib/flotilla {line} --json")).ok()?;
+    serde_json::from_str(&output).ok()
+}
+
+fn wait_for_majority(cluster: &Cluster, node: usize) {
+    wait_for("a change to be committed", WAIT_TIMEOUT, || admin(cluster, node, "token create").is_some());
+}
+
+fn nodes(cluster: &Cluster, asked: usize) -> Vec<Value> {
+    admin(cluster, asked, "status").and_then(|status| status["nodes"].as_array().cloned()).unwrap_or_default()
+}
+
+#[test]
+fn a_voter_that_missed_a_rotation_votes_with_one_that_joined_meanwhile() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 3).start();
+    cluster.kill(2);
+    wait_for_majority(&cluster, 0);
+    cluster.node(0).run(&["ca", "rotate"]);
+    let token = cluster.token(&json!({}));
+    let (new, newcomer) = cluster.newcomer(&token);
+    cluster.adopt(newcomer.start());
+    let has = |name: &str, key: &str, values: &[&str]| {
+        nodes(&cluster, 0).iter().any(|node| node["nodeName"] == name && values.iter().any(|value| node[key] == *value))
+    };
+    wait_for("the new node to be active", WAIT_TIMEOUT, || has("n4", "state", &["ACTIVE"]));
+    wait_for("a drain", WAIT_TIMEOUT, || admin(&cluster, 0, "node drain n2").is_some());
+    wait_for("the vote to move", WAIT_TIMEOUT, || {
+        has("n4", "role", &["VOTER", "LEADER"]) && has("n2", "role", &["LEARNER"])
+    });
+    wait_for_majority(&cluster, new);
+
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+    cluster.restart(2);
+    wait_for_majority(&cluster, new);
+    wait_for_majority(&cluster, 2);
+}
+
+#[test]
+fn voters_with_expired_certificates_elect_a_leader_although_one_has_moved() {
+    let Some(faketime) = required(find_faketime(), "libfaketime") else { return };
+    let mut cluster = Builder::new(crate::FLOTILLA, 3).start();
+    let expiry = |cluster: &Cluster, name: &str| {
+        nodes(cluster, 0).iter().find(|node| node["nodeName"] == name)?["certificateExpiresAt"].as_f64()
+    };
+    let before = ["n1", "n3"].map(|name| (name, expiry(&cluster, name).unwrap()));
+    cluster.kill(2);
+    // With its shorter log, the node that moves cannot win an election.
+    wait_for_majority(&cluster, 0);
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+
+    let moved = ports::free().to_string();
+    for name in ["FLOTILLA_PEER_LISTEN", "FLOTILLA_PEER_ADVERTISE"] {
+        cluster.node_mut(2).set_env(name, &moved);
+    }
+    for node in [0, 2] {
+        let clock = [("LD_PRELOAD", faketime.to_str().unwrap()), ("FAKETIME", "+100d")];
+        let options = ["NO_FAKE_STAT", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"].map(|name| (name, "1"));
+        clock.iter().chain(&options).for_each(|(name, value)| cluster.node_mut(node).set_env(name, value));
+        cluster.restart(node);
+    }
+    wait_for_majority(&cluster, 0);
+    for (name, before) in before {
+        wait_for("the new certificate to be recorded", WAIT_TIMEOUT, || expiry(&cluster, name) > Some(before));
+    }
+}
