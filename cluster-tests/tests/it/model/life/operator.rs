@@ -112,7 +112,11 @@ impl World<'_> {
         })?;
         self.members.remove(&node);
         self.destroy(node, Signal::KILL);
-        let remove = format!("node remove {name}");
+        self.remove(node)
+    }
+
+    pub fn remove(&mut self, node: usize) -> Attempt {
+        let remove = format!("node remove {}", self.name(node));
         self.within(IN_THE_END, |world| done_if("ResourceNotFound", world.ask_another(node, &remove)))
     }
 
@@ -181,6 +185,21 @@ impl World<'_> {
             let has_votes = voters(&status).count() >= voters(&before).count();
             ensure(is_new && has_votes, || format!("a vote is missing: {}", status["nodes"]))
         })
+    }
+
+    /// Replaces the machine `old` as an autoscaling group does, in which nobody removes its node.
+    pub fn exchange(&mut self, old: usize, new: usize) -> Attempt {
+        self.members.remove(&old);
+        self.destroy(old, Signal::KILL);
+        self.members.insert(new);
+        self.enforce();
+        self.within(IN_THE_END, |world| world.is_ready(new))
+    }
+
+    pub fn rotate_authority(&mut self) {
+        let running = self.running();
+        let has_rotated = running.into_iter().take(2).any(|node| self.ask(node, "ca rotate").is_ok());
+        self.clients.ledger.lock().counts.add("steps of rotations", has_rotated.into());
     }
 
     /// Destroys the node's disk as soon as `status` warns of nothing, and shows enough voters and copies.

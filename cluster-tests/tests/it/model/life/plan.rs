@@ -100,6 +100,15 @@ pub enum Step {
     Finish,
     /// Gives the node an empty machine, and continues as soon as that is ready.
     Replace(usize),
+    /// Replaces the machine `old` by one with another name, and continues as soon as that is ready.
+    Exchange {
+        old: usize,
+        new: usize,
+    },
+    /// Removes a node whose machine is gone.
+    Remove(usize),
+    /// Takes the next step of a rotation of the nodes' authority, if a node can.
+    RotateAuthority,
     /// Destroys the node's disk as soon as `status` finds nothing wrong.
     LoseDisk(usize),
     /// Asks whether the survivors' region is safe, and then takes all other nodes away with `fault`. With `destroys`,
@@ -181,11 +190,12 @@ impl Chooser {
             }
             2 | 3 if is_cluster => {
                 let region = self.region();
-                self.steps.extend(self.members_of(region).into_iter().map(Step::Replace));
+                self.replace_machines(region);
             }
             4..=6 if is_cluster => self.disaster(),
             7 if has_regions => self.full_region(),
             8 => self.restarts(),
+            9 if self.members.len() >= 3 => self.relay(),
             2..=6 => self.restarts(),
             _ => self.outage(),
         }
@@ -217,6 +227,35 @@ impl Chooser {
             let node = self.member();
             self.steps.push(Step::LoseDisk(node));
         }
+    }
+
+    /// Lets one node miss a long time or a rotation, and then needs its vote because another goes away.
+    fn relay(&mut self) {
+        let first = self.member();
+        let others: Nodes = self.members.iter().copied().filter(|node| *node != first).collect();
+        let second = self.pick(&others);
+        let [first, second] = [first, second].map(|node| self.kill_or_cut(vec![node]));
+        self.steps.extend([Step::Begin(first.clone()), Step::RotateAuthority]);
+        self.hold();
+        self.steps.extend([Step::Begin(second.clone()), Step::End(first)]);
+        self.hold();
+        self.end(&second);
+    }
+
+    /// Replaces the region's machines one by one, under the same names or under others.
+    fn replace_machines(&mut self, region: Region) {
+        let machines = self.members_of(region);
+        if self.rng.chance(0.5) {
+            return self.steps.extend(machines.into_iter().map(Step::Replace));
+        }
+        for old in machines {
+            let new = self.spare(region);
+            self.steps.push(Step::Exchange { old, new });
+            self.members.retain(|node| *node != old);
+            self.members.push(new);
+        }
+        // Each of the other names has been taken again, which removes its former node.
+        self.steps.push(Step::Remove(self.spare(region)));
     }
 
     /// Ends a fault at once, or after it has flapped, or with an interruption of a node's return.
@@ -351,6 +390,9 @@ impl Chooser {
 
     /// Lets the current faults last, and checks the nodes meanwhile.
     fn hold(&mut self) {
+        if self.rng.chance(0.1) {
+            self.steps.push(Step::RotateAuthority);
+        }
         match self.rng.below(12) {
             0 | 1 => self.wait(300, 3_000),
             2 | 3 => self.steps.push(Step::Outlast(Timer::Suspicion)),

@@ -28,8 +28,9 @@ const DEFAULTS: [(&str, u64); 11] = [
     ("EVENTS_RETRY", 3600),
 ];
 
-/// The lengths of leaps in minutes. They outlast a maintenance, the hourly jobs, the daily ones, and the weekly ones.
-pub const LEAPS: [u64; 4] = [20, 70, 25 * 60, 8 * 24 * 60];
+/// The lengths of leaps in minutes. They outlast a maintenance, the hourly jobs, the daily ones, the weekly ones, and
+/// the nodes' certificates.
+pub const LEAPS: [u64; 5] = [20, 70, 25 * 60, 8 * 24 * 60, 100 * 24 * 60];
 
 /// How long a running node may take to do what it promises during a fault.
 pub const PROMPTLY: Duration = Duration::from_secs(45);
