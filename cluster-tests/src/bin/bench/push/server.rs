@@ -1,6 +1,6 @@
 use std::{
     any::Any,
-    io,
+    env, io,
     path::Path,
     sync::Barrier,
     time::{Duration, Instant},
@@ -20,6 +20,9 @@ use crate::{
 pub const ONE_NODE: &str = "flotilla";
 pub const REGISTRY: &str = "docker-registry";
 pub const THREE_NODES: &str = "flotilla, three nodes";
+/// The same with the binary that `FLOTILLA_RELEASED` names, if that is set.
+pub const ONE_RELEASED: &str = "release";
+pub const THREE_RELEASED: &str = "release, three nodes";
 
 /// The results of one kind of server, with one value for each round.
 pub struct Measured {
@@ -86,6 +89,8 @@ impl Server {
     /// Starts the server called `name`. Returns `None` if it is not installed.
     fn start(name: &str, flotilla: &Path) -> Option<Self> {
         Some(match name {
+            ONE_RELEASED => Self::start(ONE_NODE, env::var_os("FLOTILLA_RELEASED")?.as_ref())?,
+            THREE_RELEASED => Self::start(THREE_NODES, env::var_os("FLOTILLA_RELEASED")?.as_ref())?,
             REGISTRY => {
                 let registry = Registry::start(&Registry::find()?);
                 let node = Node { client: Client::new(&registry.url()), authorization: None, pid: registry.pid() };
