@@ -101,6 +101,12 @@ struct Record {
     period: Option<Period>,
 }
 
+impl Record {
+    fn is_late(&self, now: Timestamp) -> bool {
+        now > self.due_at.plus(SHORT_PERIOD)
+    }
+}
+
 impl Timetable {
     /// Reads the records from `folder`, and saves them there until the node stops. Call it before starting jobs.
     pub async fn open(&self, host: &Host, folder: &Path) {
@@ -152,8 +158,26 @@ impl Timetable {
                 biased;
                 () = self.0.must_save.notified() => {}
                 () = drain.begun() => return,
+                () = self.until_a_job_is_late(&host.clock) => {}
             }
         }
+    }
+
+    async fn until_a_job_is_late(&self, clock: &Clock) {
+        while !self.mark_late_jobs(clock.now()) {
+            sleep(SHORT_PERIOD).await;
+        }
+    }
+
+    /// Marks the jobs as owed that have missed their time on this node, and returns whether there were any. A job that
+    /// keeps its own pace reports no failure, so nothing else would.
+    fn mark_late_jobs(&self, now: Timestamp) -> bool {
+        let mut table = self.0.table.lock();
+        let mut has_marked = false;
+        for record in table.jobs.values_mut().filter(|it| it.period.is_some() && !it.is_owed && it.is_late(now)) {
+            (record.is_owed, has_marked) = (true, true);
+        }
+        has_marked
     }
 }
 
@@ -228,8 +252,8 @@ impl Periodic {
         let Some(known) = table.jobs.get_mut(self.name) else { return };
         // A job reports its stored time again after each start, which must not settle what has become owed since.
         if known.succeeded_at != Some(at) || known.attempts > 0 {
-            *known = record;
-            if !has_succeeded || self.period.length > SHORT_PERIOD {
+            let was_late = std::mem::replace(known, record).is_late(self.clock.now());
+            if !has_succeeded || was_late || self.period.length > SHORT_PERIOD {
                 self.timetable.0.must_save.notify_one();
             }
         }

@@ -12,6 +12,8 @@ enum Outcome {
     Succeeds,
     Fails,
     Hangs,
+    /// The job keeps its own pace, and never reports a success.
+    Silent,
 }
 
 /// A machine whose node has one hourly job, and is always stopped by a kill.
@@ -44,13 +46,16 @@ impl Machine {
             let clock = host.clock.clone();
             host.tasks.spawn("hourly", async move {
                 loop {
+                    if matches!(outcome, Outcome::Silent) {
+                        return std::future::pending().await;
+                    }
                     job.due().await;
                     runs.lock().push((clock.now().0 - START_MS) / 60_000);
                     let work = async {
                         match outcome {
                             Outcome::Succeeds => Ok(()),
                             Outcome::Fails => Err(()),
-                            Outcome::Hangs => std::future::pending().await,
+                            Outcome::Hangs | Outcome::Silent => std::future::pending().await,
                         }
                     };
                     let _recorded = job.run(work).await;
@@ -100,6 +105,13 @@ async fn a_job_that_never_succeeds_backs_off_and_becomes_overdue_across_restarts
         let status = machine.run(60, Some(Outcome::Succeeds)).await.unwrap();
         assert!(status.succeeded_at.is_some() && status.overdue.is_zero(), "{status:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_keeps_its_own_pace_stays_overdue_after_a_restart() {
+    let machine = Machine::new();
+    assert_eq!(machine.run(140, Some(Outcome::Silent)).await.unwrap().overdue, MINUTE * 10);
+    assert_eq!(machine.run(1, Some(Outcome::Silent)).await.unwrap().overdue, MINUTE * 11);
 }
 
 #[tokio::test(start_paused = true)]
