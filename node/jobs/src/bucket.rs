@@ -150,7 +150,7 @@ impl BucketJob {
             let view = views.load();
             let first = |url| BucketUse { url, nodes: BTreeSet::new(), cutoff: view.meta.time };
             let wanted = view.bucket().cloned().or_else(|| self.url.clone().map(first)).map(|mut bucket| {
-                bucket.nodes.retain(|id| *id != node && view.cluster.present().any(|other| other.id() == *id));
+                bucket.nodes.retain(|id| *id != node && view.cluster.admits(*id));
                 bucket.nodes.extend((self.url.as_ref() == Some(&bucket.url)).then_some(node));
                 bucket
             });
@@ -198,13 +198,14 @@ impl BucketJob {
         }
     }
 
-    /// Lists the keep lists, and writes this cluster's if it is missing.
+    /// Lists the keep lists, writes this cluster's if it is missing, and reads an object.
     async fn probe(&self, view: &View) -> Result<(), RunError> {
         let Some((url, own)) = keep_list(view) else { return Ok(()) };
         let mut lists = self.keep_lists().await?;
         if !lists.contains(&own) {
             self.write_keep_list(view).await?;
         }
+        self.replicas.transfer.check_bucket_reads(&own).await?;
         lists.retain(|name| name.starts_with(keep_lists::CLUSTER_PREFIX) && *name != own);
         self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
         self.has_queued.notify_one();

@@ -79,9 +79,10 @@ impl View {
         self.documents.only()
     }
 
-    /// Returns whether a node of the cluster asks for the bucket. If none does, the blobs return to the disks.
+    /// Returns whether a node of the cluster asks for the bucket. If none does, the blobs return to the disks. A lost
+    /// node that may resume counts, because only an operator turns the bucket off.
     pub fn is_bucket_on(&self) -> bool {
-        self.bucket().is_some_and(|bucket| self.cluster.present().any(|node| bucket.nodes.contains(&node.id())))
+        self.bucket().is_some_and(|bucket| bucket.nodes.iter().any(|node| self.cluster.admits(*node)))
     }
 
     /// Returns whether `node` sends requests to the bucket. While it is on, the nodes that do not ask for it read

@@ -59,6 +59,8 @@ pub(crate) struct BucketClient {
     distrusts_roots: AtomicBool,
     has_doubts: Notify,
     read_failed: Notify,
+    /// The name of the object that the bucket has last failed to deliver, until a check can read it.
+    undelivered: Mutex<Option<String>>,
 }
 
 impl Transfer {
@@ -107,6 +109,21 @@ impl Transfer {
     /// Waits until a read finds the bucket unavailable. Cancel safe.
     pub async fn bucket_read_failed(&self) {
         self.core.bucket.read_failed.notified().await;
+    }
+
+    /// Checks that the bucket delivers objects, which a listing does not show. Begins to read the object that has last
+    /// failed, or else the one called `usual`.
+    ///
+    /// # Errors
+    /// Fails if the bucket refuses the read or is unavailable. A missing object is no error.
+    pub async fn check_bucket_reads(&self, usual: &str) -> Result<(), BucketError> {
+        let failed = self.core.bucket.undelivered.lock().clone();
+        match self.bucket()?.get(failed.as_deref().unwrap_or(usual), 0).await {
+            Ok(_) | Err(BucketError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+        self.core.bucket.undelivered.lock().take_if(|name| Some(&*name) == failed.as_ref());
+        Ok(())
     }
 
     /// Uploads a blob under a new name, encrypted for its present keys, and reads it back. The caller must record the
@@ -208,7 +225,7 @@ impl Core {
 
     /// Reads a blob's plain bytes from its object, starting at `from`. The caller must check the digest.
     pub(crate) async fn open_object(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
-        if self.talks_to_bucket() {
+        if self.talks_to_bucket() || self.are_all_users_lost() {
             return self.open_object_directly(digest, from).await;
         }
         let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
@@ -219,6 +236,12 @@ impl Core {
         self.cluster.view.load().talks_to_bucket(self.cluster.node)
     }
 
+    /// Returns whether no node is left to read through. This node may have access all the same.
+    fn are_all_users_lost(&self) -> bool {
+        let view = self.cluster.view.load();
+        !view.cluster.present().any(|node| view.talks_to_bucket(node.id()))
+    }
+
     async fn open_object_directly(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
         let (len, object) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
         let opened = self.read_object(digest, len, &object, from).await;
@@ -227,6 +250,9 @@ impl Core {
             if matches!(error, TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_))) {
                 self.doubt_object(digest);
             } else {
+                if matches!(error, TransferError::Bucket(_)) {
+                    *self.bucket.undelivered.lock() = Some(object.id.name(digest));
+                }
                 self.bucket.read_failed.notify_one();
             }
         }

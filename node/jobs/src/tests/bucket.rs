@@ -14,7 +14,7 @@ use flotilla_runtime::BucketError;
 use flotilla_service::{DataKeys, new_local_key};
 use flotilla_state::{ObjectId, Op, Placement};
 use flotilla_storage::Keyring;
-use flotilla_transfer::{BlobRequest, TransferError, keep_lists};
+use flotilla_transfer::{Availability, BlobRequest, TransferError, keep_lists};
 use flotilla_upstream::Priority;
 use tokio::time::{Instant, sleep};
 
@@ -236,6 +236,49 @@ async fn a_region_that_does_not_ask_for_the_bucket_keeps_its_copies() {
     fleet.remove_from_disks(&blobs).await;
     assert_eq!(fleet.read(N2, &blobs[0]).await, Ok(blobs[0]));
     assert!(fleet.node(N2).metrics().contains("flotilla_bucket_read_bytes_total 0\n"), "it may have no access");
+}
+
+#[tokio::test(start_paused = true)]
+async fn losing_the_region_that_uses_the_bucket_neither_turns_it_off_nor_fills_another() {
+    let mut fleet = Fleet::with_bucket(&[N2]).await;
+    let blobs = fleet.add_cached_blobs(N1, 3).await;
+    for digest in &blobs {
+        fleet.run(fleet.push_in("r", *digest, N1));
+    }
+    fleet.until_uploaded(&blobs).await;
+    fleet.bucket_url = None;
+    fleet.join_in(FAR_REGION, N3).await;
+    fleet.wait_until_settled().await;
+    fleet.remove_from_disks(&blobs).await;
+    for node in [N1, N2] {
+        fleet.kill(node);
+        fleet.set_state(node, NodeState::Lost);
+    }
+    fleet.wait_until_settled().await;
+    sleep(HOUR).await;
+    let (report, survivor) = (fleet.node(N3).transfer.bucket_report().unwrap(), &fleet.node(N3).transfer);
+    assert!(report.is_on && report.stored.blobs == 3 && report.error.is_none(), "{report:?}");
+    assert!(!survivor.holds(&blobs[0]).await.unwrap());
+    assert_eq!(fleet.read(N3, &blobs[0]).await, Ok(blobs[0]), "a pull must try the bucket itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bucket_that_lists_but_refuses_reads_counts_as_failing() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let blobs = fleet.add_durable_blobs(N1, 1).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    let transfer = &fleet.node(N1).transfer;
+    let is_failing = || transfer.bucket_report().unwrap().error.is_some();
+    for (refused, is_pulled) in [("", false), ("blobs/", true)] {
+        fleet.bucket.deny_reads(Some(refused));
+        assert!(!is_pulled || fleet.read(N1, &blobs[0]).await.is_err());
+        sleep(Duration::from_secs(120)).await;
+        assert!(is_failing(), "reads of '{refused}' are refused");
+        assert_eq!(transfer.availability(&blobs, Availability::Readable).await, [Availability::Unreadable]);
+        fleet.bucket.deny_reads(None);
+        fleet.wait_until("the bucket works again", || !is_failing()).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

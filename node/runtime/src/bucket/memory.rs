@@ -18,6 +18,7 @@ use crate::{BoxFuture, ByteStream};
 pub struct MemoryBucket {
     objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
     failure: Arc<Mutex<Option<BucketError>>>,
+    unreadable: Arc<Mutex<Option<String>>>,
 }
 
 impl MemoryBucket {
@@ -31,6 +32,11 @@ impl MemoryBucket {
         *self.failure.lock() = failure;
     }
 
+    /// Refuses to read the objects whose names begin with `prefix`, or with `None` allows all reads again.
+    pub fn deny_reads(&self, prefix: Option<&str>) {
+        *self.unreadable.lock() = prefix.map(str::to_owned);
+    }
+
     fn check(&self) -> Result<(), BucketError> {
         self.failure.lock().clone().map_or(Ok(()), Err)
     }
@@ -40,6 +46,9 @@ impl Bucket for MemoryBucket {
     fn get<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<ObjectContent, BucketError>> {
         Box::pin(async move {
             self.check()?;
+            if self.unreadable.lock().as_ref().is_some_and(|prefix| name.starts_with(prefix)) {
+                return Err(BucketError::Denied(format!("{name} may not be read")));
+            }
             let bytes = self.objects().get(name).cloned().ok_or_else(|| BucketError::NotFound(name.to_owned()))?;
             Ok(ObjectContent { len: bytes.len() as u64, body: bytes.slice(bytes.len().min(from as usize)..).into() })
         })

@@ -4,7 +4,7 @@
 //!
 //! Normally only a blob's *home regions* must store it. They are listed in the blob's record. But if they have fewer
 //! than two nodes in total, every region must store the blob. A region that uses the bucket need not store a blob
-//! that has an intact object there.
+//! that has an intact object there. Nor does another region take over such a blob from a lost user of the bucket.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -42,7 +42,9 @@ pub fn replica_requirement(
 ) -> ReplicaRequirement {
     let is_for_recovery = is_recovery_region(map, region);
     let is_in_bucket = record.intact_object().is_some() && uses_bucket(map, bucket, region);
-    if record.is_durable() && !is_in_bucket && (is_for_recovery || is_home(map, region, record)) {
+    // A region's disks need not have room for what another keeps in the bucket.
+    let may_take_over = record.intact_object().is_none() || !has_lost_user(map, bucket);
+    if record.is_durable() && !is_in_bucket && (is_for_recovery || is_home(map, region, record, may_take_over)) {
         ReplicaRequirement::Durable
     } else if is_for_recovery {
         ReplicaRequirement::DisasterRecovery
@@ -56,11 +58,14 @@ pub fn uses_bucket(map: &ClusterMap, bucket: Option<&BucketUse>, region: &str) -
     bucket.is_some_and(|bucket| bucket.nodes.iter().any(|node| map.region_of(*node) == Some(region)))
 }
 
-/// Returns whether `region` is a disaster recovery region. That is so if it has nodes that store blobs, and all of them
-/// are marked for disaster recovery.
+fn has_lost_user(map: &ClusterMap, bucket: Option<&BucketUse>) -> bool {
+    bucket.is_some_and(|bucket| bucket.nodes.iter().any(|user| map.nodes().iter().all(|node| node.id != *user)))
+}
+
+/// Returns whether `region` is a disaster recovery region. One marked node that stores blobs suffices, so that a node
+/// whose mark was forgotten cannot end the region's copies.
 pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
-    let sharing = map.ring_members(region);
-    !sharing.is_empty() && sharing.iter().all(|node| node.dr)
+    map.ring_members(region).iter().any(|node| node.dr)
 }
 
 /// Returns the blob's keepers: the nodes that must store it permanently, in all regions.
@@ -97,16 +102,16 @@ pub(crate) fn is_kept_by_bucket(view: &View, node: NodeId, digest: &Digest, reco
     view.has_current_object(digest, record) && required() != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` must keep the blob: it is a home, or the homes have fewer than [`MIN_HOME_NODES`] nodes
-/// that store blobs. If `record.homes` is empty, the regions of the recorded copies count as homes.
-fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
+/// Returns whether `region` must keep the blob: it is a home, or it `may_take_over` from homes with fewer than
+/// [`MIN_HOME_NODES`] nodes that store blobs. Without `record.homes`, the regions of the recorded copies count as homes.
+fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord, may_take_over: bool) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),
         Placement::Copies(copies) => copies.iter().filter_map(|node| map.region_of(*node)).collect(),
         Placement::Cached | Placement::Placed | Placement::Bucket(_) => Vec::new(),
     };
     let keeping = map.nodes().iter().filter(|node| node.weight > 0 && homes.contains(&node.region.as_str()));
-    homes.contains(&region) || keeping.count() < MIN_HOME_NODES
+    homes.contains(&region) || may_take_over && keeping.count() < MIN_HOME_NODES
 }
 
 #[cfg(test)]
@@ -170,6 +175,14 @@ mod tests {
             [Cached, Durable, Cached, Durable],
             "without homes, the regions of the recorded copies must keep the blob"
         );
+    }
+
+    #[test]
+    fn a_node_without_the_mark_does_not_end_a_recovery_region() {
+        let mut ring = ring_without(&[]);
+        ring.last_mut().unwrap().dr = false;
+        let map = ClusterMap::new(vec![(1, ring)]);
+        assert_eq!(replica_requirement(&map, None, "dr", &pushed_to(&["a"])), ReplicaRequirement::Durable);
     }
 
     #[test]
