@@ -169,6 +169,14 @@ impl ClusterHandle {
         nodes.map.nodes().iter().all(|node| node.id == self.node)
     }
 
+    /// Returns whether this node reaches no majority of the voters, so that its ring may differ from its neighbours'.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let nodes = self.nodes();
+        let is_silent = |node: NodeId| nodes.map.nodes().iter().all(|it| it.id != node) || self.is_suspect(node);
+        let silent = nodes.voters.set.iter().filter(|voter| is_silent(**voter)).count();
+        silent > 0 && silent * 2 >= nodes.voters.set.len()
+    }
+
     pub(crate) fn is_large(&self) -> bool {
         self.nodes().map.nodes().len() > SMALL_CLUSTER_NODES
     }

@@ -73,15 +73,24 @@ impl ClusterHandle {
         }
         let read_set = self.read_set(digest);
         let holders = self.holders_among(&read_set, digest).await;
-        if !holders.is_empty() || !self.is_durable(digest) {
+        if !holders.is_empty() {
             return holders;
         }
-        // The expected nodes do not have the blob. It must never be lost, so ask all other nodes too. For example, a
-        // node that rejoins after a disaster recovery still has its blobs, but the hash ring now assigns them to other
-        // nodes.
         let nodes = self.nodes();
-        let rest: Vec<NodeId> =
-            nodes.map.nodes().iter().map(|node| node.id).filter(|node| !read_set.contains(node)).collect();
+        let region_of = |node: NodeId| nodes.get(node).map(|known| &known.record.region);
+        // A lost node may run and have the blob, while this node cannot learn that it has resumed.
+        let all = nodes.map.nodes().iter().map(|node| node.id).chain(nodes.resumable.iter().copied());
+        let rest = all.filter(|node| !read_set.contains(node));
+        let rest: Vec<NodeId> = if self.is_durable(digest) {
+            // The blob must never be lost. For example, a node that rejoins after a disaster recovery still has its
+            // blobs, but the hash ring now assigns them to other nodes.
+            rest.collect()
+        } else if self.is_cut_off() {
+            // The neighbours may have stored the blob by another ring.
+            rest.filter(|node| region_of(*node) == region_of(self.node)).collect()
+        } else {
+            return holders;
+        };
         self.holders_among(&rest, digest).await
     }
 

@@ -26,7 +26,7 @@ use tokio::{
 use super::{
     ClusterHandle, ShutdownGuard,
     lease_votes::{Electorate, RoundResult, majority_of},
-    protocol::{Claim, ClaimId, ClaimRequest, Release, ReleaseRequest},
+    protocol::{Claim, ClaimAnswer, ClaimId, ClaimRequest, Release, ReleaseRequest},
 };
 use crate::{
     HeldBy, Lease, LeaseGuard, LeaseKey,
@@ -125,6 +125,8 @@ struct ClaimAttempt {
     fill_id: ClaimId,
     /// The members that may have received the claim, and so must be told when it is released.
     contacted: Vec<NodeId>,
+    /// Whether a member had another ring than this node in the last round.
+    has_met_other_ring: bool,
     done: bool,
     _shutdown_guard: ShutdownGuard,
 }
@@ -136,6 +138,7 @@ impl ClaimAttempt {
             key: key.clone(),
             fill_id,
             contacted: Vec::new(),
+            has_met_other_ring: false,
             done: false,
             _shutdown_guard: cluster.shutdown_guard(),
         }
@@ -195,6 +198,8 @@ impl ClaimAttempt {
                 break;
             }
         }
+        self.has_met_other_ring =
+            received.iter().any(|(_, answer)| matches!(answer, ClaimAnswer::Stale { .. } | ClaimAnswer::Behind));
         electorate.tally(request, &received)
     }
 
@@ -210,6 +215,8 @@ impl ClaimAttempt {
             RoundResult::Unconfirmed { .. } => electorate.has_former_majority(is_suspect),
             _ => false,
         };
+        // Without a leader, the node with the older ring cannot catch up.
+        let is_cut_off = is_cut_off || self.has_met_other_ring && self.cluster.is_cut_off();
         (is_cut_off && waited >= self.response_timeout(members)) || waited >= CLAIM_TIMEOUT
     }
 

@@ -184,6 +184,15 @@ impl Fleet {
         self.node(first).view.publish(view_of(map(self.map.epoch() + 1, &nodes)));
     }
 
+    /// Gives the only vote to a node that nobody reaches.
+    pub(super) fn lose_voters(&self) {
+        for node in &self.nodes {
+            let mut view = view_of(node.transfer.core.cluster.nodes().map.clone());
+            Arc::make_mut(&mut view.cluster).voters.set.insert(NodeId(99));
+            node.view.publish(view);
+        }
+    }
+
     /// Advances the applied log index of every node except `behind`.
     pub(super) fn leave_behind(&self, behind: NodeId) {
         for node in self.nodes.iter().filter(|node| node.id != behind) {

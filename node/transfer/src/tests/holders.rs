@@ -228,6 +228,21 @@ async fn lease_members_with_another_ring_epoch_do_not_block_a_client_forever() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nodes_without_a_majority_do_not_wait_for_their_rings_to_agree() {
+    for ahead in 0..2 {
+        let (fleet, bytes) = (Fleet::new(3).await, blob_of(8, LEN));
+        fleet.fetch.script("a", [Reply::body(&bytes)]);
+        let wanted = wanted(&bytes, "a");
+        let order = fleet.candidates(&wanted.digest);
+        fleet.bump_epoch_on(order[ahead]);
+        fleet.bump_epoch_on(order[ahead * 2]);
+        fleet.lose_voters();
+        let took = took(&fleet, order[0], &wanted).await;
+        assert!(took < Duration::from_secs(3), "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stopping_node_is_idle_once_its_followers_finish_and_its_leases_are_released() {
     let fleet = Fleet::new(3).await;
     let bytes = blob_of(9, LEN);
