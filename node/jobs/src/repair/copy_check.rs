@@ -5,13 +5,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_peer::Health;
 use flotilla_runtime::{Backoff, Published};
-use flotilla_state::View;
+use flotilla_state::{Cluster, ClusterNode, View};
 use flotilla_transfer::keepers;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::walk::{PAGE_SIZE, is_needed};
 use crate::{Replicas, run_error::RunError};
@@ -20,15 +20,17 @@ use crate::{Replicas, run_error::RunError};
 const MIN_COPIES: usize = 2;
 /// The pauses between two counts of the blobs that lack copies.
 const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
-/// The pause after a walk that could not judge every blob.
-const WALK_PAUSE: Duration = Duration::from_secs(15);
+/// The pause after a walk that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(15);
+/// The longest pause after a walk that could not judge every blob. A node that returns ends it.
+const WALK_PAUSE: Duration = Duration::from_secs(120);
 /// Number of counts of the same blobs between two warnings.
 const ROUNDS_PER_WARNING: u32 = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Copies {
     Enough,
-    /// Only silent nodes could add a copy, and the loss of the next node would not take the last one.
+    /// Only silent nodes could add a copy, and the loss of this region's next node would not take the last one.
     Unknown,
     Lacking,
 }
@@ -37,16 +39,31 @@ impl Replicas {
     /// Returns once every blob that this region must keep has its copies. Until then, tells `report` whenever it finds
     /// that this node must wait for a copy (`true`), or that it need not (`false`). Cancel safe.
     pub async fn wait_for_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) {
+        let mut views = self.view.clone();
         loop {
+            // A node that is lost or joining is in no region, so it would find nothing to wait for.
+            let placed =
+                views.wait_until(|view| view.cluster.get(self.node).is_some_and(ClusterNode::takes_part)).await;
+            let Some(cluster) = placed.map(|view| view.cluster.clone()) else { return };
+            let answering = answering(&cluster, &health.load());
             match self.walk_copies(health, report).await {
+                Ok(_) if self.view.load().cluster.map.epoch() != cluster.map.epoch() => {}
                 Ok(true) => return,
-                Ok(false) => report(false),
+                Ok(false) => {
+                    report(false);
+                    let _has_passed = timeout(WALK_PAUSE, self.until_another_answers(health, &answering)).await;
+                }
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, "failed to count the copies of this region's blobs");
+                    tracing::warn!(error = causes(&error), "failed to count the copies of this region's blobs");
+                    sleep(RETRY_PAUSE).await;
                 }
             }
-            sleep(WALK_PAUSE).await;
+        }
+    }
+
+    async fn until_another_answers(&self, health: &Published<Health>, before: &BTreeSet<NodeId>) {
+        while answering(&self.view.load().cluster, &health.load()).is_subset(before) {
+            sleep(RECOUNT.first).await;
         }
     }
 
@@ -69,7 +86,8 @@ impl Replicas {
                 }
                 report(true);
                 if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
-                    tracing::warn!(blob = %open[0], "this new node is not ready, because a pushed blob still lacks copies");
+                    tracing::warn!(blob = %open[0], "this new node is not ready, because a pushed blob still lacks copies; \
+                         remove the nodes that are gone for good");
                 }
                 sleep(RECOUNT.delay(round.min(10))).await;
             }
@@ -93,11 +111,18 @@ impl Replicas {
         }
         let cluster = view.cluster.clone();
         drop(view);
-        let present = cluster.present().map(|node| node.id());
-        let mut answering: BTreeSet<NodeId> = present.filter(|node| !health.load().is_suspect(*node)).collect();
+        let mut answering = answering(&cluster, &health.load());
         let holders = self.transfer.census(&mut answering, &blobs).await;
         let is_near = |node: NodeId| cluster.map.region_of(node) == cluster.map.region_of(self.node);
-        let have_all_answered = answering.len() == cluster.present().count();
+        let own_region = cluster.get(self.node).map(|own| &own.record.region);
+        let silent = cluster.nodes.values().filter(|node| cluster.admits(node.id()) && !answering.contains(&node.id()));
+        // A node that is away may have the last copy, and may be the next to be replaced when it is back.
+        let verdict = |node: &ClusterNode| match Some(&node.record.region) == own_region {
+            true => Copies::Lacking,
+            false => Copies::Unknown,
+        };
+        // No wait brings back a blob that no node has. The repair job reports it.
+        let if_not_found = silent.map(verdict).max().unwrap_or(Copies::Enough);
         let health = health.load();
         let is_other_full = |node| node != self.node && health.get(node).is_some_and(|peer| peer.sample.disk_full);
         let judged = blobs.iter().zip(keeping).zip(holders).map(|(((digest, _), keepers), holders)| {
@@ -108,7 +133,7 @@ impl Replicas {
             };
             // This node may have been added to relieve the full ones, so it must not wait for their copies.
             let near = count(&|node| is_near(node) && (holders.contains(&node) || !is_other_full(node)));
-            (*digest, judge(near, count(&|_| true), have_all_answered))
+            (*digest, if holders.is_empty() { if_not_found } else { judge(near, count(&|_| true)) })
         });
         Ok(judged.collect())
     }
@@ -124,6 +149,10 @@ impl Replicas {
     }
 }
 
+fn answering(cluster: &Cluster, health: &Health) -> BTreeSet<NodeId> {
+    cluster.present().map(ClusterNode::id).filter(|node| !health.is_suspect(*node)).collect()
+}
+
 type KeptBlob = (Option<ByteLen>, Vec<NodeId>);
 
 /// The numbers of nodes that have a blob, and that must keep it.
@@ -137,15 +166,10 @@ struct Count {
 
 /// Judges a blob by its numbers in this node's region and in the whole cluster. Beyond two copies, only this region
 /// counts, so that another one that is full does not keep the node waiting.
-fn judge(near: Count, anywhere: Count, have_all_answered: bool) -> Copies {
+fn judge(near: Count, anywhere: Count) -> Copies {
     let Count { held, reachable, keepers } = anywhere;
     let up_to_two = Count { held, reachable: reachable.min(MIN_COPIES), keepers: keepers.min(MIN_COPIES) };
-    match held {
-        // No wait brings back a blob that is lost. The repair job reports it.
-        0 if have_all_answered => Copies::Enough,
-        0 => Copies::Unknown,
-        _ => judge_count(near).max(judge_count(up_to_two)),
-    }
+    judge_count(near).max(judge_count(up_to_two))
 }
 
 fn judge_count(Count { held, reachable, keepers }: Count) -> Copies {
@@ -166,20 +190,18 @@ mod tests {
     fn a_node_waits_for_copies_that_can_be_made_and_for_a_second_one() {
         use Copies::{Enough, Lacking, Unknown};
         let count = |[held, reachable, keepers]: [usize; 3]| Count { held, reachable, keepers };
-        for (near, anywhere, have_all_answered, expected) in [
-            ([3, 3, 3], [3, 3, 3], true, Enough),
-            ([2, 3, 3], [2, 3, 3], true, Lacking),
-            ([2, 2, 3], [2, 2, 3], false, Unknown),
-            ([1, 1, 3], [1, 1, 3], false, Lacking),
-            ([3, 2, 3], [3, 2, 3], false, Enough),
-            ([0, 2, 3], [0, 2, 3], false, Unknown),
-            ([0, 3, 3], [0, 3, 3], true, Enough),
+        for (near, anywhere, expected) in [
+            ([3, 3, 3], [3, 3, 3], Enough),
+            ([2, 3, 3], [2, 3, 3], Lacking),
+            ([2, 2, 3], [2, 2, 3], Unknown),
+            ([1, 1, 3], [1, 1, 3], Lacking),
+            ([3, 2, 3], [3, 2, 3], Enough),
             // Another region counts towards the second copy, but not for this region.
-            ([1, 1, 1], [1, 4, 4], true, Lacking),
-            ([1, 1, 1], [2, 4, 4], true, Enough),
-            ([0, 3, 3], [3, 6, 6], true, Lacking),
+            ([1, 1, 1], [1, 4, 4], Lacking),
+            ([1, 1, 1], [2, 4, 4], Enough),
+            ([0, 3, 3], [3, 6, 6], Lacking),
         ] {
-            let judged = judge(count(near), count(anywhere), have_all_answered);
+            let judged = judge(count(near), count(anywhere));
             assert_eq!(judged, expected, "{near:?} here, {anywhere:?} anywhere");
         }
     }

@@ -1,6 +1,8 @@
 //! Tests that no blob loses its copies while nodes are replaced, drained or lost.
 
 use flotilla_oci::Digest;
+use flotilla_transfer::BlobRequest;
+use flotilla_upstream::Priority;
 
 use super::*;
 
@@ -44,6 +46,43 @@ async fn a_new_node_waits_while_silent_owners_leave_a_blob_with_one_copy() {
     assert!(fleet.node(N4).waits_for_copies().await);
     [N2, N3].into_iter().for_each(|node| fleet.set_state(node, NodeState::Lost));
     assert!(!fleet.node(N4).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_waits_for_a_neighbour_that_may_have_the_only_copy_until_that_is_removed() {
+    let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
+    let blobs = fleet.add_cached_blobs(FAR[0], 1).await;
+    fleet.kill(FAR[0]);
+    fleet.run(fleet.push_in("far", blobs[0], FAR[0]));
+    fleet.join_in("far", FAR[1]).await;
+    fleet.join(N4).await;
+    fleet.suspect(&FAR[..1]);
+    assert!(fleet.node(FAR[1]).waits_for_copies().await);
+    fleet.set_state(FAR[0], NodeState::Lost);
+    assert!(fleet.node(FAR[1]).waits_for_copies().await);
+    assert!(!fleet.node(N4).waits_for_copies().await, "another region's trouble must not hold up a new node");
+    fleet.set_state(FAR[0], NodeState::Removed);
+    assert!(!fleet.node(FAR[1]).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn being_lost_does_not_end_the_wait_of_a_new_node() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    fleet.add_placed_blobs(&["r"]).await;
+    fleet.join(N4).await;
+    fleet.set_state(N4, NodeState::Lost);
+    assert!(fleet.node(N4).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_node_that_answers_still_delivers_its_blobs() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    let blob = fleet.add_cached_blobs(N3, 1).await[0];
+    fleet.set_state(N3, NodeState::Lost);
+    fleet.run(fleet.push_in("r", blob, N3));
+    let (len, priority) = (Some(ByteLen(LEN)), Priority::Authenticated);
+    let wanted = BlobRequest { digest: blob, len, origin: None, priority, is_for_agent: false };
+    fleet.node(N1).transfer.open(&wanted).await.expect("the blob is found");
 }
 
 #[tokio::test(start_paused = true)]
