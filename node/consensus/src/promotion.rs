@@ -230,6 +230,18 @@ impl Consensus {
         self.fence.give_up(by);
     }
 
+    /// Keeps this node's log out of Raft even after a restart, because the cluster continues on the node `by` without
+    /// this node's id. A rejoin or [`Consensus::withdraw_promise`] ends that.
+    ///
+    /// # Errors
+    /// `Disk` if this cannot be saved.
+    pub async fn stay_out_of_raft(&self, by: NodeId) -> Result<(), PromotionError> {
+        let (promises, epoch) = (self.promises.clone(), Epoch(self.view.load().meta.cluster_epoch.0.saturating_add(1)));
+        // An earlier promise has the same effect.
+        self.blocking.run(move || promises.give(epoch, by, false)).await?;
+        Ok(())
+    }
+
     /// Returns whether this node has left Raft because it must rejoin. Its state is intact, but no longer changes.
     pub fn is_left_behind(&self) -> bool {
         self.halt.is_left_behind()

@@ -6,7 +6,7 @@
 //! 2. Under that id and from a temporary port, it downloads the cluster's state into a [`NextState`].
 //! 3. It restarts with its ports open, and that start switches to the new state.
 //!
-//! Before the download is complete, nothing that the node uses has changed. After an interruption it starts over.
+//! Before the download is complete, nothing that the node serves has changed. After an interruption it starts over.
 
 use std::{
     net::SocketAddr,
@@ -55,6 +55,12 @@ impl Rejoin {
     /// Fails if the cluster refuses this node for good, for example because it was removed or its name is taken.
     pub(crate) async fn prepare(&self, is_lost: bool) -> Result<(), MemberError> {
         let (mut log, mut pause) = (ThrottledLog::new(), RETRY.first);
+        if let Some(RestartReason::LeftBehind { by }) = self.client.consensus.restart_reason()
+            && is_lost
+            && by != self.client.quic.identity().node
+        {
+            self.stay_out_of_raft(by).await;
+        }
         loop {
             match self.ask_for_id(is_lost).await {
                 Ok(credentials) if self.fetch_state(&credentials, &mut log).await => return Ok(()),
@@ -69,6 +75,13 @@ impl Rejoin {
             }
             sleep(pause).await;
             pause = RETRY.next(pause);
+        }
+    }
+
+    /// Keeps the nodes that were left behind from forming their old majority again after a restart.
+    async fn stay_out_of_raft(&self, by: NodeId) {
+        if let Err(error) = self.client.consensus.stay_out_of_raft(by).await {
+            tracing::warn!(error = causes(&error), "failed to save that the cluster has continued without this node");
         }
     }
 
@@ -94,6 +107,9 @@ impl Rejoin {
     async fn fetch_state(&self, credentials: &NodeCredentials, log: &mut ThrottledLog) -> bool {
         let (old, new) = (self.client.quic.identity().node, credentials.identity.node);
         tracing::warn!(%old, %new, "this node joins again under a new id");
+        if let Some(member) = credentials.seed_peers.first() {
+            self.stay_out_of_raft(member.node).await;
+        }
         let (admitted_at, mut pause) = (Instant::now(), RETRY.first);
         let greeting = Arc::new(NewMemberGreeting::default());
         while !greeting.is_refused.load(Ordering::Relaxed) && admitted_at.elapsed() < ADMISSION_LIFETIME {
