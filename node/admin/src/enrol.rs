@@ -206,6 +206,10 @@ impl Enrolment {
             return self.admitted(node, credentials);
         }
         if token.approve {
+            // A waiting request has no place for the mark, so the node would silently be an ordinary one.
+            if params.dr {
+                return Err(Refusal::BadSetting("node.dr, with a token that needs approval".into()).into());
+            }
             let request = pending_request(from, &token, spki, params);
             let certificate_request = request.certificate_request.clone();
             return match self.propose(Op::RequestJoin(Box::new(request))).await? {

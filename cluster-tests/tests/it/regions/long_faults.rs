@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, wait_for};
+use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -157,6 +157,60 @@ fn a_node_that_is_left_behind_serves_until_it_has_rejoined() {
     let replay = "flotilla dr divergence --data /var/lib/flotilla --replay own/app:void";
     wait_for("the replay", WAIT_TIMEOUT, || run_on_node(&cluster, 0, replay).is_ok());
     assert_served(&push::root(&cluster, 1), OWN, "void", &void);
+}
+
+#[test]
+fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
+    let epoch = |cluster: &Cluster, node| {
+        cluster
+            .aws(node)
+            .try_flotilla("GetStatus", &json!({}))
+            .ok()
+            .and_then(|it| it["cluster"]["clusterEpoch"].as_u64())
+    };
+    cluster.kill(0);
+    wait_for("a promotion", WAIT_TIMEOUT, || {
+        let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --data /var/lib/flotilla");
+        epoch(&cluster, 1) == Some(2)
+    });
+    cluster.kill(1);
+    // At another address, the node gets no notice of the promotion, and learns of it only by being refused.
+    let moved = ports::free().to_string();
+    for name in ["FLOTILLA_PEER_LISTEN", "FLOTILLA_PEER_ADVERTISE"] {
+        cluster.node_mut(0).set_env(name, &moved);
+    }
+    cluster.restart(0);
+    let obstacle = cluster.node(0).folder().join("rejoin.partial");
+    fs::write(&obstacle, "A file in this place makes each download fail.").unwrap();
+    cluster.restart(1);
+    wait_for("a new id", WAIT_TIMEOUT, || cluster.node(0).log().iter().any(|line| line.contains("under a new id")));
+
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+    fs::remove_file(obstacle).unwrap();
+    cluster.restart(0);
+    let created = cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "void"}));
+    assert!(created.is_err(), "the node has acknowledged a change that the cluster will not keep");
+    cluster.restart(1);
+    wait_for("the node to rejoin", WAIT_TIMEOUT, || epoch(&cluster, 0) == Some(2));
+}
+
+#[test]
+fn warnings_name_an_unmarked_recovery_node_and_a_lost_node_whose_name_is_taken() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).config(SOON_LOST).start();
+    let token = cluster.token(&json!({}));
+    let unmarked = cluster.newcomer(&token).1.env("FLOTILLA_NODE_DR", "false").start();
+    cluster.adopt(unmarked);
+    assert!(warnings(&cluster).contains("but node 'n3' did not"), "{}", warnings(&cluster));
+
+    let id = listed(&cluster, "n2")["nodeId"].as_str().unwrap().to_owned();
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    let token = cluster.token(&json!({}));
+    let _namesake = cluster.replacement(1, &token).env("FLOTILLA_NODE_REGION", "mistyped").start();
+    assert!(warnings(&cluster).contains(&format!("`flotilla node remove {id}`")), "{}", warnings(&cluster));
+    cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
+    assert!(!warnings(&cluster).contains("is lost") && !warnings(&cluster).contains("node.dr"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotilla_base::NodeId;
 use flotilla_registry::NodeRecord;
 use flotilla_service::Permit;
+use flotilla_state::{Cluster, ClusterNode};
 
 use super::{
     BackupStatus, BucketOverview, NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity,
@@ -98,7 +99,9 @@ impl Reports {
         if membership.leader.is_some() {
             warnings.extend(fence::warnings(&self.view.load(), &self.consensus, nodes));
         }
-        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&node.record)));
+        let cluster = self.view.load().cluster.clone();
+        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&cluster, &node.record)));
+        warnings.extend(unmarked_warnings(&cluster));
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
         }
@@ -166,8 +169,27 @@ impl Reports {
     }
 }
 
-fn missing_warning(NodeRecord { name, region, .. }: &NodeRecord) -> String {
-    format!("node '{name}' in '{region}' is lost: bring it back, replace it, or run `flotilla node remove {name}`")
+fn missing_warning(cluster: &Cluster, lost: &NodeRecord) -> String {
+    let NodeRecord { id, name, region, .. } = lost;
+    let mut namesakes = cluster.nodes.values().map(|node| &node.record).filter(|it| it.name == *name && it.id != *id);
+    // The name stands for the node that has it now, or had it last.
+    let is_taken = namesakes.any(|other| !other.state.is_gone() || other.joined_at >= lost.joined_at);
+    let handle = if is_taken { id.to_string() } else { name.clone() };
+    format!("node '{name}' in '{region}' is lost: bring it back, replace it, or run `flotilla node remove {handle}`")
+}
+
+/// Returns a warning for each node of a disaster recovery region that has joined without `node.dr`.
+fn unmarked_warnings(cluster: &Cluster) -> Vec<String> {
+    let is_marked = |node: &&ClusterNode| node.member.as_ref().is_some_and(|member| member.dr);
+    let marked: Vec<&ClusterNode> = cluster.present().chain(cluster.missing()).filter(is_marked).collect();
+    let warning = |node: &ClusterNode| {
+        let NodeRecord { name, region, .. } = &node.record;
+        let other = &marked.iter().find(|other| other.record.region == *region)?.record.name;
+        Some(format!(
+            "node '{other}' in '{region}' joined with `node.dr`, but node '{name}' did not: replace the one that is wrong"
+        ))
+    };
+    cluster.present().filter(|node| !is_marked(node)).filter_map(warning).collect()
 }
 
 /// Returns a warning if losing one more voter would make changes impossible.

@@ -353,6 +353,15 @@ async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
 }
 
 #[tokio::test]
+async fn a_recovery_node_cannot_wait_for_an_approval_that_would_drop_its_mark() {
+    let (world, key) = (World::new().await, NodeKey::generate().unwrap());
+    world.add_token(b"secret", |token| JoinToken { approve: true, ..token }).await;
+    let request = EnrolRequest::Join(Box::new(JoinParams { dr: true, ..join_params(&key, b"secret") }));
+    assert!(matches!(world.enrol(&request, non_member(&key)).await, EnrolAnswer::Refused(Refusal::BadSetting(_))));
+    assert_eq!(world.token_uses(b"secret"), 1);
+}
+
+#[tokio::test]
 async fn an_introduction_needs_a_recorded_key_or_the_cluster_key() {
     let (world, other_cluster, nodes) = (World::new().await, World::new().await, IntroducedNodes::default());
     world.add_token(b"secret", |token| token).await;
