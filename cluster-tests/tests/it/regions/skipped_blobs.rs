@@ -1,15 +1,15 @@
 //! Tests pushes that rely on blobs of another region (`docs/protocols.md#skipped-blobs`).
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use cluster_tests::{Client, Cluster, Content, Image, aws::Aws, cluster::Builder, wait_for, wait_for_some};
+use cluster_tests::{Client, Cluster, Content, Image, Upstream, aws::Aws, cluster::Builder, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use super::replication::{
     HOME, REMOTE, replicate_all, two_shaped_regions, wait_until_home_has_most_votes, wait_until_remote_is_suspect,
 };
 use crate::support::{
-    cluster::{assert_served, change_and_wait, holders},
-    common::{WAIT_TIMEOUT, blob_path, manifest_path},
+    cluster::{assert_served, change_and_wait, cluster_with_hub, holders},
+    common::{DOCKER_HUB, WAIT_TIMEOUT, blob_path, create_rule, manifest_path, pull},
     damage::start_accepting_pushes,
     push,
 };
@@ -147,4 +147,27 @@ fn push_through_ecr(aws: &Aws, image: &Image) {
         assert_eq!(availability(), "AVAILABLE");
     }
     aws.ecr("PutImage", &put);
+}
+
+#[test]
+fn an_index_over_cached_images_is_acknowledged_only_with_their_layers_and_keeps_them() {
+    let (mut hub, [kept, evicted]) = (Upstream::start(), [5920, 5921].map(|seed| Image::oci(seed, &[1000])));
+    let (cluster, cached) = (cluster_with_hub(&hub, 1).start(), "docker-hub/library/app");
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    cluster.node(0).run(&["rule", "set", "docker-hub", "--allow-push"]);
+    let node = push::root(&cluster, 0);
+    for (tag, image) in [("kept", &kept), ("evicted", &evicted)] {
+        hub.put("library/app", tag, image);
+        pull(&node, cached, tag, image);
+    }
+    let [kept, evicted] = [kept, evicted].map(|image| Image::index(vec![image]));
+    wait_for("the push of an index", WAIT_TIMEOUT, || push::manifest(&node, cached, "own", &kept).status == 201);
+
+    hub.off();
+    wait_for("the eviction", WAIT_TIMEOUT, || {
+        cluster.node(0).run(&["cache", "evict", "--to", "0%"]);
+        holders(&cluster, &evicted.children[0].layers()[0]).is_empty()
+    });
+    assert_eq!(node.get(&blob_path(cached, &kept.children[0].layers()[0])).status, 200);
+    assert_ne!(push::manifest(&node, cached, "other", &evicted).status, 201);
 }

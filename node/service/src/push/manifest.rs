@@ -1,12 +1,12 @@
 //! Stores pushed manifests. Every blob and image that a manifest references must already be in the repository.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest, Manifest, MediaType, Name, Reference, Tag};
-use flotilla_registry::{Refusal, access::Action};
+use flotilla_registry::{Refusal, access::Action, image::Provenance};
 use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
 
@@ -90,7 +90,53 @@ impl Push {
         self.store_manifest(permit, repository, new, Some(arrival)).await
     }
 
+    /// Stores a manifest. An index first pushes the cached images below it, whose layers could otherwise be evicted.
     async fn store_manifest(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        new: NewManifest,
+        arrival: Option<Arrival>,
+    ) -> Result<Pushed, ServiceError> {
+        let index = Manifest::parse(new.media_type.as_deref(), &new.bytes).ok().filter(|it| !it.children.is_empty());
+        let (mut open, mut seen) = (Vec::new(), BTreeSet::new());
+        if let Some(index) = index {
+            if !self.knows_content(repository, &index)? {
+                self.proposer.barrier().await?;
+            }
+            open.extend(index.children.iter().map(|child| child.digest));
+        }
+        while let Some(digest) = open.pop() {
+            if !seen.insert(digest) {
+                continue;
+            }
+            let (cached, children) = self.look_at_child(repository, digest)?;
+            open.extend(children);
+            if let Some(image) = cached {
+                Box::pin(self.store_one_manifest(permit, repository, image, arrival.clone())).await?;
+            }
+            tokio::task::yield_now().await;
+        }
+        self.store_one_manifest(permit, repository, new, arrival).await
+    }
+
+    /// Returns the push that the image needs if it is only cached, and the image's own children.
+    fn look_at_child(
+        &self,
+        repository: &Name,
+        digest: Digest,
+    ) -> Result<(Option<NewManifest>, Vec<Digest>), ServiceError> {
+        let view = self.view.load();
+        let tables = view.tables();
+        let Some(image) = tables.image(repository, &digest)? else { return Ok((None, Vec::new())) };
+        let children = tables.parsed_manifest(&image)?.into_iter().flat_map(|manifest| manifest.children);
+        let bytes = if image.provenance == Provenance::Cached { tables.manifest_bytes(&digest)? } else { None };
+        let (reference, media_type) = (Some(Reference::Digest(digest)), Some(image.media_type.0));
+        let push = bytes.map(|bytes| NewManifest { reference, tags: Vec::new(), media_type, bytes });
+        Ok((push, children.map(|child| child.digest).collect()))
+    }
+
+    async fn store_one_manifest(
         &self,
         permit: Permit<'_>,
         repository: &Name,

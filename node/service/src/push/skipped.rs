@@ -65,7 +65,7 @@ impl Push {
     }
 
     /// Returns whether this node's state has everything that the manifest requires.
-    fn knows_content(&self, repository: &Name, manifest: &Manifest) -> Result<bool, StoreError> {
+    pub(super) fn knows_content(&self, repository: &Name, manifest: &Manifest) -> Result<bool, StoreError> {
         let (view, mut is_known) = (self.view.load(), true);
         for blob in &manifest.blobs {
             is_known = is_known && view.tables().link(repository, &blob.digest)?.is_some();
