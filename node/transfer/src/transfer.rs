@@ -444,12 +444,10 @@ impl Transfer {
         opened: Option<Download>,
         done: &OnDelivered,
     ) -> Result<Blob, TransferError> {
-        let has_bucket = self.core.cluster.view.load().bucket().is_some();
-        if has_bucket && wanted.origin.is_none() {
+        let Some(origin) = &wanted.origin else {
             let (len, body) = Box::pin(self.core.pass_through_copy(wanted, reason)).await?;
             return Ok(Blob::PassThrough { len, body });
-        }
-        let origin = wanted.origin.as_ref().ok_or(TransferError::NotFound(wanted.digest))?;
+        };
         let done = done.clone();
         let on_end = Box::new(move |end: Result<ByteLen, &TransferError>| {
             if let Ok(len) = end {

@@ -47,6 +47,7 @@ impl Core {
                 core.doubt_object(&digest);
             }
         });
-        Ok((download.len, VerifiedStream::stream(download.body, digest, download.len, "bucket".into(), None, on_end)))
+        let source = if self.object_of(&digest).is_some() { "bucket" } else { "cluster" };
+        Ok((download.len, VerifiedStream::stream(download.body, digest, download.len, source.into(), None, on_end)))
     }
 }

@@ -78,9 +78,8 @@ pub fn keepers(map: &ClusterMap, bucket: Option<&BucketUse>, digest: &Digest, re
 /// Returns whether the blob is kept permanently by other regions, and not by the region of `node`. The copy on `node`
 /// can then be treated like a cached blob.
 ///
-/// Returns `false` while the ring of a home region has not settled, because that region may not have the blob yet. For
-/// example, it may just have been rebuilt with empty nodes. Other regions do not matter, so that a full one cannot fill
-/// the disks of all others.
+/// The keepers may not have the blob yet, so two of them must still verify it before this copy is evicted. Waiting for
+/// all of them would let one full node fill the disks of every other region.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     // A lost node is in no region, but its blobs count again as soon as it resumes.
     let Some(region) = map.region_of(node) else { return false };
@@ -89,9 +88,7 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         Placement::Copies(copies) => copies.len() > 1 && !copies.contains(&node) && !record.homes.is_empty(),
         Placement::Cached | Placement::Bucket(_) => false,
     };
-    has_other_copies
-        && record.homes.iter().all(|home| map.is_region_settled(home))
-        && replica_requirement(map, None, region, record) != ReplicaRequirement::Durable
+    has_other_copies && replica_requirement(map, None, region, record) != ReplicaRequirement::Durable
 }
 
 /// Returns whether the bucket keeps the blob in place of the region of `node`. An object under other keys than the
@@ -229,13 +226,12 @@ mod tests {
     }
 
     #[test]
-    fn copies_kept_for_a_lost_region_stay_until_its_new_ring_has_settled() {
+    fn copies_are_kept_for_a_lost_region_but_not_for_an_unsettled_one() {
         let (lost, again) = (ring_without(&[1, 2]), ring_without(&[]));
         let pushed = pushed_to(&["a"]);
         let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &pushed);
         assert!(!may_go(vec![(1, lost.clone())]), "every region must keep a blob whose home is lost");
-        assert!(!may_go(vec![(1, lost), (2, again.clone())]), "a copy must stay until the new ring has settled");
-        assert!(may_go(vec![(1, ring_without(&[6])), (2, again.clone())]), "another region's ring must not matter");
+        assert!(may_go(vec![(1, lost), (2, again.clone())]), "a ring never settles while one of its nodes is full");
         assert!(may_go(vec![(2, again)]));
     }
 }

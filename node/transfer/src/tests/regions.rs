@@ -290,3 +290,21 @@ async fn a_copy_from_another_region_does_not_wait_for_a_neighbour_that_is_slow_o
         assert!(began.elapsed() < Duration::from_secs(40), "{:?}, dies: {dies}", began.elapsed());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_region_without_room_streams_a_pushed_blob_from_another() {
+    let nodes = [1, 2, 3, 4].map(|id| (NodeId(id), if id < 3 { "far" } else { "r" }));
+    let room = |node| if FAR.contains(&node) { ByteLen::gib(1) } else { ByteLen::kib(64) };
+    let (fleet, bytes) = (Fleet::with_store_sizes(&nodes, room).await, blob_of(40, LEN));
+    let mut wanted = wanted(&bytes, "a");
+    wanted.origin = None;
+    store_blob(&fleet.node(FAR[0]).blobs, &bytes).await;
+    for node in [3, 4].map(NodeId) {
+        let mut body = fleet.node(node).transfer.open(&wanted).await.unwrap().into_stream();
+        let mut read = Vec::new();
+        while let Some(chunk) = body.chunk().await {
+            read.extend(chunk.unwrap());
+        }
+        assert!(read == bytes);
+    }
+}
