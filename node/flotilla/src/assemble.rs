@@ -294,8 +294,8 @@ pub async fn assemble(
     }
     admin.reports.set_integrity_source(Scrub::start(replicas.clone(), folder.join("scrub.json")).await);
     let rejoin = port.as_ref().map(|port| {
-        let (health, local) = (port.health(), admin.local.clone());
-        SettlingIn { node, consensus: consensus.clone(), health, replicas, local }.start(host);
+        let (health, local, reports) = (port.health(), admin.local.clone(), admin.reports.clone());
+        SettlingIn { node, consensus: consensus.clone(), health, replicas, local, reports }.start(host);
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());

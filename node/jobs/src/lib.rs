@@ -51,6 +51,7 @@ pub use migration::spawn_migration_job;
 pub use proposer::{Propose, RaftGroup};
 pub use remotes::{Remotes, RemotesParts};
 pub use repair::{
+    copy_check::OtherNodes,
     progress::{CopyCounts, RepairPhase, RepairProgress},
     replicas::{Replicas, ReplicasParts},
     scrub::Scrub,

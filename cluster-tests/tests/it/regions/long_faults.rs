@@ -236,6 +236,19 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
 }
 
 #[test]
+fn a_new_node_is_ready_beside_one_that_has_reached_its_storage_limit() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
+    push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(909, &[MIB; 4]));
+    let token = cluster.token(&json!({}));
+    let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
+    cluster.adopt(small);
+    wait_for("a full node", WAIT_TIMEOUT, || warnings(&cluster).contains("node 'n2' has no room"));
+    let token = cluster.token(&json!({}));
+    let larger = cluster.newcomer(&token).1.start();
+    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&larger.client()));
+}
+
+#[test]
 fn a_full_recovery_region_holds_up_no_drain_elsewhere() {
     let builder = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "home", "dr"]);
     let mut cluster = start_accepting_pushes(builder);

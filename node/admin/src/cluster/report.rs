@@ -148,6 +148,18 @@ impl Reports {
         nodes
     }
 
+    /// Asks the nodes of this node's region, and returns those that have no room for the blobs that they must keep.
+    pub async fn full_neighbours(&self) -> Vec<NodeId> {
+        let mut nodes = self.nodes.all();
+        let region = nodes.iter().find(|node| node.record.id == self.node).map(|own| own.record.region.clone());
+        nodes.retain(|node| Some(&node.record.region) == region.as_ref());
+        self.add_reports(&mut nodes).await;
+        let work = |node: &NodeView| node.report.as_ref()?.as_ref().ok()?.work;
+        let has_trouble = |node: &NodeView| node.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full);
+        let full = nodes.iter().filter(|node| has_trouble(node) || work(node).is_some_and(|work| work.is_full));
+        full.map(|node| node.record.id).collect()
+    }
+
     fn report(&self) -> NodeReport {
         let BlobUsage { used, max, free, blobs, quarantined, .. } = self.blobs.usage();
         NodeReport {

@@ -3,20 +3,22 @@
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
 //! node serves all requests meanwhile. A node that returns with its own blobs does not wait.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_admin::LocalNode;
+use flotilla_admin::{LocalNode, Reports};
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_consensus::Consensus;
-use flotilla_jobs::Replicas;
+use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::Health;
 use flotilla_placement::voters_for;
 use flotilla_registry::NodeState;
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, Publisher};
 use flotilla_state::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a node that waits for copies asks its neighbours whether they have room for them.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOINING: &str = "this new node serves, but waits until it is active and the cluster has its voters";
 const COPYING: &str = "this new node serves, but waits until the pushed blobs of its region have their copies";
 
@@ -26,6 +28,7 @@ pub(crate) struct SettlingIn {
     pub health: Published<Health>,
     pub replicas: Arc<Replicas>,
     pub local: Arc<LocalNode>,
+    pub reports: Arc<Reports>,
 }
 
 impl SettlingIn {
@@ -54,7 +57,20 @@ impl SettlingIn {
         }
         self.local.set_settling_in(Some(COPYING));
         let report = |is_waiting: bool| self.local.set_settling_in(is_waiting.then_some(COPYING));
-        self.replicas.wait_for_copies(&self.health, &report).await;
+        let (publisher, full) = Publisher::new(BTreeSet::new());
+        let others = OtherNodes { health: self.health.clone(), full };
+        let watch_room = async {
+            loop {
+                sleep(ROOM_CHECK_INTERVAL).await;
+                if self.local.ready().is_err() {
+                    publisher.publish(self.reports.full_neighbours().await.into_iter().collect());
+                }
+            }
+        };
+        tokio::select! {
+            () = self.replicas.wait_for_copies(&others, &report) => {}
+            () = watch_room => {}
+        }
     }
 
     /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A

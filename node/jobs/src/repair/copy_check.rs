@@ -9,7 +9,7 @@ use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_peer::Health;
 use flotilla_runtime::{Backoff, Published};
-use flotilla_state::{Cluster, ClusterNode, View};
+use flotilla_state::{Cluster, ClusterNode, Placement, View};
 use flotilla_transfer::keepers;
 use tokio::time::{sleep, timeout};
 
@@ -35,23 +35,30 @@ enum Copies {
     Lacking,
 }
 
+/// What a new node knows of the other nodes.
+pub struct OtherNodes {
+    pub health: Published<Health>,
+    /// The nodes that have no room for the blobs that they must keep.
+    pub full: Published<BTreeSet<NodeId>>,
+}
+
 impl Replicas {
     /// Returns once every blob that this region must keep has its copies. Until then, tells `report` whenever it finds
     /// that this node must wait for a copy (`true`), or that it need not (`false`). Cancel safe.
-    pub async fn wait_for_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) {
+    pub async fn wait_for_copies(&self, others: &OtherNodes, report: &(dyn Fn(bool) + Sync)) {
         let mut views = self.view.clone();
         loop {
             // A node that is lost or joining is in no region, so it would find nothing to wait for.
             let placed =
                 views.wait_until(|view| view.cluster.get(self.node).is_some_and(ClusterNode::takes_part)).await;
             let Some(cluster) = placed.map(|view| view.cluster.clone()) else { return };
-            let answering = answering(&cluster, &health.load());
-            match self.walk_copies(health, report).await {
+            let answering = answering(&cluster, &others.health.load());
+            match self.walk_copies(others, report).await {
                 Ok(_) if self.view.load().cluster.map.epoch() != cluster.map.epoch() => {}
                 Ok(true) => return,
                 Ok(false) => {
                     report(false);
-                    let _has_passed = timeout(WALK_PAUSE, self.until_another_answers(health, &answering)).await;
+                    let _has_passed = timeout(WALK_PAUSE, self.until_another_answers(others, &answering)).await;
                 }
                 Err(error) => {
                     tracing::warn!(error = causes(&error), "failed to count the copies of this region's blobs");
@@ -61,15 +68,15 @@ impl Replicas {
         }
     }
 
-    async fn until_another_answers(&self, health: &Published<Health>, before: &BTreeSet<NodeId>) {
-        while answering(&self.view.load().cluster, &health.load()).is_subset(before) {
+    async fn until_another_answers(&self, others: &OtherNodes, before: &BTreeSet<NodeId>) {
+        while answering(&self.view.load().cluster, &others.health.load()).is_subset(before) {
             sleep(RECOUNT.first).await;
         }
     }
 
     /// Walks the blob records, and waits at each page until none of its blobs lacks a copy. Returns whether all blobs
     /// could be judged.
-    async fn walk_copies(&self, health: &Published<Health>, report: &(dyn Fn(bool) + Sync)) -> Result<bool, RunError> {
+    async fn walk_copies(&self, others: &OtherNodes, report: &(dyn Fn(bool) + Sync)) -> Result<bool, RunError> {
         let (mut after, mut is_certain) = (None, true);
         loop {
             let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
@@ -78,7 +85,7 @@ impl Replicas {
             after = Some(*last);
             // Only the blobs that lacked a copy are counted again, so that new pushes cannot prolong the wait.
             for round in 0.. {
-                let counted = self.count_copies(health, &open).await?;
+                let counted = self.count_copies(others, &open).await?;
                 is_certain &= counted.iter().all(|(_, copies)| *copies != Copies::Unknown);
                 open = counted.into_iter().filter(|(_, copies)| *copies == Copies::Lacking).map(|it| it.0).collect();
                 if open.is_empty() {
@@ -95,65 +102,86 @@ impl Replicas {
         }
     }
 
-    /// Judges those of `digests` that this region must keep.
-    async fn count_copies(
-        &self,
-        health: &Published<Health>,
-        digests: &[Digest],
-    ) -> Result<Vec<(Digest, Copies)>, RunError> {
+    /// Judges those of `digests` that this region must keep, or has taken a copy of.
+    async fn count_copies(&self, others: &OtherNodes, digests: &[Digest]) -> Result<Vec<(Digest, Copies)>, RunError> {
         let view = self.view.load();
         let (mut blobs, mut keeping) = (Vec::new(), Vec::new());
         for digest in digests {
             if let Some((len, keepers)) = self.kept_here(&view, digest)? {
-                blobs.push((*digest, len));
-                keeping.push(keepers);
+                blobs.push((*digest, Some(len)));
+                keeping.push((len, keepers));
             }
         }
         let cluster = view.cluster.clone();
         drop(view);
-        let mut answering = answering(&cluster, &health.load());
+        let mut answering = answering(&cluster, &others.health.load());
         let holders = self.transfer.census(&mut answering, &blobs).await;
-        let is_near = |node: NodeId| cluster.map.region_of(node) == cluster.map.region_of(self.node);
-        let own_region = cluster.get(self.node).map(|own| &own.record.region);
-        let silent = cluster.nodes.values().filter(|node| cluster.admits(node.id()) && !answering.contains(&node.id()));
-        // A node that is away may have the last copy, and may be the next to be replaced when it is back.
-        let verdict = |node: &ClusterNode| match Some(&node.record.region) == own_region {
-            true => Copies::Lacking,
-            false => Copies::Unknown,
-        };
-        // No wait brings back a blob that no node has. The repair job reports it.
-        let if_not_found = silent.map(verdict).max().unwrap_or(Copies::Enough);
-        let health = health.load();
-        let is_other_full = |node| node != self.node && health.get(node).is_some_and(|peer| peer.sample.disk_full);
-        let judged = blobs.iter().zip(keeping).zip(holders).map(|(((digest, _), keepers), holders)| {
+        let is_near = |node: NodeId| are_neighbours(&cluster, self.node, node);
+        // A node that is away may have the last copy, and may be the next to be replaced when it is back. No wait
+        // brings back a blob that no node has. The repair job reports it.
+        let silent = cluster.nodes.keys().filter(|node| cluster.admits(**node) && !answering.contains(node));
+        let if_not_found = silent.map(|node| if is_near(*node) { Copies::Lacking } else { Copies::Unknown }).max();
+        // If all nodes of the region are new, it has no copies to protect, and no other node to serve its clients.
+        let is_established = |node: &NodeId| cluster.get(*node).is_some_and(|known| known.placed() > 0);
+        let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
+        let (full, mut judged) = (others.full.load(), Vec::new());
+        for (((digest, _), (len, keepers)), holders) in blobs.into_iter().zip(keeping).zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
                 reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
                 keepers: keepers.iter().filter(|node| is_counted(**node)).count(),
             };
             // This node may have been added to relieve the full ones, so it must not wait for their copies.
-            let near = count(&|node| is_near(node) && (holders.contains(&node) || !is_other_full(node)));
-            (*digest, if holders.is_empty() { if_not_found } else { judge(near, count(&|_| true)) })
-        });
-        Ok(judged.collect())
+            let has_room = |node| node == self.node || holders.contains(&node) || !full.contains(&node);
+            let (near, anywhere) = (count(&|node| has_older_node && is_near(node) && has_room(node)), count(&|_| true));
+            let copies = if holders.is_empty() {
+                if_not_found.unwrap_or(Copies::Enough)
+            } else if keepers.iter().any(|keeper| is_near(*keeper)) {
+                judge(near, anywhere)
+            } else {
+                self.take_second_copy(&digest, len, &holders).await
+            };
+            judged.push((digest, copies));
+        }
+        Ok(judged)
     }
 
-    /// Returns the blob's length and all nodes that must keep it, if one of them is in this node's region.
-    fn kept_here(&self, view: &View, digest: &Digest) -> Result<Option<KeptBlob>, RunError> {
-        let record = view.tables().blob(digest)?.filter(|record| is_needed(record) && !view.is_erased(digest));
-        let Some(record) = record.filter(|record| record.size.is_some()) else { return Ok(None) };
-        let map = &view.cluster.map;
-        let keepers = keepers(map, view.bucket(), digest, &record);
-        let is_kept_here = keepers.iter().any(|keeper| map.region_of(*keeper) == map.region_of(self.node));
-        Ok(is_kept_here.then_some((record.size, keepers)))
+    /// Replaces the copy of another region's blob that may have gone with this node's predecessor. No repair does that,
+    /// because this region is no keeper of the blob.
+    async fn take_second_copy(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Copies {
+        if holders.len() >= MIN_COPIES || holders.contains(&self.node) {
+            return Copies::Enough;
+        }
+        match self.transfer.replicate(digest, len, holders).await {
+            Ok(()) => Copies::Enough,
+            Err(error) => {
+                tracing::debug!(%digest, error = causes(&error), "failed to take the second copy of a blob");
+                Copies::Lacking
+            }
+        }
     }
+
+    /// Returns the blob's length and all nodes that must keep it, if one of them is in this node's region. A node that
+    /// took a copy of the push counts too, until the keepers have theirs.
+    fn kept_here(&self, view: &View, digest: &Digest) -> Result<Option<(ByteLen, Vec<NodeId>)>, RunError> {
+        let record = view.tables().blob(digest)?.filter(|record| is_needed(record) && !view.is_erased(digest));
+        let Some((len, record)) = record.and_then(|record| Some((record.size?, record))) else { return Ok(None) };
+        let keepers = keepers(&view.cluster.map, view.bucket(), digest, &record);
+        let copies = if let Placement::Copies(copies) = &record.placement { &copies[..] } else { &[] };
+        let is_kept_here = keepers.iter().chain(copies).any(|node| are_neighbours(&view.cluster, self.node, *node));
+        Ok(is_kept_here.then_some((len, keepers)))
+    }
+}
+
+/// Returns whether the nodes are in one region, or were until they left.
+fn are_neighbours(cluster: &Cluster, one: NodeId, other: NodeId) -> bool {
+    let region = |node| cluster.get(node).map(|known| &known.record.region);
+    region(one) == region(other)
 }
 
 fn answering(cluster: &Cluster, health: &Health) -> BTreeSet<NodeId> {
     cluster.present().map(ClusterNode::id).filter(|node| !health.is_suspect(*node)).collect()
 }
-
-type KeptBlob = (Option<ByteLen>, Vec<NodeId>);
 
 /// The numbers of nodes that have a blob, and that must keep it.
 #[derive(Clone, Copy)]

@@ -1,7 +1,7 @@
 //! A test cluster: several nodes in one process that share one replicated state.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -14,7 +14,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
-use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Published, Publisher, Tasks};
+use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
 use flotilla_transfer::{COPIES, DURABLE_COPIES, EvictionPolicy, NoRecords, Origins, Transfer, blob_key};
@@ -26,8 +26,8 @@ use super::{
     world::{GroupMember, World, member, record},
 };
 use crate::{
-    BucketJob, BucketParts, Collection, CollectionConfig, CollectionParts, CrossRegionLimiter, RepairConfig,
-    RepairProgress, Replicas, ReplicasParts, Replication, ReplicationConfig, ReplicationParts,
+    BucketJob, BucketParts, Collection, CollectionConfig, CollectionParts, CrossRegionLimiter, OtherNodes,
+    RepairConfig, RepairProgress, Replicas, ReplicasParts, Replication, ReplicationConfig, ReplicationParts,
 };
 
 /// The name of the second region. The first one is `r`.
@@ -55,7 +55,8 @@ pub(super) struct Node {
     pub transfer: Arc<Transfer>,
     pub refetch: Arc<EvictionPolicy>,
     health: Publisher<Health>,
-    seen_health: Published<Health>,
+    full: Publisher<BTreeSet<NodeId>>,
+    others: OtherNodes,
     registry: Registry,
 }
 
@@ -149,7 +150,9 @@ impl Fleet {
             config: CollectionConfig::default(),
         };
         let collection = Collection::start(parts, &mut registry);
-        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, seen_health, registry });
+        let (full, seen_full) = Publisher::new(BTreeSet::new());
+        let others = OtherNodes { health: seen_health, full: seen_full };
+        self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, full, others, registry });
     }
 
     /// Restarts a node with its existing disk.
@@ -208,10 +211,8 @@ impl Fleet {
 
     /// Makes every node hear that exactly the nodes `ids` have full disks.
     pub(super) fn report_full(&self, ids: &[NodeId]) {
-        let mut full = PeerHealth::default();
-        full.sample.disk_full = true;
         for node in self.nodes.values() {
-            node.health.publish(Health::new(ids.iter().map(|id| (*id, full.clone())).collect()));
+            node.full.publish(ids.iter().copied().collect());
         }
     }
 
@@ -393,9 +394,9 @@ impl Node {
 
     /// Returns whether the node, if it were new, would still wait for copies after ten minutes.
     pub(super) async fn waits_for_copies(&self) -> bool {
-        let (health, is_waiting) = (&self.seen_health, AtomicBool::new(true));
+        let (others, is_waiting) = (&self.others, AtomicBool::new(true));
         let report = |lacks_copies| is_waiting.store(lacks_copies, Ordering::Relaxed);
-        let waited = tokio::time::timeout(Duration::from_mins(10), self.job.wait_for_copies(health, &report)).await;
+        let waited = tokio::time::timeout(Duration::from_mins(10), self.job.wait_for_copies(others, &report)).await;
         waited.is_err() && is_waiting.load(Ordering::Relaxed)
     }
 

@@ -66,6 +66,33 @@ async fn a_new_node_waits_for_a_neighbour_that_may_have_the_only_copy_until_that
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replacement_takes_the_second_copy_that_its_predecessor_held_for_another_region() {
+    let mut fleet = Fleet::of_three_and(&FAR).await;
+    let blob = fleet.add_cached_blobs(FAR[0], 1).await[0];
+    fleet.kill(FAR[1]);
+    for node in [FAR[0], N3] {
+        fleet.run(fleet.push_in("far", blob, node));
+    }
+    fleet.kill(N3);
+    fleet.set_state(N3, NodeState::Removed);
+    fleet.join(N4).await;
+    fleet.suspect(&[FAR[1]]);
+    assert!(!fleet.node(N4).waits_for_copies().await);
+    assert!(fleet.node(N4).transfer.holds(&blob).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_node_of_a_rebuilt_region_does_not_wait_for_what_another_region_has() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    for digest in fleet.add_placed_blobs(&["r"]).await {
+        fleet.run(fleet.push_in("far", digest, N1));
+    }
+    fleet.set_capacity(FAR[0], ByteLen(LEN / 2));
+    fleet.join_in("far", FAR[0]).await;
+    assert!(!fleet.node(FAR[0]).waits_for_copies().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn being_lost_does_not_end_the_wait_of_a_new_node() {
     let mut fleet = Fleet::of_three_and(&[]).await;
     fleet.add_placed_blobs(&["r"]).await;
