@@ -136,10 +136,10 @@ impl Authorities {
     }
 
     /// Returns whether `promotion`, a notice that a node has taken over the cluster, is genuine. It must name this
-    /// cluster, and be signed by a trusted certificate authority.
+    /// cluster, and be signed by one of its authorities. A retired one counts, because the node may have missed that.
     pub(crate) fn has_signed(&self, promotion: &Promotion) -> bool {
         let view = self.view.load();
-        let signer = view.cluster.trusted().find(|authority| authority.id == promotion.authority);
+        let signer = view.cluster.authorities.iter().find(|authority| authority.id == promotion.authority);
         view.meta.cluster == Some(promotion.cluster)
             && signer.is_some_and(|signer| is_signed(&signer.certificate, &promotion.message(), &promotion.signature))
     }

@@ -153,7 +153,7 @@ impl Enrolment {
 
     /// Handles a notice that another node has taken over the cluster for disaster recovery, leaving this node out.
     ///
-    /// The notice must be signed by a trusted certificate authority. Its sender must also hold the key pair of a known
+    /// The notice must be signed by an authority of the cluster. Its sender must also hold the key pair of a known
     /// node, so that a stolen authority key alone cannot stop a cluster.
     async fn handle_promotion_notice(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
         let view = self.view();

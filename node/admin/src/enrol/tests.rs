@@ -467,6 +467,9 @@ async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_se
         "a signed promotion from a non-member must be refused"
     );
     assert_eq!(world.consensus.restart_reason(), None);
+    // The promoted node has missed a rotation.
+    world.authorities.create().await.unwrap();
+    world.consensus.propose(&PrincipalArn::system(), None, Op::RetireAuthority { id: 1 }).await.unwrap();
     assert_eq!(world.enrol(&request, known).await, EnrolAnswer::LeftBehind);
     assert_eq!(world.consensus.restart_reason(), Some(RestartReason::LeftBehind { by: NEWCOMER }));
     let late = world.consensus.propose(&PrincipalArn::system(), None, Op::Tick).await;
