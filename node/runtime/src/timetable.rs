@@ -165,7 +165,8 @@ impl Timetable {
 
     async fn until_a_job_is_late(&self, clock: &Clock) {
         while !self.mark_late_jobs(clock.now()) {
-            sleep(SHORT_PERIOD).await;
+            // The wall clock can jump, as when a suspended machine wakes up, so no timer can wait for a due time.
+            sleep(SAVE_PAUSE).await;
         }
     }
 

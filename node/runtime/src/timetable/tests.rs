@@ -115,6 +115,17 @@ async fn a_job_that_keeps_its_own_pace_stays_overdue_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_stays_overdue_if_a_restart_closely_follows_a_jump_of_the_clock() {
+    let machine = Machine::new();
+    let jump = async {
+        sleep(Duration::from_secs(62)).await;
+        machine.skip(HOUR * 8);
+    };
+    let overdue = tokio::join!(machine.run(1, Some(Outcome::Silent)), jump).0.unwrap().overdue;
+    assert_eq!(machine.run(1, Some(Outcome::Silent)).await.unwrap().overdue, overdue + MINUTE);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_takes_a_job_up_after_days_runs_it_at_once_and_is_not_late() {
     let machine = Machine::new();
     assert_eq!(machine.run(1, None).await, None);
