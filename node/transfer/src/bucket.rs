@@ -3,7 +3,6 @@
 pub(crate) mod forward;
 pub mod keep_lists;
 mod objects;
-mod pass_through;
 mod strays;
 
 use std::{

@@ -26,6 +26,7 @@ mod lease;
 mod metrics;
 mod origins;
 mod ranges;
+mod read_through;
 mod reader;
 mod records;
 mod replicas;
