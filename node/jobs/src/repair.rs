@@ -15,4 +15,5 @@ pub(crate) mod progress;
 pub(crate) mod replicas;
 pub(crate) mod run;
 pub(crate) mod scrub;
+mod second_copy;
 pub(crate) mod walk;

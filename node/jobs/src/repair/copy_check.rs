@@ -17,7 +17,7 @@ use super::walk::{PAGE_SIZE, is_needed};
 use crate::{Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
-const MIN_COPIES: usize = 2;
+pub(super) const MIN_COPIES: usize = 2;
 /// The pauses between two counts of the blobs that lack copies.
 const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The pause after a walk that has failed.
@@ -35,7 +35,7 @@ enum Copies {
     Lacking,
 }
 
-/// What a new node knows of the other nodes.
+/// Holds what a new node knows of the other nodes.
 pub struct OtherNodes {
     pub health: Published<Health>,
     /// The nodes that have no room for the blobs that they must keep.
@@ -138,27 +138,14 @@ impl Replicas {
                 if_not_found.unwrap_or(Copies::Enough)
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)
+            } else if self.keep_second_copy(&digest, len, &holders).await {
+                Copies::Enough
             } else {
-                self.take_second_copy(&digest, len, &holders).await
+                Copies::Lacking
             };
             judged.push((digest, copies));
         }
         Ok(judged)
-    }
-
-    /// Replaces the copy of another region's blob that may have gone with this node's predecessor. No repair does that,
-    /// because this region is no keeper of the blob.
-    async fn take_second_copy(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Copies {
-        if holders.len() >= MIN_COPIES || holders.contains(&self.node) {
-            return Copies::Enough;
-        }
-        match self.transfer.replicate(digest, len, holders).await {
-            Ok(()) => Copies::Enough,
-            Err(error) => {
-                tracing::debug!(%digest, error = causes(&error), "failed to take the second copy of a blob");
-                Copies::Lacking
-            }
-        }
     }
 
     /// Returns the blob's length and all nodes that must keep it, if one of them is in this node's region. A node that
