@@ -196,6 +196,19 @@ fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
 }
 
 #[test]
+fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_removed() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST).start();
+    let id = listed(&cluster, "n2")["nodeId"].as_str().unwrap().to_owned();
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    let token = cluster.token(&json!({}));
+    let _unmarked = cluster.replacement(1, &token).env("FLOTILLA_NODE_DR", "false").start();
+    assert!(warnings(&cluster).contains(&format!("`flotilla node remove {id}`")), "{}", warnings(&cluster));
+    cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
+    assert!(!warnings(&cluster).contains("node.dr"), "{}", warnings(&cluster));
+}
+
+#[test]
 fn warnings_name_an_unmarked_recovery_node_and_a_lost_node_whose_name_is_taken() {
     let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).config(SOON_LOST).start();
     let token = cluster.token(&json!({}));

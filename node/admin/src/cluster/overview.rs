@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotilla_base::NodeId;
-use flotilla_registry::NodeRecord;
+use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_service::Permit;
 use flotilla_state::{Cluster, ClusterNode};
 
@@ -181,13 +181,17 @@ fn missing_warning(cluster: &Cluster, lost: &NodeRecord) -> String {
 /// Returns a warning for each node of a disaster recovery region that has joined without `node.dr`.
 fn unmarked_warnings(cluster: &Cluster) -> Vec<String> {
     let is_marked = |node: &&ClusterNode| node.member.as_ref().is_some_and(|member| member.dr);
-    let marked: Vec<&ClusterNode> = cluster.present().chain(cluster.missing()).filter(is_marked).collect();
+    // A lost node counts although another has taken its name, because only its removal shows that the change is meant.
+    let lost = cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost);
+    let marked: Vec<&ClusterNode> = cluster.present().chain(lost).filter(is_marked).collect();
     let warning = |node: &ClusterNode| {
         let NodeRecord { name, region, .. } = &node.record;
-        let other = &marked.iter().find(|other| other.record.region == *region)?.record.name;
-        Some(format!(
-            "node '{other}' in '{region}' joined with `node.dr`, but node '{name}' did not: replace the one that is wrong"
-        ))
+        let other = &marked.iter().find(|other| other.record.region == *region)?.record;
+        let remedy = match other.state {
+            NodeState::Lost => format!("replace that node, or run `flotilla node remove {}`", other.id),
+            _ => "replace the one that is wrong".to_owned(),
+        };
+        Some(format!("node '{}' in '{region}' joined with `node.dr`, but node '{name}' did not: {remedy}", other.name))
     };
     cluster.present().filter(|node| !is_marked(node)).filter_map(warning).collect()
 }
