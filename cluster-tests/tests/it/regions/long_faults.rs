@@ -1,6 +1,9 @@
 //! Tests faults that outlast `raft.lost_after_seconds` or overlap, and what the cluster says of itself meanwhile.
 
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
 
 use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for};
 use serde_json::{Value, json};
@@ -206,6 +209,28 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
     assert!(warnings(&cluster).contains(&format!("`flotilla node remove {id}`")), "{}", warnings(&cluster));
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
     assert!(!warnings(&cluster).contains("node.dr"), "{}", warnings(&cluster));
+}
+
+#[test]
+fn a_push_to_a_full_disk_waits_until_copies_from_another_region_may_go() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "far"]));
+    let token = cluster.token(&json!({}));
+    let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "6 MiB").start();
+    cluster.adopt(small);
+    cluster.wait_until_healthy();
+    let pulled = Image::oci(912, &[MIB; 4]);
+    push::image(&push::root(&cluster, 0), OWN, "pulled", &pulled);
+    pull(&push::root(&cluster, 2), OWN, "pulled", &pulled);
+    pulled.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    // A blob that was used in the last seconds is never evicted.
+    cluster.kill(2);
+    for blob in &pulled.blobs {
+        let file = fs::File::open(blob_file_in(cluster.node(2).folder(), blob)).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
+    }
+    cluster.restart(2);
+    cluster.wait_until_healthy();
+    push::image(&push::root(&cluster, 2), OWN, "pushed", &Image::oci(913, &[3 * MIB]));
 }
 
 #[test]

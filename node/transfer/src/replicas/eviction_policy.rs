@@ -185,7 +185,7 @@ impl Evictable for EvictionPolicy {
     }
 
     fn expects_room(&self) -> bool {
-        self.view.load().is_bucket_on()
+        self.view.load().is_bucket_on() || self.handovers.may_free_room()
     }
 
     fn edge_copies(&self, digests: &[Digest]) -> Option<Vec<bool>> {

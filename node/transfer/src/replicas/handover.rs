@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{Transfer, keepers};
@@ -46,6 +46,8 @@ const COPIES_FOR_EVICTION: usize = 2;
 /// Eviction queues a blob for verification, and then marks it as "not evictable". A successful verification clears that
 /// mark. Without the delay, verification could finish before the mark is set, and so fail to clear it.
 const START_DELAY: Duration = Duration::from_millis(100);
+/// How long before its end a search for room may have judged a blob.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// Asks another node to read its copy of a blob, and to report whether the copy exists and is intact.
 ///
@@ -112,11 +114,13 @@ pub struct Handovers {
     pending: Mutex<BTreeSet<Digest>>,
     work_available: Notify,
     confirmed: TtlCache<Digest, ()>,
+    last_confirmed_at: Mutex<Option<Instant>>,
 }
 
 impl Default for Handovers {
     fn default() -> Self {
-        Self { pending: Mutex::default(), work_available: Notify::new(), confirmed: TtlCache::new(MAX_BLOBS) }
+        let (pending, last_confirmed_at) = Default::default();
+        Self { pending, work_available: Notify::new(), confirmed: TtlCache::new(MAX_BLOBS), last_confirmed_at }
     }
 }
 
@@ -135,6 +139,11 @@ impl Handovers {
 
     pub(crate) fn is_busy(&self) -> bool {
         !self.pending.lock().is_empty()
+    }
+
+    /// Returns whether a search for room that has just failed may succeed if it is repeated.
+    pub(crate) fn may_free_room(&self) -> bool {
+        self.is_busy() || self.last_confirmed_at.lock().is_some_and(|at| at.elapsed() < SEARCH_TIME)
     }
 }
 
@@ -170,6 +179,7 @@ impl Transfer {
             }
         }
         if any_confirmed {
+            *handovers.last_confirmed_at.lock() = Some(Instant::now());
             self.core.blobs.reconsider_unevictable();
         }
         handovers.pending.lock().retain(|digest| !pending.contains(digest));
