@@ -9,6 +9,7 @@
 
 mod bootstrap;
 mod introduction;
+mod left_behind;
 mod metrics;
 mod resume;
 #[cfg(test)]
@@ -27,13 +28,14 @@ use flotilla_peer::{Enrol, Fault, FaultKind, IssuedCertificate, ProvenIdentity, 
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, Promotion, View};
+use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, View};
 pub use introduction::IntroducedNodes;
 use ipnet::IpNet;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
 pub use wire::{
-    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Introduction, JoinParams, RejoinParams, SeedStatus,
+    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Introduction, JoinParams, Reapplication, RejoinParams,
+    SeedStatus,
 };
 
 use crate::{
@@ -46,6 +48,10 @@ use crate::{
 /// The retry delay for a returning node if this node does not know yet that the cluster has declared it lost. Another
 /// node may already know.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The lifetime of a token that is stored for one request. It matters only if this node stops before it has revoked the
+/// token.
+const TEMPORARY_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Answers the requests of nodes that join, rejoin or renew their certificates.
 pub struct Enrolment {
@@ -140,6 +146,8 @@ impl Enrolment {
             (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
             (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender),
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
+            (EnrolRequest::Inquire { cluster, epoch }, _) => self.answer_inquiry(cluster, epoch),
+            (EnrolRequest::Reapply(sender), _) => self.reapply(from, proven.spki, *sender).await,
             (EnrolRequest::Probe { nonce }, _) => Ok(self.answer_probe(&proven.spki, &nonce).await),
             (
                 EnrolRequest::Renew { .. }
@@ -149,22 +157,6 @@ impl Enrolment {
                 None,
             ) => Ok(EnrolAnswer::Unproven),
         }
-    }
-
-    /// Handles a notice that another node has taken over the cluster for disaster recovery, leaving this node out.
-    ///
-    /// The notice must be signed by an authority of the cluster. Its sender must also hold the key pair of a known
-    /// node, so that a stolen authority key alone cannot stop a cluster.
-    async fn handle_promotion_notice(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
-        let view = self.view();
-        let is_newer = promotion.epoch > view.meta.cluster_epoch;
-        let has_key = |node: &ClusterNode| node.member.as_ref().is_some_and(|member| member.spki == *proven);
-        let mut known = view.cluster.nodes.values().filter(|node| node.record.state != NodeState::Removed);
-        if !is_newer || !known.any(has_key) || !self.authorities.has_signed(promotion) {
-            return EnrolAnswer::Unproven;
-        }
-        self.authorities.proposer.left_behind(promotion).await;
-        EnrolAnswer::LeftBehind
     }
 
     async fn join(&self, from: SocketAddr, proven: [u8; 32], params: JoinParams) -> Result<EnrolAnswer, ServiceError> {
@@ -244,6 +236,38 @@ impl Enrolment {
             false => self.authorities.certify(node.id(), &params.certificate_request).await?,
         };
         self.admitted(node.id(), credentials)
+    }
+
+    /// Admits a node that has proved its right in another way. A token with its secret is stored just long enough for
+    /// that, so the state machine applies the same rules as for any other join.
+    async fn join_with_temporary_token(
+        &self,
+        from: SocketAddr,
+        spki: [u8; 32],
+        params: JoinParams,
+    ) -> Result<EnrolAnswer, ServiceError> {
+        let hash = sha256(&params.secret);
+        let id = format!("bootstrap-{}", hex::encode(&spki[..8]));
+        if self.view().tables().join_tokens()?.iter().any(|token| token.id == id) {
+            self.propose(Op::RevokeJoinToken { id: id.clone() }).await?;
+        }
+        let now = self.authorities.host.clock.now();
+        let token = JoinToken {
+            id: id.clone(),
+            hash,
+            created_at: now,
+            expires_at: now.plus(TEMPORARY_TOKEN_LIFETIME),
+            uses_left: 1,
+            name: Some(params.name.clone()),
+            network: None,
+            approve: false,
+        };
+        self.propose(Op::PutJoinToken(Box::new(token))).await?;
+        let answer = self.join_with_token(from, spki, params).await;
+        if let Err(error) = self.propose(Op::RevokeJoinToken { id }).await {
+            tracing::debug!(%error, "failed to revoke a temporary join token, which expires by itself");
+        }
+        answer
     }
 
     /// Readmits a member that lost its log. It gets a new id, and keeps its name, location and key pair.
@@ -346,7 +370,7 @@ impl Enrolment {
                 });
             }
             EnrolAnswer::Unproven => self.metrics.count(EnrolOutcome::Unproven),
-            EnrolAnswer::Seed { .. } => {}
+            EnrolAnswer::Seed { .. } | EnrolAnswer::Promotion(_) => {}
             EnrolAnswer::Introduced(_) => tracing::info!(%from, "a member without a leader has introduced itself"),
             EnrolAnswer::LeftBehind => tracing::warn!(%from, "another node was promoted; this node was left behind"),
         }

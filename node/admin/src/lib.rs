@@ -27,5 +27,5 @@ pub use cluster::{
 };
 pub use enrol::{
     Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, IntroducedNodes, Introduction, JoinParams,
-    RejoinParams, SeedStatus, node_with_key,
+    Reapplication, RejoinParams, SeedStatus, node_with_key,
 };

@@ -308,7 +308,7 @@ pub async fn assemble(
         maintenance::end(host, &consensus, node);
         upkeep.maintain_credentials(port, admin.authorities.clone());
         upkeep.notify_lost_nodes(port);
-        upkeep.rejoin(config.peer.transport())
+        upkeep.rejoin(config.peer.transport(), admin.authorities.clone())
     });
     Ok(AssembledNode {
         consensus,

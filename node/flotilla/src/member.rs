@@ -11,6 +11,7 @@ mod config_drift;
 mod directory;
 mod enrolment;
 mod founding;
+mod inquiring;
 mod introducing;
 mod joining;
 pub(crate) mod maintenance;
@@ -79,6 +80,11 @@ pub enum MemberError {
     Refused(#[source] Refusal),
     #[error("the cluster does not recognise this node")]
     Unproven,
+    #[error(
+        "the promoted cluster has never heard of this node, and has another cluster key: save the void changes that \
+         you need, empty the folder and join again"
+    )]
+    UnknownAfterPromotion,
     #[error("this node received a certificate of another cluster")]
     OtherCluster,
     #[error("cannot send the join request")]

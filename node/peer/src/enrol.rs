@@ -17,7 +17,7 @@ mod server;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-pub use client::{EnrolError, introduce, join, probe, renew, resolve};
+pub use client::{EnrolError, introduce, join, probe, renew, renew_or_introduce, resolve};
 use flotilla_base::{ByteLen, NodeId, codec};
 use flotilla_runtime::BoxFuture;
 pub use responder::Responder;

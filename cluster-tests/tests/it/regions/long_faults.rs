@@ -199,6 +199,41 @@ fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
 }
 
 #[test]
+fn a_majority_that_the_promoted_node_has_never_heard_of_rejoins_it() {
+    let regions = ["home", "dr", "home", "home"];
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&regions));
+    cluster.kill(1);
+    for _ in 0..2 {
+        let token = cluster.token(&json!({}));
+        let newcomer = cluster.newcomer(&token).1.start();
+        cluster.adopt(newcomer);
+    }
+    wait_for("three voters", WAIT_TIMEOUT, || {
+        ["n3", "n4"].iter().all(|name| listed(&cluster, name)["role"] == "VOTER")
+    });
+    let void = Image::oci(910, &[1000]);
+    wait_for("a push", WAIT_TIMEOUT, || push::try_image(&push::root(&cluster, 2), OWN, "void", &void));
+    [0, 2, 3].into_iter().for_each(|node| cluster.kill(node));
+    cluster.restart(1);
+    let is_promoted = |cluster: &Cluster, node| {
+        cluster.aws(node).try_flotilla("GetStatus", &json!({})).is_ok_and(|it| it["cluster"]["clusterEpoch"] == 2)
+    };
+    wait_for("a promotion", WAIT_TIMEOUT, || {
+        let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --data /var/lib/flotilla");
+        is_promoted(&cluster, 1)
+    });
+
+    [2, 3].into_iter().for_each(|node| cluster.restart(node));
+    wait_for("both nodes to rejoin", WAIT_TIMEOUT, || is_promoted(&cluster, 2) && is_promoted(&cluster, 3));
+    let replay = "flotilla dr divergence --data /var/lib/flotilla --replay own/app:void";
+    wait_for("a repository", WAIT_TIMEOUT, || {
+        push::try_image(&push::root(&cluster, 3), OWN, "v1", &Image::oci(911, &[9]))
+    });
+    wait_for("the replay", WAIT_TIMEOUT, || run_on_node(&cluster, 2, replay).is_ok());
+    assert_served(&push::root(&cluster, 1), OWN, "void", &void);
+}
+
+#[test]
 fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_removed() {
     let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST).start();
     let id = listed(&cluster, "n2")["nodeId"].as_str().unwrap().to_owned();

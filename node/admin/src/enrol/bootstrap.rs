@@ -1,20 +1,15 @@
 //! Admits nodes that have the bootstrap secret instead of a join token (see `docs/protocols.md#bootstrap`).
 //!
-//! Such a node presents a token secret that it has derived from the bootstrap secret. This node stores a join token for
-//! it just long enough to admit it, so the state machine applies the same rules as for any other join.
+//! Such a node presents a token secret that it has derived from the bootstrap secret.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
 
 use flotilla_peer::BootstrapSecret;
 use flotilla_service::ServiceError;
-use flotilla_state::{JoinToken, Op};
 use subtle::ConstantTimeEq;
 
 use super::{EnrolAnswer, Enrolment, JoinParams, SeedStatus};
 use crate::sha256::sha256;
-
-/// The lifetime of the temporary token, which matters only if this node stops before it has revoked the token.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 
 impl EnrolAnswer {
     /// Returns the answer to a `Probe` request from the client whose key has the hash `client`.
@@ -52,28 +47,7 @@ impl Enrolment {
         if let Some(joining) = &self.joining {
             joining.nodes.remove_predecessor(&params.name, &params.region, &spki).await?;
         }
-        let hash = sha256(&params.secret);
-        let id = format!("bootstrap-{}", hex::encode(&spki[..8]));
-        if self.view().tables().join_token(&hash)?.is_some() {
-            self.propose(Op::RevokeJoinToken { id: id.clone() }).await?;
-        }
-        let now = self.authorities.host.clock.now();
-        let token = JoinToken {
-            id: id.clone(),
-            hash,
-            created_at: now,
-            expires_at: now.plus(TOKEN_LIFETIME),
-            uses_left: 1,
-            name: Some(params.name.clone()),
-            network: None,
-            approve: false,
-        };
-        self.propose(Op::PutJoinToken(Box::new(token))).await?;
-        let answer = self.join_with_token(from, spki, params).await;
-        if let Err(error) = self.propose(Op::RevokeJoinToken { id }).await {
-            tracing::debug!(%error, "failed to revoke a temporary join token, which expires by itself");
-        }
-        answer
+        self.join_with_temporary_token(from, spki, params).await
     }
 
     async fn bootstrap_secret(&self) -> Option<BootstrapSecret> {

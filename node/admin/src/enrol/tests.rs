@@ -24,7 +24,7 @@ use prometheus_client::registry::Registry;
 
 use super::{
     Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, IntroducedNodes, Introduction, JoinParams,
-    RejoinParams, approve,
+    Reapplication, RejoinParams, approve,
 };
 use crate::{Authorities, sha256::sha256};
 
@@ -423,19 +423,62 @@ async fn a_lost_node_gets_a_new_id_only_if_it_may_not_resume() {
     assert_eq!(admitted(world.enrol(&resume, proven).await).node, NEWCOMER);
     assert_eq!(world.node(NEWCOMER).record.state, NodeState::Lost, "a node that does not answer must stay lost");
 
-    let promotion = Promotion {
-        cluster: ClusterId(1),
-        epoch: Epoch(2),
-        node: FOUNDER,
-        last: LogIndex(1),
-        last_made: (1, FOUNDER),
-        at: Timestamp(0),
-        authority: 1,
-        signature: Bytes::new(),
-    };
+    let promotion = promotion_of(FOUNDER, 2);
     world.consensus.propose(&PrincipalArn::system(), None, Op::Promote(Box::new(promotion))).await.unwrap();
     assert_eq!(world.enrol(&resume, proven).await, EnrolAnswer::Refused(Refusal::NodeGone(NEWCOMER)));
     assert_eq!(admitted(world.enrol(&request, proven).await).node, NodeId(9));
+}
+
+#[tokio::test]
+async fn an_unknown_node_is_admitted_only_from_an_earlier_epoch_and_with_the_cluster_key() {
+    let (world, other_cluster) = (World::new().await, World::new().await);
+    let [key, other_key] = [(); 2].map(|()| NodeKey::generate().unwrap());
+    let reapplication = |world: &World| {
+        let (params, certificate_request) = (join_params(&key, b"random"), key.request().unwrap().into());
+        let (peer_addresses, http_addresses) = (Vec::new(), Vec::new());
+        let place = RejoinParams { node: NEWCOMER, certificate_request, peer_addresses, http_addresses, max_level: 0 };
+        Reapplication { params, ..world.authorities.reapplication(FOUNDER, &key, place).unwrap() }
+    };
+    let (own, foreign) = (reapplication(&world), reapplication(&other_cluster));
+    let answer = async |key: &NodeKey, sender: &Reapplication| {
+        world.enrolment.reapply(FROM.parse().unwrap(), key.pin(), sender.clone()).await
+    };
+    let inquire = |epoch| world.enrolment.answer_inquiry(ClusterId(1), Epoch(epoch)).unwrap();
+    assert!(answer(&key, &Reapplication { epoch: Epoch(0), ..own.clone() }).await.is_err(), "nobody was promoted");
+    assert_eq!(inquire(0), EnrolAnswer::Promotion(None));
+
+    let promotion = Box::new(promotion_of(FOUNDER, 2));
+    world.consensus.propose(&PrincipalArn::system(), None, Op::Promote(promotion.clone())).await.unwrap();
+    assert_eq!([inquire(1), inquire(2)], [Some(promotion), None].map(EnrolAnswer::Promotion));
+    assert!(answer(&key, &Reapplication { epoch: Epoch(2), ..own.clone() }).await.is_err());
+    let for_other_key = Reapplication { params: join_params(&other_key, b"random"), ..own.clone() };
+    for (key, sender) in [(&key, &foreign), (&other_key, &for_other_key), (&key, &for_other_key)] {
+        assert_eq!(answer(key, sender).await.unwrap(), EnrolAnswer::Unproven);
+    }
+    for _ in 0..2 {
+        assert_eq!(admitted(answer(&key, &own).await.unwrap()).node, NEWCOMER);
+    }
+    assert_eq!(world.consensus.view().load().tables().join_tokens().unwrap(), []);
+
+    let removal = Op::SetNodeState { node: NEWCOMER, state: NodeState::Removed };
+    world.consensus.propose(&PrincipalArn::system(), None, removal).await.unwrap();
+    let again = Reapplication { params: JoinParams { node: NodeId(9), ..own.params.clone() }, ..own };
+    let refused = world.enrol(&EnrolRequest::Reapply(Box::new(again)), non_member(&key)).await;
+    assert_eq!(refused, EnrolAnswer::Refused(Refusal::NodeGone(NEWCOMER)));
+}
+
+/// Returns an unsigned promotion.
+fn promotion_of(node: NodeId, epoch: u64) -> Promotion {
+    Promotion {
+        cluster: ClusterId(1),
+        epoch: Epoch(epoch),
+        node,
+        last: LogIndex(1),
+        last_made: (1, node),
+        at: Timestamp(0),
+        authority: 1,
+        signature: Bytes::new(),
+    }
 }
 
 /// A node that learns of a later epoch acknowledges no further changes (invariant 15).
@@ -443,16 +486,7 @@ async fn a_lost_node_gets_a_new_id_only_if_it_may_not_resume() {
 async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_sender() {
     let world = World::new().await;
     let key = NodeKey::generate().unwrap();
-    let promotion = |epoch| Promotion {
-        cluster: ClusterId(1),
-        epoch: Epoch(epoch),
-        node: NEWCOMER,
-        last: LogIndex(1),
-        last_made: (1, NEWCOMER),
-        at: Timestamp(0),
-        authority: 1,
-        signature: Bytes::new(),
-    };
+    let promotion = |epoch| promotion_of(NEWCOMER, epoch);
     let signed = |epoch| world.authorities.sign(promotion(epoch)).unwrap();
     let forged = Promotion { last: LogIndex(2), ..signed(2) };
     let known = ProvenIdentity { node: None, spki: world.node(FOUNDER).member.unwrap().spki };

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use flotilla_base::{
-    ByteLen, ClusterId, NodeId, Timestamp,
+    ByteLen, ClusterId, Epoch, NodeId, Timestamp,
     codec::{self, CodecError},
 };
 use flotilla_registry::{Encrypted, Refusal};
@@ -47,6 +47,21 @@ pub enum EnrolRequest {
     /// The request of a member without a leader to another that it cannot connect to. It needs no majority. Release
     /// 0.3.0 does not understand it.
     Introduce(Box<Introduction>),
+    /// Asks whether a promotion has ended the sender's epoch. The promoted node tells only the nodes that it knows.
+    /// Release 0.3.0 does not understand this request, nor the next.
+    Inquire { cluster: ClusterId, epoch: Epoch },
+    /// Like `Return`, for a sender that joined while the promoted node was away, so that the receiver does not know it.
+    Reapply(Box<Reapplication>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reapplication {
+    /// The epoch of the sender's state.
+    pub epoch: Epoch,
+    /// The hash of the sender's public key, encrypted with the cluster key.
+    pub proof: Encrypted,
+    /// The sender's description under a new id, with a random secret.
+    pub params: JoinParams,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +127,8 @@ pub enum EnrolAnswer {
     },
     /// The answer to an `Introduce` request. It has credentials if the receiver knows a newer authority.
     Introduced(Option<NodeCredentials>),
+    /// The answer to an `Inquire` request: the latest promotion, if it has begun a later epoch than the sender's.
+    Promotion(Option<Box<Promotion>>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

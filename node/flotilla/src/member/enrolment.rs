@@ -64,12 +64,30 @@ impl EnrolmentClient {
         servers: &[SeedPeer],
     ) -> Result<NodeCredentials, MemberError> {
         let (identity, request) = (self.quic.identity(), request.encode().map_err(MemberError::Answer)?);
-        let mut seen = BTreeSet::from_iter(&self.addresses.peer);
-        let addresses = servers.iter().flat_map(|server| &server.addresses).chain(&self.configured);
-        let addresses: Vec<String> = addresses.filter(|address| seen.insert(address)).cloned().collect();
-        let pins = Vec::from_iter(BTreeSet::from_iter(servers.iter().map(|server| server.spki)));
+        let (addresses, pins) = self.addresses_and_keys(servers);
         let answer = enrol::renew(&addresses, &pins, &identity, request).await.map_err(MemberError::Enrol)?;
         admitted(&identity, &answer)
+    }
+
+    /// Like [`Self::ask`], but sends `if_unknown` to the servers that have never heard of this node.
+    pub(super) async fn ask_even_if_unknown(
+        &self,
+        request: &EnrolRequest,
+        if_unknown: &EnrolRequest,
+        servers: &[SeedPeer],
+    ) -> Result<NodeCredentials, MemberError> {
+        let encode = |request: &EnrolRequest| request.encode().map_err(MemberError::Answer);
+        let (identity, requests) = (self.quic.identity(), [encode(request)?, encode(if_unknown)?]);
+        let (addresses, pins) = self.addresses_and_keys(servers);
+        let answer = enrol::renew_or_introduce(&addresses, &pins, &identity, requests).await;
+        admitted(&identity, &answer.map_err(MemberError::Enrol)?)
+    }
+
+    fn addresses_and_keys(&self, servers: &[SeedPeer]) -> (Vec<String>, Vec<[u8; 32]>) {
+        let mut seen = BTreeSet::from_iter(&self.addresses.peer);
+        let addresses = servers.iter().flat_map(|server| &server.addresses).chain(&self.configured);
+        let addresses = addresses.filter(|address| seen.insert(address)).cloned().collect();
+        (addresses, Vec::from_iter(BTreeSet::from_iter(servers.iter().map(|server| server.spki))))
     }
 }
 
@@ -88,7 +106,8 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<NodeCredentials, M
         | EnrolAnswer::Unproven
         | EnrolAnswer::LeftBehind
         | EnrolAnswer::Seed { .. }
-        | EnrolAnswer::Introduced(_) => Err(MemberError::Unproven),
+        | EnrolAnswer::Introduced(_)
+        | EnrolAnswer::Promotion(_) => Err(MemberError::Unproven),
     }
 }
 

@@ -60,7 +60,8 @@ pub(super) async fn join(
                 EnrolAnswer::Unproven
                 | EnrolAnswer::LeftBehind
                 | EnrolAnswer::Seed { .. }
-                | EnrolAnswer::Introduced(_) => {
+                | EnrolAnswer::Introduced(_)
+                | EnrolAnswer::Promotion(_) => {
                     return Err(MemberError::Unproven);
                 }
             },

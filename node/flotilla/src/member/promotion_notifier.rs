@@ -6,7 +6,7 @@
 //! anyone. It is signed by the cluster's certificate authority.
 //!
 //! Both the current leader and the promoted node send the notice. A lost node accepts it only from a node that it
-//! knows, and it may not know the leader.
+//! knows, and it may not know the leader. A node that neither of them knows finds out by asking (see `inquiring`).
 
 use std::{sync::Arc, time::Duration};
 

@@ -2,7 +2,8 @@
 //! has left it behind, or when its log lacks entries that it has acknowledged.
 //!
 //! The node keeps serving its former state meanwhile:
-//! 1. It asks for a new id, with its recorded key.
+//! 1. It asks for a new id, with its recorded key. If the promoted node has missed its joining, it proves that it has
+//!    the cluster key.
 //! 2. Under that id and from a temporary port, it downloads the cluster's state into a [`NextState`].
 //! 3. It restarts with its ports open, and that start switches to the new state.
 //!
@@ -19,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_admin::{EnrolRequest, IntroducedNodes};
+use flotilla_admin::{Authorities, EnrolRequest, IntroducedNodes};
 use flotilla_base::{BootId, NodeId, causes};
 use flotilla_consensus::{DownloadError, RestartReason, download_state, empty_greeting};
 use flotilla_peer::{Greeting, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Quic, QuicParts};
@@ -43,6 +44,7 @@ pub struct Rejoin {
     pub(super) folder: PathBuf,
     pub(super) transport: PeerConfig,
     pub(super) client: EnrolmentClient,
+    pub(super) authorities: Authorities,
 }
 
 impl Rejoin {
@@ -100,7 +102,15 @@ impl Rejoin {
         let lost = cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost);
         let servers = reporter.and_then(SeedPeer::of).into_iter().chain(self.client.members());
         let servers: Vec<SeedPeer> = servers.chain(lost.filter_map(SeedPeer::of)).filter(|it| it.node != own).collect();
-        self.client.ask(&EnrolRequest::Return(params), &servers).await
+        let reapplication = self.authorities.reapplication(own, self.client.quic.identity().key(), (*params).clone());
+        let request = EnrolRequest::Return(params);
+        // A node without a state cannot say what it was.
+        let Ok(reapplication) = reapplication else { return self.client.ask(&request, &servers).await };
+        let if_unknown = EnrolRequest::Reapply(Box::new(reapplication));
+        match self.client.ask_even_if_unknown(&request, &if_unknown, &servers).await {
+            Err(MemberError::Unproven) => Err(MemberError::UnknownAfterPromotion),
+            answered => answered,
+        }
     }
 
     /// Downloads the state under the new id. Returns `false` if the node has to ask for another id.

@@ -15,7 +15,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, introducing, resuming, seed_peers};
+use super::{
+    Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, inquiring, introducing, resuming, seed_peers,
+};
 use crate::{Config, PeerPort};
 
 /// The pauses between attempts of an operation that is retried indefinitely.
@@ -57,8 +59,9 @@ impl MembershipUpkeep {
     }
 
     /// Returns the means to rejoin, for the time when the cluster no longer accepts this node's id.
-    pub(crate) fn rejoin(&self, transport: PeerConfig) -> Rejoin {
-        Rejoin { host: self.host.clone(), folder: self.folder.clone(), transport, client: self.client.clone() }
+    pub(crate) fn rejoin(&self, transport: PeerConfig, authorities: Authorities) -> Rejoin {
+        let (host, folder, client) = (self.host.clone(), self.folder.clone(), self.client.clone());
+        Rejoin { host, folder, transport, client, authorities }
     }
 
     /// Spawns a task that updates this node's record in the replicated state, if it is out of date. The update covers
@@ -123,6 +126,7 @@ impl MembershipUpkeep {
                 () = renewer.run() => {}
                 () = resuming::run(&renewer, &refusals) => {}
                 () = introducing::run(&renewer, &introduced) => {}
+                () = inquiring::run(&renewer) => {}
                 () = drain.begun() => {}
             }
         });

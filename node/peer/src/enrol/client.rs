@@ -111,9 +111,45 @@ pub async fn renew(
 ) -> Result<Bytes, EnrolError> {
     let refusals = PeerMetrics::default().refusals;
     let tls = renew_client_config(identity, pins, refusals).map_err(EnrolError::Tls)?;
+    overlap(addresses, |name| try_addresses(name, tls.clone(), request.clone())).await
+}
+
+/// Like [`renew`], but sends `if_unknown` to a server that has never heard of this node, as [`introduce`] does.
+///
+/// # Errors
+/// As [`join`].
+pub async fn renew_or_introduce(
+    addresses: &[String],
+    pins: &[[u8; 32]],
+    identity: &NodeIdentity,
+    [request, if_unknown]: [Bytes; 2],
+) -> Result<Bytes, EnrolError> {
+    let refusals = PeerMetrics::default().refusals;
+    let as_member = renew_client_config(identity, pins, refusals.clone()).map_err(EnrolError::Tls)?;
+    let as_stranger = introduction_client_config(identity.key(), pins, refusals).map_err(EnrolError::Tls)?;
+    let (as_member, as_stranger, request, if_unknown) = (&as_member, &as_stranger, &request, &if_unknown);
+    let ask = |name| async move {
+        let unknown = match try_addresses(name, as_member.clone(), request.clone()).await {
+            Err(unknown @ EnrolError::Refused { refusal: PeerRefusal::Unknown, .. }) => unknown,
+            answered => return answered,
+        };
+        match try_addresses(name, as_stranger.clone(), if_unknown.clone()).await {
+            // This server may run an older release than the others.
+            Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed => Err(unknown),
+            answered => answered,
+        }
+    };
+    overlap(addresses, ask).await
+}
+
+/// Calls `ask` with one address after another, without waiting long for any, until a call has a final result.
+async fn overlap<'a, F: Future<Output = Result<Bytes, EnrolError>>>(
+    addresses: &'a [String],
+    ask: impl Fn(&'a [String]) -> F,
+) -> Result<Bytes, EnrolError> {
     let (mut waiting, mut attempts, mut last) = (addresses.chunks(1), FuturesUnordered::new(), EnrolError::NoAddress);
     loop {
-        attempts.extend(waiting.next().map(|name| try_addresses(name, tls.clone(), request.clone())));
+        attempts.extend(waiting.next().map(&ask));
         tokio::select! {
             ended = attempts.next() => match ended {
                 None => return Err(last),
@@ -135,7 +171,7 @@ pub async fn introduce(
     key: &NodeKey,
     request: Bytes,
 ) -> Result<Bytes, EnrolError> {
-    let tls = introduction_client_config(key, pin, PeerMetrics::default().refusals).map_err(EnrolError::Tls)?;
+    let tls = introduction_client_config(key, &[pin], PeerMetrics::default().refusals).map_err(EnrolError::Tls)?;
     try_addresses(addresses, tls, request).await
 }
 

@@ -101,10 +101,10 @@ pub(crate) fn renew_client_config(
 /// refuses a certificate that names an unknown node.
 pub(crate) fn introduction_client_config(
     key: &NodeKey,
-    pin: [u8; 32],
+    pins: &[[u8; 32]],
     refusals: RefusalCounter,
 ) -> Result<ClientConfig, IdentityError> {
-    client(ServerTrust::Pinned(vec![pin]), refusals, (vec![key.self_signed_certificate()?], key.tls()), JOIN_ALPN)
+    client(ServerTrust::Pinned(pins.to_vec()), refusals, (vec![key.self_signed_certificate()?], key.tls()), JOIN_ALPN)
 }
 
 type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);

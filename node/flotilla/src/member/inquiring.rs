@@ -1,0 +1,68 @@
+//! Asks silent nodes whether a promotion has left this node behind (see `docs/protocols.md#losing-the-majority`).
+//!
+//! The promoted node notifies the nodes that it knows. It does not know those that joined or moved while it was away.
+
+use std::time::Duration;
+
+use flotilla_admin::{EnrolAnswer, EnrolRequest};
+use flotilla_base::causes;
+use flotilla_peer::enrol;
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use super::{MemberError, SeedPeer, upkeep::CredentialRenewer};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two rounds. A node answers ten requests a minute from one sender.
+const PAUSE: Duration = Duration::from_secs(15);
+/// How long to wait for each node, most of which are down.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CONCURRENT_INQUIRIES: usize = 16;
+
+/// Runs until it is dropped.
+pub(super) async fn run(renewer: &CredentialRenewer) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let receivers = receivers(renewer);
+        if receivers.is_empty() {
+            continue;
+        }
+        for batch in receivers.chunks(CONCURRENT_INQUIRIES) {
+            let round = batch.iter().map(|receiver| async move {
+                if let Err(error) = inquire(renewer, receiver).await {
+                    tracing::debug!(node = %receiver.node, error = causes(&error), "a silent node has not answered");
+                }
+            });
+            join_all(round).await;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Returns the silent and the lost nodes, if this node has to ask them. Without the voters, the others become isolated.
+fn receivers(renewer: &CredentialRenewer) -> Vec<SeedPeer> {
+    let (consensus, health) = (&renewer.client.consensus, renewer.client.health.load());
+    let status = consensus.status();
+    let has_vote = status.members.iter().any(|member| member.node == renewer.node && member.is_voter);
+    if consensus.restart_reason().is_some() || !(has_vote || status.is_isolated) {
+        return Vec::new();
+    }
+    let cluster = consensus.view().load().cluster.clone();
+    let silent = cluster.present().filter(|node| health.is_suspect(node.id()));
+    silent.chain(cluster.missing()).filter(|node| node.id() != renewer.node).filter_map(SeedPeer::of).collect()
+}
+
+async fn inquire(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(), MemberError> {
+    let (identity, epoch) = (renewer.client.quic.identity(), renewer.client.consensus.view().load().meta.cluster_epoch);
+    let request = EnrolRequest::Inquire { cluster: identity.cluster, epoch }.encode().map_err(MemberError::Answer)?;
+    let pins = [receiver.spki];
+    let sent = enrol::renew_or_introduce(&receiver.addresses, &pins, &identity, [request.clone(), request]);
+    let Ok(answer) = timeout(RESPONSE_TIMEOUT, sent).await else { return Ok(()) };
+    let answer = EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map_err(MemberError::Answer)?;
+    if let EnrolAnswer::Promotion(Some(promotion)) = answer
+        && renewer.authorities.obey_promotion(&receiver.spki, &promotion).await
+    {
+        tracing::warn!(by = %receiver.node, "another node was promoted; this node was left behind");
+    }
+    Ok(())
+}
