@@ -237,7 +237,9 @@ impl World<'_> {
     }
 
     fn ask_another(&mut self, node: usize, line: &str) -> Attempt<Value> {
-        let others: Nodes = self.running().into_iter().filter(|other| *other != node).collect();
+        let left_behind = self.clients.ledger.lock().left_behind.clone();
+        let is_other = |other: &usize| *other != node && !left_behind.contains(other);
+        let others: Nodes = self.running().into_iter().filter(is_other).collect();
         let asked = pick(&mut self.rng, &others).ok_or("no other node runs")?;
         self.ask(asked, line)
     }

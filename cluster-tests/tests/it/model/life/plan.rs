@@ -316,12 +316,17 @@ impl Chooser {
             Region::Home => vec![self.member()],
             region => self.members_of(region),
         };
-        let others: Nodes = self.members.iter().copied().filter(|node| !survivors.contains(node)).collect();
         let absence = self.rng.chance(0.5).then(|| self.kill_or_cut(survivors.clone()));
         if let Some(absence) = &absence {
             self.steps.push(Step::Begin(absence.clone()));
             self.hold();
         }
+        // A recovery node has no vote, so the others can change without it.
+        let misses_joins = absence.is_some() && self.regions[survivors[0]] == Region::Recovery && self.rng.chance(0.5);
+        if misses_joins {
+            self.replace_machines(Region::Home);
+        }
+        let others: Nodes = self.members.iter().copied().filter(|node| !survivors.contains(node)).collect();
         let fault = if self.rng.chance(0.75) { Fault::Kill(others) } else { Fault::Cut(others) };
         let destroys = matches!(fault, Fault::Kill(_)) && self.rng.chance(0.6);
         self.steps.push(Step::Disaster { survivors: survivors.clone(), fault: fault.clone(), destroys });
@@ -329,6 +334,9 @@ impl Chooser {
         self.steps.push(Step::Outlast(Timer::Suspicion));
         let interrupted = self.pick(&survivors);
         self.perform(Procedure::Promote(survivors), Some(interrupted));
+        if misses_joins {
+            self.steps.push(Step::Remove(self.spare(Region::Home)));
+        }
         self.hold();
         self.end(&fault);
     }
