@@ -29,15 +29,13 @@ use super::site::Tools;
 const LONG_EPISODES: u64 = 6;
 
 #[test]
-#[ignore = "has not passed often enough to run in CI"]
-fn a_recovery_node_that_is_cut_off_for_long_serves_and_returns() {
-    assert_pass(3);
+fn a_region_that_is_cut_off_for_long_serves_and_returns() {
+    assert_pass(47);
 }
 
 #[test]
-#[ignore = "has not passed often enough to run in CI"]
 fn machines_that_are_replaced_when_ready_lose_nothing() {
-    assert_pass(17);
+    assert_pass(96);
 }
 
 /// Runs a seed's first episode. The seeds were chosen for their tests' names, so choose them again after a change to
