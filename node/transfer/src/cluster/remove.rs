@@ -29,7 +29,7 @@ use flotilla_state::{BlobRecord, Placement, View};
 use flotilla_storage::{HiddenBlob, StorageError};
 
 use super::{
-    COPIES, SurveyScope, blob_key,
+    SurveyScope, blob_key,
     protocol::MAX_HAVE_DIGESTS,
     replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement},
 };
@@ -286,16 +286,13 @@ impl<'a> BlobPlacement<'a> {
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
         let here = self.map.region_of(self.node).unwrap_or_default();
         let is_kept = replica_requirement(self.map, self.bucket, here, record) == ReplicaRequirement::Durable;
-        let is_moved = is_kept && !is_named && !self.is_off_ring && !self.owns(DURABLE_COPIES);
+        let is_moved = is_kept && !is_named && !self.is_off_ring && !self.is_owner();
         is_moved.then_some(Surplus::Moved)
     }
 
     fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
         if !is_state_current {
-            // This node could not catch up with the leader, so its state may be outdated. To be safe, delete only edge
-            // copies of cached blobs.
-            let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
-            return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
+            return RemovalDecision::Keep(Removal::Unconfirmed);
         }
         match self.surplus(record) {
             None => RemovalDecision::Keep(Removal::Needed),
@@ -322,8 +319,8 @@ impl<'a> BlobPlacement<'a> {
         if near.len() >= DURABLE_COPIES { near } else { all }
     }
 
-    fn owns(&self, copies: usize) -> bool {
-        self.map.nodes().len() <= 1 || self.map.is_owner(self.node, blob_key(self.digest), copies)
+    fn is_owner(&self) -> bool {
+        self.map.nodes().len() <= 1 || self.map.is_owner(self.node, blob_key(self.digest), DURABLE_COPIES)
     }
 }
 

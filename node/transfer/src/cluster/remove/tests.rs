@@ -45,13 +45,8 @@ fn removal_depends_on_the_record_the_ring_and_the_read_barrier() {
 
     for node in [owner, edge] {
         assert_eq!(on(node).decide(Some(&cached()), old, true), needed, "only eviction may remove a cached blob");
+        assert_eq!(on(node).decide(Some(&cached()), old, false), unsure, "an edge copy may be the only one");
     }
-    assert_eq!(on(owner).decide(Some(&cached()), old, false), unsure);
-    assert_eq!(
-        on(edge).decide(Some(&cached()), old, false),
-        RemovalDecision::Delete,
-        "deleting a cached edge copy must not need the barrier"
-    );
     let promised = BlobRecord { homes: vec!["r".to_owned()], ..cached() };
     assert_eq!(on(owner).decide(Some(&promised), old, true), needed);
 
