@@ -17,8 +17,6 @@ use crate::{RaftGroup, run_error::RunError};
 pub(super) const JOB: &str = "disk_collection";
 /// The time that all nodes get, once there is a majority again, to record what they cached without one.
 const RECORDING_TIME: Duration = Duration::from_secs(300);
-/// The store rounds the time of a blob's last use down by up to this much, which shortens its grace period.
-const USE_TIME_ROUNDING: Duration = Duration::from_secs(60);
 
 struct DeletionBarrier<'a> {
     group: &'a dyn RaftGroup,
@@ -46,8 +44,7 @@ impl Collection {
     /// Runs a walk that is due. No walk succeeds without a majority, so a long gap since the last success may have been
     /// an outage. A blob that was cached during it has no record yet, although its grace period is over.
     pub(super) async fn sweep_when_due(&self) -> Result<(), RunError> {
-        let (now, shortest_grace) = (self.host.clock.now(), self.grace().saturating_sub(USE_TIME_ROUNDING));
-        let longest_gap = shortest_grace.max(self.interval().saturating_mul(2));
+        let (now, longest_gap) = (self.host.clock.now(), self.grace().max(self.interval().saturating_mul(2)));
         if self.host.tasks.timetable().succeeded_at(JOB).is_some_and(|at| now.since(at) > longest_gap) {
             self.unrecorded_until.store(now.plus(self.grace().min(RECORDING_TIME)).0, Ordering::Relaxed);
         }

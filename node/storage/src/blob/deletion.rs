@@ -52,8 +52,8 @@ impl HiddenBlob {
         &self.digest
     }
 
-    /// Returns approximately when the blob was completed or last reused. This is the file's modification time, so it
-    /// survives a restart.
+    /// Returns when the blob was completed or last reused, or up to a minute later. It comes from the file's
+    /// modification time, so it survives a restart.
     pub fn used_at(&self) -> Timestamp {
         self.used_at
     }
@@ -100,13 +100,14 @@ impl Inner {
     fn hide(self: &Arc<Self>, digest: &Digest, grace: Duration) -> Result<Option<HiddenBlob>, StorageError> {
         let _stripe = self.lock_stripe(digest);
         let Ok(stat) = self.host.disk.stat(&self.layout.complete(digest).data) else { return Ok(None) };
+        let used_at = self.used_at(digest, stat);
         let mut table = self.table();
         self.check_idle(&table, digest)?;
-        if self.host.clock.now().since(stat.modified) < grace {
+        if self.host.clock.now().since(used_at) < grace {
             return Err(StorageError::Recent { digest: *digest });
         }
         let hidden = table.hidden.insert(*digest);
         drop(table);
-        Ok(hidden.then(|| HiddenBlob { inner: self.clone(), digest: *digest, used_at: stat.modified }))
+        Ok(hidden.then(|| HiddenBlob { inner: self.clone(), digest: *digest, used_at }))
     }
 }

@@ -42,18 +42,40 @@ fn used_twice(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % MINUTE_MS + USED_TWICE_OFFSET_MS)
 }
 
+fn is_marked(modified: Timestamp) -> bool {
+    modified.0 % MINUTE_MS == USED_TWICE_OFFSET_MS
+}
+
+/// Returns the latest time of use for which a modification time can stand.
+fn latest_use(modified: Timestamp) -> Timestamp {
+    if is_marked(modified) { Timestamp(modified.0.saturating_add(MINUTE_MS - USED_TWICE_OFFSET_MS)) } else { modified }
+}
+
 /// Reads the usage that is encoded in a blob file's modification time. Returns whether the blob was used at least
 /// twice, and when it was last used. That time is in seconds, comparable with `lru_now_s`.
 pub(in crate::blob) fn read(stat: Stat, now: Timestamp) -> (bool, u32) {
-    let age_s = now.0.saturating_sub(stat.modified.0) / 1000;
+    let age_s = now.0.saturating_sub(latest_use(stat.modified).0) / 1000;
     let used_s = START_S.saturating_sub(u32::try_from(age_s).unwrap_or(u32::MAX));
-    (stat.modified.0 % MINUTE_MS == USED_TWICE_OFFSET_MS, used_s)
+    (is_marked(stat.modified), used_s)
 }
 
 impl Inner {
     /// Returns the LRU clock in seconds. Only differences between its values are meaningful.
     pub(in crate::blob) fn lru_now_s(&self) -> u32 {
         START_S.saturating_add(self.now_s())
+    }
+
+    /// Returns the time from which a blob's grace period runs. A mark's rounding must not shorten that period, and the
+    /// index keeps it from adding most of a minute.
+    pub(in crate::blob) fn used_at(&self, digest: &Digest, stat: Stat) -> Timestamp {
+        if !is_marked(stat.modified) {
+            return stat.modified;
+        }
+        let used_s = self.lru().used_s(digest);
+        // Both times of the index are rounded down to a second.
+        let idle_s = used_s.map_or(0, |used_s| self.lru_now_s().saturating_sub(used_s).saturating_sub(1));
+        let used_at = Timestamp(self.host.clock.now().0.saturating_sub(u64::from(idle_s) * 1000));
+        used_at.clamp(stat.modified, latest_use(stat.modified))
     }
 
     /// Adds a newly completed blob to the LRU index. Call it in the blocking pool, without holding the index's lock.

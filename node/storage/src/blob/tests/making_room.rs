@@ -1,7 +1,11 @@
 //! Tests which blobs are evicted when a new blob needs space, and which are not.
 
-use std::sync::Mutex;
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering},
+};
 
+use flotilla_runtime::Clock;
 use proptest::prelude::*;
 
 use super::*;
@@ -134,6 +138,29 @@ async fn a_blob_used_twice_stays_protected_after_a_restart() {
     assert!(!pull(&store, &content(600, 3)).await);
     assert!(pull(&store, &content(400, 4)).await);
     assert!(is_stored(&store, &used_twice).await && !is_stored(&store, &once).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_mark_of_a_second_use_does_not_shorten_the_grace_period() {
+    let (disk, bytes, grace) = (MemoryDisk::default(), content(500, 1), Duration::from_secs(10));
+    let now_ms = Arc::new(AtomicU64::new(1_800_000_030_000));
+    let open = async || {
+        let host = Host { clock: Clock::Simulated(now_ms.clone()), ..host(&disk) };
+        BlobStore::open(host, small_config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap()
+    };
+    let is_recent_after = async |store: &BlobStore, seconds: u64| {
+        now_ms.fetch_add(seconds * 1000, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        matches!(store.hide(&sha256(&bytes), grace).await, Err(StorageError::Recent { .. }))
+    };
+    let store = open().await;
+    assert!(pull(&store, &bytes).await && !is_recent_after(&store, 61).await);
+
+    assert!(pull(&store, &bytes).await);
+    assert!(is_recent_after(&store, 9).await);
+    assert!(is_recent_after(&open().await, 0).await, "the period must outlast a restart");
+    assert!(!is_recent_after(&store, 2).await);
+    assert!(!is_recent_after(&open().await, 60).await);
 }
 
 #[tokio::test(start_paused = true)]
