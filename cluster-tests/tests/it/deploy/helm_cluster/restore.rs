@@ -41,7 +41,9 @@ impl Site {
 
     /// Returns the value of a gauge of the first pod, or 0 if it has none.
     fn gauge(&self, name: &str) -> f64 {
-        let metrics = self.sh("curl -fsS http://flotilla-0.flotilla-headless.default.svc.cluster.local:9100/metrics");
+        // For 30 seconds after a reinstallation, DNS may still give the former pod's address.
+        let metrics =
+            self.sh("curl -fsS http://$(kubectl get pod flotilla-0 -o jsonpath={.status.podIP}):9100/metrics");
         let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.map_or(0.0, |value| value.parse().unwrap())
     }
