@@ -18,7 +18,10 @@ fn a_run_waits_for_the_source_and_resumes_after_a_restart_without_counting_twice
     let (mut node, aws, _) = node_for(&source);
     let input = json!({"host": SOURCE, "repositories": ["a", "b"]});
     let migration = start(&aws, &input);
-    until(&aws, &migration, "the run to wait", |now| waits(now, "throttles") && copied(now)[..2] == [2, 5]);
+    until(&aws, &migration, "the run to wait", |now| {
+        // A repository is finished only after the search for its images' attachments, which the throttling can delay.
+        waits(now, "throttles") && copied(now)[..2] == [2, 5] && now["counts"]["finishedRepositories"] == 1
+    });
     assert_eq!(start(&aws, &input)["run"], 1, "the same settings must continue the run");
 
     node.kill();
