@@ -45,18 +45,19 @@ impl ClusterHandle {
     ///
     /// Nodes that have left the cluster are excluded, because they would never answer.
     pub(crate) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
-        let view = self.view.load();
-        let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
-        // If the blob's record cannot be read, return only the nodes from the hash rings. Other code reports the read
-        // error.
-        if let Ok(Some(record)) = view.tables().blob(digest)
-            && let flotilla_state::Placement::Copies(copies) = &record.placement
-        {
-            let present = view.cluster.map.nodes().iter().map(|node| node.id).filter(|node| copies.contains(node));
-            let more: Vec<NodeId> = present.filter(|node| !nodes.contains(node)).collect();
-            nodes.extend(more);
-        }
+        let mut nodes = self.view.load().cluster.map.read_set(blob_key(digest), COPIES);
+        let more = Vec::from_iter(self.listed_holders(digest).into_iter().filter(|node| !nodes.contains(node)));
+        nodes.extend(more);
         nodes
+    }
+
+    /// Returns the members that had the blob when its push was acknowledged, until it has reached its owners.
+    pub(crate) fn listed_holders(&self, digest: &Digest) -> Vec<NodeId> {
+        let view = self.view.load();
+        // Other code reports a record that cannot be read.
+        let placement = view.tables().blob(digest).ok().flatten().map(|record| record.placement);
+        let Some(flotilla_state::Placement::Copies(copies)) = placement else { return Vec::new() };
+        view.cluster.map.nodes().iter().map(|node| node.id).filter(|node| copies.contains(node)).collect()
     }
 
     /// Asks the other nodes for the blob, and returns those that store it, best first. Complete copies rank highest,

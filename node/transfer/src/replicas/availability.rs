@@ -42,7 +42,7 @@ pub enum Availability {
 /// The nodes that a search asks for a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Round {
-    /// As many owners in this region as must have the blob. That keeps a healthy push cheap, and within its region.
+    /// As many nodes in this region as must have the blob. That keeps a healthy push cheap, and within its region.
     Fewest,
     /// The owners in all regions, and the nodes that the blob's record lists.
     Likely,
@@ -132,6 +132,9 @@ impl Transfer {
                 };
                 nodes.retain(|node| !asked.contains(node) && !cluster.is_suspect(*node));
                 if round == Round::Fewest {
+                    // The owners of a blob that was just uploaded may still be copying it.
+                    let listed = cluster.listed_holders(digest);
+                    nodes.sort_by_key(|node| !listed.contains(node));
                     let needed = WRITE_QUORUM.saturating_sub(found.nodes);
                     let near =
                         Vec::from_iter(nodes.iter().copied().filter(|it| cluster.is_in_region(*it)).take(needed));

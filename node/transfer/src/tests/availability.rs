@@ -64,8 +64,19 @@ async fn the_copies_of_a_durable_blob_are_found_beyond_its_owners() {
     let nodes = fleet.candidates(&digest_of(&blob_of(1, 100)));
     let digest = stored_on(&fleet, 1, &nodes[5..7]).await;
     assert_eq!(search(&fleet, nodes[7], &[digest]).await.0, [Unreadable]);
-    fleet.record_push(digest, ByteLen(100));
+    fleet.record_push(digest, ByteLen(100), Vec::new());
     fleet.silence(nodes[0], nodes[7]);
     let (found, took) = search(&fleet, nodes[7], &[digest]).await;
     assert!(found == [RedundantHere] && took < Duration::from_secs(1), "{found:?} after {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blob_that_has_not_reached_its_owners_takes_one_round_trip() {
+    let (fleet, delay) = (Fleet::new(4).await, Duration::from_millis(10));
+    let nodes = fleet.candidates(&digest_of(&blob_of(1, 100)));
+    let digest = stored_on(&fleet, 1, &nodes[2..4]).await;
+    fleet.record_push(digest, ByteLen(100), nodes[2..4].to_vec());
+    fleet.set_delay(delay);
+    let (found, took) = search(&fleet, nodes[3], &[digest]).await;
+    assert!(found == [RedundantHere] && took <= 2 * delay, "{found:?} after {took:?}");
 }

@@ -207,11 +207,11 @@ impl Fleet {
         self.replace_state([Op::RecordRoots(vec![(digest, root)])]);
     }
 
-    /// Records in the state of every node that the blob was pushed to the region `r`.
-    pub(super) fn record_push(&self, digest: Digest, size: ByteLen) {
+    /// Records in the state of every node that the blob was pushed to the region `r`, and stored on `copies`.
+    pub(super) fn record_push(&self, digest: Digest, size: ByteLen, copies: Vec<NodeId>) {
         let repository: Name = "own/app".parse().unwrap();
         let create = Op::CreateRepository { name: repository.clone(), settings: Box::default() };
-        let push = PushBlob { repository, incarnation: 1, digest, size, home: "r".into(), copies: vec![], from: None };
+        let push = PushBlob { repository, incarnation: 1, digest, size, home: "r".into(), copies, from: None };
         self.replace_state([create, Op::PushBlob(Box::new(push))]);
     }
 
