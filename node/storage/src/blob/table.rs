@@ -12,6 +12,8 @@ use super::open_blob::OpenBlob;
 /// Maximum number of blobs that are kept open without a reader. Each uses a file descriptor, and a process can usually
 /// have only 1,024 of those.
 const MAX_IDLE_BLOBS: usize = 256;
+/// Finding the idle blobs takes a lock for each open one, so the table closes many at once.
+const IDLE_BLOBS_AFTER_TRIM: usize = MAX_IDLE_BLOBS * 3 / 4;
 /// Maximum total size of the blobs that are kept open without a reader, counted in pieces of 1 MiB. This limits the
 /// memory for their hashes and checksums. At the limit of 128 GiB, those take 25 MiB.
 const MAX_IDLE_PIECES: usize = 128 << 10;
@@ -71,25 +73,23 @@ impl BlobTable {
         is_current
     }
 
-    /// Closes open blobs that nobody is using, starting with the least recently requested. Stops when at most
-    /// [`MAX_IDLE_BLOBS`] of them remain, with at most [`MAX_IDLE_PIECES`] piece hashes in total.
+    /// Closes open blobs that nobody is using, starting with the least recently requested. At most [`MAX_IDLE_BLOBS`]
+    /// of them remain, with at most [`MAX_IDLE_PIECES`] piece hashes in total.
     pub(super) fn trim(&mut self) {
-        let weigh = |blob: &Arc<OpenBlob>| blob.pieces.get().map_or(0, Vec::len);
-        let is_idle = |blob: &&Arc<OpenBlob>| blob.is_complete() && !blob.is_pinned();
-        let (mut count, mut pieces) = (0, 0);
-        for blob in self.open.values().filter(is_idle) {
-            count += 1;
-            pieces += weigh(blob);
+        let weigh = |blob: &OpenBlob| blob.pieces.get().map_or(0, Vec::len);
+        let all_pieces: usize = self.open.values().map(|blob| weigh(blob)).sum();
+        if self.open.len() <= MAX_IDLE_BLOBS && all_pieces <= MAX_IDLE_PIECES {
+            return;
         }
-        while count > MAX_IDLE_BLOBS || pieces > MAX_IDLE_PIECES {
-            let idle = self.open.values().filter(is_idle);
-            let oldest = idle.min_by_key(|blob| blob.last_lookup.load(Ordering::Relaxed)).cloned();
-            // Readers can come and go during this loop, so the counts are approximate and there may be no idle blob
-            // left.
-            let Some(oldest) = oldest else { break };
-            self.open.remove(&oldest.digest);
-            count = count.saturating_sub(1);
-            pieces = pieces.saturating_sub(weigh(&oldest));
+        let idle = self.open.values().filter(|blob| blob.is_complete() && !blob.is_pinned());
+        let mut idle = Vec::from_iter(idle.map(|it| (it.last_lookup.load(Ordering::Relaxed), it.digest, weigh(it))));
+        idle.sort_unstable();
+        let mut pieces = 0;
+        for (newer_blobs, (_, digest, own_pieces)) in idle.iter().rev().enumerate() {
+            pieces += own_pieces;
+            if newer_blobs >= IDLE_BLOBS_AFTER_TRIM || pieces > MAX_IDLE_PIECES {
+                self.open.remove(digest);
+            }
         }
     }
 }
@@ -117,17 +117,20 @@ mod tests {
         let pinned = blob(0);
         let pin = Pin::new(&pinned);
         table.insert(pinned);
-        for n in 1..=MAX_IDLE_BLOBS {
+        for n in 1..MAX_IDLE_BLOBS {
             table.insert(blob(n));
             table.touch(&digest(n));
         }
         table.touch(&digest(1));
-        table.insert(blob(MAX_IDLE_BLOBS + 1));
+        table.insert(blob(MAX_IDLE_BLOBS));
         assert!(table.get(&digest(0)).is_some(), "a pinned blob must stay open");
         assert!(table.get(&digest(1)).is_some(), "a recently used blob must stay open");
         assert!(table.get(&digest(2)).is_none(), "the least recently used blob must be closed");
         drop(pin);
-        table.trim();
+        for n in 1..=MAX_IDLE_BLOBS - IDLE_BLOBS_AFTER_TRIM {
+            table.insert(blob(MAX_IDLE_BLOBS + n));
+            assert!(table.open.len() <= MAX_IDLE_BLOBS);
+        }
         assert!(table.get(&digest(0)).is_none());
         let large = vec![[0; 32]; MAX_IDLE_PIECES + 1];
         table.insert(Arc::new(OpenBlob::complete(digest(9_999), 1, file.clone(), large)));
