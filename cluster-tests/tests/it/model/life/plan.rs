@@ -364,11 +364,13 @@ impl Chooser {
         self.drain(region, true);
     }
 
-    /// Restarts all nodes more often than once an hour, for over three hours.
+    /// Restarts all nodes again and again, for longer than the hour between two runs of the lifecycle policies. A new
+    /// node first runs them after ten minutes, so only restarts before that show whether it remembers its timetable.
     fn restarts(&mut self) {
-        let (minutes, nodes) = (30 + self.rng.below(25), self.members.clone());
+        let (minutes, restarts) = if self.rng.chance(0.5) { (8, 9) } else { (30 + self.rng.below(25), 5) };
+        let nodes = self.members.clone();
         self.steps.push(Step::PushSurplus);
-        for _ in 0..=180 / minutes {
+        for _ in 0..restarts {
             let fault = if self.rng.chance(0.5) { Fault::Kill(nodes.clone()) } else { Fault::Stop(nodes.clone()) };
             self.steps.extend([Step::Begin(fault.clone()), Step::End(fault), Step::AwaitReady, Step::Leap { minutes }]);
             self.wait(2_000, 4_000);
