@@ -143,10 +143,7 @@ impl World<'_> {
     }
 
     fn sees_whole(&self, asked: usize) -> Attempt<Value> {
-        let status = self.ask(asked, "status")?;
-        if status["warnings"].to_string().contains("`flotilla ca rotate` retires") {
-            self.ask(asked, "ca rotate")?;
-        }
+        let status = self.heed_status(asked)?;
         let is_well =
             |it: &&Value| it["state"] == "ACTIVE" && it["suspect"] != true && it["maintenanceUntil"].is_null();
         let expected_voters = match self.members.iter().filter(|node| self.regions[**node] != Region::Recovery).count()

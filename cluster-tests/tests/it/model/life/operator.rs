@@ -202,10 +202,20 @@ impl World<'_> {
         self.clients.ledger.lock().counts.add("steps of rotations", has_rotated.into());
     }
 
+    /// Returns the node's `status`, and finishes a rotation of the authority if that asks for it.
+    pub fn heed_status(&self, asked: usize) -> Attempt<Value> {
+        let status = self.ask(asked, "status")?;
+        if status["warnings"].to_string().contains("`flotilla ca rotate` retires") {
+            self.ask(asked, "ca rotate")?;
+        }
+        Ok(status)
+    }
+
     /// Destroys the node's disk as soon as `status` warns of nothing, and shows enough voters and copies.
     pub fn lose_disk(&mut self, node: usize) -> Attempt {
         self.within(IN_THE_END, |world| {
-            let status = world.ask_another(node, "status")?;
+            let asked = world.another(node)?;
+            let status = world.heed_status(asked)?;
             let lacks_copies = status["cluster"]["underReplicatedBlobs"].as_u64().unwrap_or_default() > 0;
             let is_well = list(&status["warnings"]).count() == 0 && voters(&status).count() >= 3 && !lacks_copies;
             ensure(is_well, || format!("status finds a problem: {} {}", status["warnings"], status["cluster"]))
@@ -237,11 +247,15 @@ impl World<'_> {
     }
 
     fn ask_another(&mut self, node: usize, line: &str) -> Attempt<Value> {
+        let asked = self.another(node)?;
+        self.ask(asked, line)
+    }
+
+    fn another(&mut self, node: usize) -> Attempt<usize> {
         let left_behind = self.clients.ledger.lock().left_behind.clone();
         let is_other = |other: &usize| *other != node && !left_behind.contains(other);
         let others: Nodes = self.running().into_iter().filter(is_other).collect();
-        let asked = pick(&mut self.rng, &others).ok_or("no other node runs")?;
-        self.ask(asked, line)
+        Ok(pick(&mut self.rng, &others).ok_or("no other node runs")?)
     }
 
     fn last_words(&self, node: usize) -> String {
