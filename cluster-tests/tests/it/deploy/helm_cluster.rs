@@ -118,12 +118,17 @@ impl Site {
     /// Pushes an image, of which the cluster then has the only copy.
     #[track_caller]
     fn push(&self, name: &str, image: &Image) {
+        self.sh(&self.prepare_push(name, image));
+    }
+
+    /// Puts an image where skopeo can read it, and returns the script that pushes it from there.
+    fn prepare_push(&self, name: &str, image: &Image) -> String {
         self.hub.put("staging", "next", image);
-        self.sh(&format!(
+        format!(
             "skopeo copy -q --preserve-digests --src-tls-verify=false --dest-cert-dir trusted --authfile root.json \
             docker://{}/staging:next docker://{SERVICE}/{name}",
             self.hub.host()
-        ));
+        )
     }
 
     #[track_caller]

@@ -39,6 +39,18 @@ impl Site {
         Some((server, options))
     }
 
+    /// Pushes an image, and tries again after status 503 as Docker does. All pods share the machine's disk, so they
+    /// have no majority while other tests stall it. Any other error fails the test.
+    fn push_when_available(&self, name: &str, image: &Image) {
+        let script = self.prepare_push(name, image);
+        wait_for(&format!("a push of {name} without status 503"), DEADLINE, || {
+            let output = self.kubernetes.command(&script).output().unwrap();
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() || error.contains("Service Unavailable"), "{name}: {error}");
+            output.status.success()
+        });
+    }
+
     /// Returns the value of a gauge of the first pod, or 0 if it has none.
     fn gauge(&self, name: &str) -> f64 {
         // For 30 seconds after a reinstallation, DNS may still give the former pod's address.
@@ -68,7 +80,7 @@ fn more_images_than_the_disks_hold_survive_the_loss_of_all_volumes() {
     let Some((server, options)) = site.install_with_bucket() else { return };
     let images = Vec::from_iter((0..IMAGES).map(|seed| Image::oci(4300 + seed, &[LAYER_BYTES; 2])));
     for (version, image) in images.iter().enumerate() {
-        site.push(&format!("team/app:v{version}"), image);
+        site.push_when_available(&format!("team/app:v{version}"), image);
         // A disk has room again once the bucket has its blobs.
         wait_for("the uploads", DEADLINE, || server.list("blobs/blobs").len() >= 3 * (version + 1));
     }
