@@ -26,7 +26,7 @@ pub use account::Account;
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
 pub use backup_status::BackupStatus;
 pub use bucket::BucketOverview;
-use bucket::GetBucketNotes;
+use bucket::{GetBucketNotes, GetHeldBack};
 pub use cache::{CacheReport, Caches, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
 use conversion::GetConversionReport;
 pub use conversion::{ConversionReport, ConversionSource};
@@ -63,6 +63,7 @@ impl Admin {
             .mount::<GetDiskHealth>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
             .mount::<GetBucketNotes>(&self.reports)
+            .mount::<GetHeldBack>(&self.reports)
             .mount::<GetUpstreamReport>(&self.reports)
             .mount::<GetIntegrityReport>(&self.reports)
             .mount::<GetCacheReport>(&self.caches)

@@ -487,6 +487,7 @@ mod tests {
             (&format!("{node}[pull_log]\nmax_bytes = 1\n"), "pull_log.max_bytes"),
             (&format!("{node}[events]\nall_files_bytes = 1\n"), "events.all_files_bytes"),
             (&format!("{node}[collection]\ngrace_seconds = 9\n"), "collection.grace_seconds"),
+            (&format!("{node}[collection]\nobject_grace_seconds = 7\n"), "collection.object_grace_seconds"),
             (&format!("{node}[replication]\nbandwidth = 65535\n"), "replication.bandwidth"),
             (
                 &format!("{node}keyring_passphrase_file = \"/p\"\nkeyring_passphrase_command = [\"p\"]\n"),

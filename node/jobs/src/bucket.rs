@@ -1,14 +1,20 @@
-//! Keeps every durable blob in the bucket, and nothing else. See `docs/design/bucket.md`. The job has three parts:
-//! - This module makes the state follow the node's configuration, probes the bucket, and counts the blobs.
+//! Keeps every durable blob in the bucket, and nothing else. See `docs/design/bucket.md`. The job has four parts:
+//! - This module makes the state follow the node's configuration, and counts the blobs.
+//! - `probe` checks that this node reaches the cluster's bucket.
 //! - `uploads` uploads and checks this node's share of the blobs.
 //! - `sweep` runs on one node, and deletes the objects that nothing needs.
 
-mod findings;
+mod holders;
 mod metrics;
+mod probe;
+mod roster;
 mod sweep;
+mod unneeded;
 mod uploads;
+mod verdict;
 
 use std::{
+    cmp::{max_by_key, min_by_key},
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
@@ -18,13 +24,12 @@ use flotilla_base::causes;
 use flotilla_oci::Digest;
 use flotilla_registry::document::{BucketUse, DocumentId};
 use flotilla_runtime::{Published, TtlCache};
-use flotilla_state::{BlobRecord, Op, View};
+use flotilla_state::{BlobRecord, ObjectId, Op, View};
 use flotilla_transfer::{BucketReport, keep_lists};
-use futures_util::TryStreamExt;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
 
@@ -34,7 +39,7 @@ use crate::{CollectionConfig, RaftGroup, Replicas, run_error::RunError};
 const PAGE_SIZE: usize = 1_000;
 /// The time between two probes of a bucket that works.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// The time between two probes of a bucket that has failed.
+/// The pause before a change of the state, or a sweep that could not begin, is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between two counts. It is also at least [`PAUSE_FACTOR`] times as long as the last count took.
 const COUNT_PAUSE: Duration = Duration::from_secs(1);
@@ -57,7 +62,11 @@ pub struct BucketJob {
     group: Arc<dyn RaftGroup>,
     url: Option<String>,
     sweep_interval: Duration,
+    object_grace: Duration,
     state: Mutex<State>,
+    /// The name of a node that reaches the cluster's bucket, while this node reaches another under the same URL.
+    differs_from: watch::Sender<Option<String>>,
+    has_counted: Notify,
     has_queued: Notify,
     /// For each blob whose upload has failed, the time of its next attempt and the number of failures.
     retries: TtlCache<Digest, (Instant, u32)>,
@@ -72,6 +81,15 @@ struct State {
     /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
     /// take new objects for orphans.
     keep_list: Option<(String, String)>,
+    /// The oldest and the newest intact object at the last count.
+    landmarks: Option<[(Digest, ObjectId); 2]>,
+}
+
+impl State {
+    /// Returns whether a probe has found the cluster's bucket, with its keep list.
+    fn may_write(&self, view: &View) -> bool {
+        self.keep_list.is_some() && self.keep_list == keep_list(view)
+    }
 }
 
 /// The activities whose last error is reported, the most telling first.
@@ -92,7 +110,10 @@ impl BucketJob {
             group,
             url,
             sweep_interval: Duration::from_secs(collection.grace_seconds.max(collection.every_seconds).max(1)),
+            object_grace: Duration::from_secs(collection.object_grace_seconds),
             state: Mutex::default(),
+            differs_from: watch::Sender::default(),
+            has_counted: Notify::new(),
             has_queued: Notify::new(),
             retries: TtlCache::new(MAX_QUEUED),
             metrics: BucketMetrics::register(registry),
@@ -142,23 +163,26 @@ impl BucketJob {
         });
     }
 
-    /// Keeps this node listed in the bucket's document for exactly as long as its configuration names that bucket.
+    /// Keeps this node listed in the bucket's document for exactly as long as its configuration leads to that bucket.
     /// Another URL therefore turns the old bucket off, and then the new one on.
     async fn follow_configuration(&self) -> Option<()> {
         let (mut views, node) = (self.replicas.view.clone(), self.replicas.node);
+        let mut differs_from = self.differs_from.subscribe();
         loop {
-            let view = views.load();
+            let (view, is_foreign) = (views.load(), differs_from.borrow_and_update().is_some());
             let first = |url| BucketUse { url, nodes: BTreeSet::new(), cutoff: view.meta.time };
             let wanted = view.bucket().cloned().or_else(|| self.url.clone().map(first)).map(|mut bucket| {
                 bucket.nodes.retain(|id| *id != node && view.cluster.admits(*id));
-                bucket.nodes.extend((self.url.as_ref() == Some(&bucket.url)).then_some(node));
+                // Only the configuration turns the bucket off, so its last node never yields.
+                let yields = is_foreign && !bucket.nodes.is_empty();
+                bucket.nodes.extend((self.url.as_ref() == Some(&bucket.url) && !yields).then_some(node));
                 bucket
             });
             let is_present = view.cluster.present().any(|other| other.id() == node);
             let outcome = match wanted.filter(|wanted| is_present && Some(wanted) != view.bucket()) {
                 Some(_) if !view.meta.knows_buckets() => Err(RunError::BucketNeedsLevel),
                 Some(wanted) => self.put_document(&view, wanted).await,
-                None => Ok(()),
+                None => self.check_url(&view),
             };
             // Other nodes change the document at the same moment, and a majority may be missing. Status says so.
             if !matches!(outcome, Err(RunError::Propose(_))) {
@@ -166,7 +190,11 @@ impl BucketJob {
             }
             let has_changed = |now: &View| !has_same_bucket(now, &view) || now.meta.level != view.meta.level;
             match outcome {
-                Ok(()) => drop(views.wait_until(has_changed).await?),
+                Ok(()) => tokio::select! {
+                    biased;
+                    changed = views.wait_until(has_changed) => drop(changed?),
+                    _ = differs_from.changed() => {}
+                },
                 Err(_) => wait_at_most(RETRY_INTERVAL, &mut views, has_changed).await?,
             }
         }
@@ -177,60 +205,14 @@ impl BucketJob {
         Ok(self.group.propose(Op::PutDocument { expect_revision, document }).await?)
     }
 
-    async fn run_probes(&self) -> Option<()> {
-        let mut views = self.replicas.view.clone();
-        loop {
-            let view = views.load();
-            let is_user = |view: &View| view.talks_to_bucket(self.replicas.node);
-            let outcome = if is_user(&view) { self.probe(&view).await } else { Ok(()) };
-            self.record(Activity::Probe, &outcome);
-            let pause = if outcome.is_ok() { PROBE_INTERVAL.min(self.sweep_interval) } else { RETRY_INTERVAL };
-            let read_failed = async {
-                sleep(RETRY_INTERVAL).await;
-                self.replicas.transfer.bucket_read_failed().await;
-            };
-            let has_changed = |now: &View| keep_list(now) != keep_list(&view) || is_user(now) != is_user(&view);
-            tokio::select! {
-                biased;
-                waited = wait_at_most(pause, &mut views, has_changed) => waited?,
-                () = read_failed => {}
+    /// Fails if this node's `bucket.url` has no effect, because other nodes ask for another bucket.
+    fn check_url(&self, view: &View) -> Result<(), RunError> {
+        match self.url.as_ref().zip(view.bucket()) {
+            Some((own, used)) if *own != used.url && view.is_bucket_on() => {
+                Err(RunError::OtherBucketUrl { own: own.clone(), used: used.url.clone() })
             }
+            _ => Ok(()),
         }
-    }
-
-    /// Lists the keep lists, writes this cluster's if it is missing, and reads an object.
-    async fn probe(&self, view: &View) -> Result<(), RunError> {
-        let Some((url, own)) = keep_list(view) else { return Ok(()) };
-        let mut lists = self.keep_lists().await?;
-        if !lists.contains(&own) {
-            self.write_keep_list(view).await?;
-        }
-        self.replicas.transfer.check_bucket_reads(&own).await?;
-        lists.retain(|name| name.starts_with(keep_lists::CLUSTER_PREFIX) && *name != own);
-        self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
-        self.has_queued.notify_one();
-        Ok(())
-    }
-
-    async fn keep_lists(&self) -> Result<Vec<String>, RunError> {
-        let listed = self.replicas.transfer.bucket()?.list(keep_lists::FOLDER);
-        let mut names: Vec<String> = listed.map_ok(|list| list.name).try_collect().await?;
-        // Some consoles show a folder as an empty object.
-        names.retain(|name| name.trim_end_matches('/') != keep_lists::FOLDER);
-        names.sort_unstable();
-        Ok(names)
-    }
-
-    /// Lists the objects that this cluster has inherited from another cluster or epoch. They only become fewer, so an
-    /// outdated list is safe.
-    async fn write_keep_list(&self, view: &View) -> Result<(), RunError> {
-        let (Some((_, name)), mut inherited) = (keep_list(view), Vec::new()) else { return Ok(()) };
-        each_blob(view, |_, record| {
-            let id = record.object().map(|object| object.id);
-            inherited.extend(id.filter(|id| keep_lists::of_cluster(id.cluster, id.epoch) != name).map(|id| id.nonce));
-        })
-        .await?;
-        Ok(keep_lists::write(&*self.replicas.transfer.bucket()?, &name, inherited).await?)
     }
 
     async fn run_counts(&self) -> Option<()> {
@@ -271,13 +253,18 @@ impl BucketJob {
             return Ok(false);
         }
         let (mut counted, mut due, is_on) = (BucketReport::default(), Vec::new(), view.is_bucket_on());
-        let mut has_work = !is_on;
+        let (mut has_work, mut landmarks) = (!is_on, None);
         each_blob(view, |digest, record| {
             let len = record.size.unwrap_or_default().0;
             match record.object() {
                 Some(object) if object.is_damaged => counted.damaged += 1,
                 Some(_) => counted.stored.add(len),
                 None => {}
+            }
+            if let Some(object) = record.intact_object().filter(|_| !record.condemned) {
+                let (found, age) = ((*digest, object.id), |object: &(Digest, ObjectId)| object.1.began_at);
+                let [oldest, newest] = landmarks.unwrap_or([found; 2]);
+                landmarks = Some([min_by_key(oldest, found, age), max_by_key(newest, found, age)]);
             }
             if is_on && uploads::lacks_object(view, digest, record) {
                 counted.waiting.add(len);
@@ -294,10 +281,12 @@ impl BucketJob {
         let BucketReport { stored, waiting, damaged, .. } = counted;
         self.update(|state| {
             state.report = BucketReport { stored, waiting, damaged, is_counted: true, ..state.report.clone() };
+            state.landmarks = landmarks;
             if due.is_empty() && waiting.blobs == 0 {
                 state.errors.remove(&Activity::Upload);
             }
         });
+        self.has_counted.notify_one();
         self.enqueue(due);
         if !is_on && stored.blobs + damaged == 0 && self.group.is_leader() {
             // No object was recorded during the count, or else the document's revision has changed.
@@ -326,6 +315,15 @@ fn revision(view: &View) -> u64 {
 /// Returns the bucket's URL, and the name of this cluster's keep list.
 fn keep_list(view: &View) -> Option<(String, String)> {
     Some((view.bucket()?.url.clone(), keep_lists::of_cluster(view.meta.cluster?, view.meta.cluster_epoch)))
+}
+
+/// Returns the nonces of the state's objects that another cluster or epoch has uploaded.
+async fn inherited_objects(view: &View) -> Result<BTreeSet<u64>, RunError> {
+    let is_inherited = |id: &ObjectId| Some(id.cluster) != view.meta.cluster || id.epoch != view.meta.cluster_epoch;
+    let mut nonces = BTreeSet::new();
+    each_blob(view, |_, record| nonces.extend(record.object().map(|it| it.id).filter(is_inherited).map(|id| id.nonce)))
+        .await?;
+    Ok(nonces)
 }
 
 async fn each_blob(view: &View, mut visit: impl FnMut(&Digest, &BlobRecord)) -> Result<(), RunError> {

@@ -70,6 +70,8 @@ pub struct CollectionConfig {
     /// Seconds to wait before an unreferenced blob is deleted. The wait begins when the blob loses its last reference,
     /// and restarts whenever the blob is written or used. At least [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
     pub grace_seconds: u64,
+    /// Seconds for which an object stays in the bucket once nothing needs it. Default: 604800, 7 days.
+    pub object_grace_seconds: u64,
     /// Seconds between two collection runs. Default: 600.
     pub every_seconds: u64,
     /// Seconds for which an untagged cached image is kept after its last pull. An empty repository that a cache rule
@@ -79,7 +81,12 @@ pub struct CollectionConfig {
 
 impl Default for CollectionConfig {
     fn default() -> Self {
-        Self { grace_seconds: 3_600, every_seconds: 600, metadata_retention_seconds: 30 * 24 * 3_600 }
+        Self {
+            grace_seconds: 3_600,
+            object_grace_seconds: 7 * 24 * 3_600,
+            every_seconds: 600,
+            metadata_retention_seconds: 30 * 24 * 3_600,
+        }
     }
 }
 

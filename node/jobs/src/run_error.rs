@@ -19,4 +19,10 @@ pub(crate) enum RunError {
     NotCaughtUp,
     #[error("the bucket is not used until every node runs this release, and the cluster is at level 13")]
     BucketNeedsLevel,
+    #[error("its bucket.url is {own}, but a cluster has one bucket, and other nodes name {used}")]
+    OtherBucketUrl { own: String, used: String },
+    #[error("it reaches another bucket than node '{0}' under the same URL; check its endpoint and its credentials")]
+    ForeignBucket(String),
+    #[error("the bucket has lost objects, so the disks keep their copies until all objects have been checked")]
+    ObjectsMissing,
 }

@@ -121,11 +121,6 @@ impl Timetable {
         host.tasks.spawn("timetable", self.clone().keep_saving(host.clone(), folder.join(FILE)));
     }
 
-    /// Returns the folder in which a job may keep more about its runs, if the records are saved.
-    pub fn folder(&self) -> Option<PathBuf> {
-        self.0.table.lock().folder.clone()
-    }
-
     /// Returns when the job last succeeded on this node, even if that was before a restart.
     pub fn succeeded_at(&self, name: &str) -> Option<Timestamp> {
         self.0.table.lock().jobs.get(name)?.succeeded_at

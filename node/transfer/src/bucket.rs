@@ -2,18 +2,21 @@
 
 pub(crate) mod forward;
 pub mod keep_lists;
+pub(crate) mod landmarks;
+pub(crate) mod needs;
 mod objects;
+pub(crate) mod standing;
 mod strays;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_runtime::{Bucket, BucketError, OpenBucket};
 use flotilla_state::{BucketObject, ObjectId, View};
@@ -21,8 +24,10 @@ use flotilla_storage::BlobTotals;
 use flotilla_upstream::{Download, Priority};
 pub use objects::{object_len, verify_object};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use self::standing::LastProbe;
 use crate::{Blob, BlobRequest, Transfer, TransferError, blob_key, cluster::MAX_CANDIDATES, core::Core};
 
 /// Maximum number of objects that wait for a check. The scrub finds any others.
@@ -45,6 +50,17 @@ pub struct BucketReport {
     pub error: Option<String>,
     /// The keep lists of other clusters, and of this cluster's other epochs.
     pub other_clusters: Vec<String>,
+    /// The result of this node's last sweep.
+    pub held: Option<HeldBack>,
+}
+
+/// The objects that a sweep has left in the bucket, although the state does not name them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldBack {
+    pub swept_at: Timestamp,
+    pub total: BlobTotals,
+    /// An object counts for each of its holders.
+    pub by_holder: BTreeMap<String, BlobTotals>,
 }
 
 #[derive(Default)]
@@ -57,7 +73,7 @@ pub(crate) struct BucketClient {
     /// Whether an object has ever seemed damaged. The cause may have been a wrong BLAKE3 root in the state.
     distrusts_roots: AtomicBool,
     has_doubts: Notify,
-    read_failed: Notify,
+    pub(crate) last_probe: Arc<LastProbe>,
     /// The name of the object that the bucket has last failed to deliver, until a check can read it.
     undelivered: Mutex<Option<String>>,
 }
@@ -105,23 +121,17 @@ impl Transfer {
         }
     }
 
-    /// Waits until a read finds the bucket unavailable. Cancel safe.
-    pub async fn bucket_read_failed(&self) {
-        self.core.bucket.read_failed.notified().await;
-    }
-
-    /// Checks that the bucket delivers objects, which a listing does not show. Begins to read the object that has last
-    /// failed, or else the one called `usual`.
+    /// Begins to read the object that the bucket has last failed to deliver. A policy may refuse only some reads.
     ///
     /// # Errors
     /// Fails if the bucket refuses the read or is unavailable. A missing object is no error.
-    pub async fn check_bucket_reads(&self, usual: &str) -> Result<(), BucketError> {
-        let failed = self.core.bucket.undelivered.lock().clone();
-        match self.bucket()?.get(failed.as_deref().unwrap_or(usual), 0).await {
+    pub async fn retry_failed_bucket_read(&self) -> Result<(), BucketError> {
+        let Some(failed) = self.core.bucket.undelivered.lock().clone() else { return Ok(()) };
+        match self.bucket()?.get(&failed, 0).await {
             Ok(_) | Err(BucketError::NotFound(_)) => {}
             Err(error) => return Err(error),
         }
-        self.core.bucket.undelivered.lock().take_if(|name| Some(&*name) == failed.as_ref());
+        self.core.bucket.undelivered.lock().take_if(|name| *name == failed);
         Ok(())
     }
 
@@ -252,7 +262,7 @@ impl Core {
                 if matches!(error, TransferError::Bucket(_)) {
                     *self.bucket.undelivered.lock() = Some(object.id.name(digest));
                 }
-                self.bucket.read_failed.notify_one();
+                self.bucket.last_probe.wanted.notify_one();
             }
         }
         opened

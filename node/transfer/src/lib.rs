@@ -38,7 +38,13 @@ mod tests;
 mod transfer;
 mod wanted;
 
-pub use bucket::{BucketReport, keep_lists, object_len, verify_object};
+pub use bucket::{
+    BucketReport, HeldBack, keep_lists,
+    landmarks::{Landmarks, Sighting},
+    object_len,
+    standing::{BucketStanding, PROBE_PAUSE},
+    verify_object,
+};
 pub use cluster::{
     COPIES, SurveyResult, blob_key,
     remove::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus, SurplusPage},

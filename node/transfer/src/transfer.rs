@@ -12,7 +12,9 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     BlobRequest, Lease, NoRecords, Origins, Reader, Records, TransferError,
-    bucket::{BucketClient, forward::ReadObject},
+    bucket::{
+        BucketClient, forward::ReadObject, landmarks::FindLandmarks, needs::NeedsObjects, standing::TrustsBucket,
+    },
     cluster::{
         ClusterHandle,
         lease::MajorityLease,
@@ -187,7 +189,8 @@ impl Transfer {
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
         let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self).mount::<ReadPieceHashes>(self);
-        let router = router.mount::<ReadObject>(self);
+        let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
+        let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

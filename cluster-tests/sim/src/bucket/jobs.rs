@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_jobs::{BucketJob, BucketParts, Collection, CollectionConfig, CollectionParts, spawn_watermark_eviction};
 use flotilla_oci::Digest;
-use flotilla_runtime::{Host, Published, Publisher};
+use flotilla_runtime::{BoxFuture, Host, Published, Publisher};
 use flotilla_state::{MIN_BLOB_GRACE, View};
 use flotilla_storage::{BlobConfig, Evictable};
 use flotilla_transfer::EvictionPolicy;
@@ -66,6 +66,10 @@ impl Evictable for WatchedPolicy {
         self.policy.expects_room()
     }
 
+    fn refresh(&self) -> Option<BoxFuture<'_, ()>> {
+        self.policy.refresh()
+    }
+
     fn is_deciding(&self) -> bool {
         self.policy.is_deciding()
     }
@@ -104,6 +108,7 @@ impl BucketNode {
         spawn_watermark_eviction(host, blobs.clone());
         let config = CollectionConfig {
             grace_seconds: SWEEP_INTERVAL.as_secs(),
+            object_grace_seconds: SWEEP_INTERVAL.as_secs(),
             every_seconds: 4,
             ..CollectionConfig::default()
         };

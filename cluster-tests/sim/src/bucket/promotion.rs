@@ -42,8 +42,12 @@ impl Run<'_> {
         majority.env.raft.remove_voter(survivor);
         let removal = Op::SetNodeState { node: survivor, state: NodeState::Removed };
         majority.must_propose(majority.any_node(), removal).await;
-        self.majority = Some(majority);
         self.world.rebuild_around(survivor).await;
+        // With these nodes given up too, only the keep lists protect each side's objects.
+        for node in majority.nodes.keys().copied() {
+            self.world.must_propose(survivor, Op::SetNodeState { node, state: NodeState::Removed }).await;
+        }
+        self.majority = Some(majority);
         Ok(())
     }
 

@@ -34,7 +34,8 @@ fn blobs_that_only_the_bucket_has_are_used_repaired_and_deleted() {
     let Some(server) = required(ObjectServer::minio(), "minio") else { return };
     let Some(trivy) = required(Trivy::find(), "trivy") else { return };
     let config = format!(
-        "[scanning]\ntrivy = \"{}\"\n[collection]\ngrace_seconds = 10\nevery_seconds = 1\n{}",
+        "[scanning]\ntrivy = \"{}\"\n\
+         [collection]\ngrace_seconds = 10\nobject_grace_seconds = 10\nevery_seconds = 1\n{}",
         trivy.path().display(),
         bucket_table(&server)
     );

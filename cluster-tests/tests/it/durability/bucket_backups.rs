@@ -198,8 +198,10 @@ fn a_scheduled_backup_restores_more_than_the_disks_hold_and_the_schedule_goes_on
 fn a_sweep_spares_what_a_kept_backup_or_a_restored_cluster_needs() {
     let Some(site) = required(ObjectServer::minio(), "minio").map(Site::new) else { return };
     let server = &site.server;
-    let tables =
-        format!("[collection]\ngrace_seconds = 10\nevery_seconds = 1\n[bucket]\n{}", server.section("registry"));
+    let tables = format!(
+        "[collection]\ngrace_seconds = 10\nobject_grace_seconds = 10\nevery_seconds = 1\n[bucket]\n{}",
+        server.section("registry")
+    );
     let old = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).config(&tables));
     let (node, aws) = (old.node(0), old.aws(0));
     let [shared, kept, unneeded] = [4410, 4411, 4412].map(|seed| Image::oci(seed, &[5000]));

@@ -215,12 +215,13 @@ impl<'a> Site<'a> {
         let ([public, private], scans, trivy) =
             (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
+        let object_grace = if self.bucket.is_some() { "object_grace_seconds = 10\n" } else { "" };
         let remote = self.remote.url();
         let text = format!(
             "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
-             [collection]\ngrace_seconds = 10\nevery_seconds = 1\n[repair]\nevery_seconds = 5\n\
+             [collection]\ngrace_seconds = 10\n{object_grace}every_seconds = 1\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
              [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
              [rules]\nallowed_upstreams = [{REMOTE_HOST:?}]\n[upstream.hosts.{REMOTE_HOST:?}]\nbase_url = {remote:?}\n\
@@ -236,12 +237,16 @@ impl<'a> Site<'a> {
         if !self.fakes_clocks {
             return process;
         }
+        self.clock_variables(node).iter().fold(process, |process, (name, value)| process.env(name, value))
+    }
+
+    /// Returns the variables that give a process the node's clock.
+    pub fn clock_variables(&self, node: usize) -> Vec<(&'static str, String)> {
         let clock = self.path(&format!("clock-{node}"));
         let files = [("LD_PRELOAD", &self.tools.faketime), ("FAKETIME_TIMESTAMP_FILE", &clock)];
-        let process = files.iter().fold(process, |process, (name, file)| process.env(name, file.to_str().unwrap()));
-        ["NO_FAKE_STAT", "FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"]
-            .iter()
-            .fold(process, |process, name| process.env(name, "1"))
+        let flags = ["NO_FAKE_STAT", "FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"];
+        let files = files.map(|(name, file)| (name, file.display().to_string()));
+        files.into_iter().chain(flags.map(|name| (name, "1".to_owned()))).collect()
     }
 
     pub fn write_private(&self, name: &str, text: &str) -> PathBuf {

@@ -5,15 +5,16 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::ByteStream;
-use flotilla_transfer::BucketReport;
+use flotilla_transfer::{BucketReport, BucketStanding, HeldBack};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::{NodeView, Reports};
 
 #[derive(Clone, Debug)]
 pub struct BucketOverview {
-    /// This node's report, with the keep lists that the first working node found.
+    /// This node's report, with the keep lists that the first working node found, and the newest sweep's result.
     pub report: BucketReport,
     /// The names of the nodes whose last request to the bucket failed, each with the reason.
     pub failures: Vec<(String, String)>,
@@ -42,7 +43,25 @@ impl Protocol for GetBucketNotes {
 
 impl Serve<GetBucketNotes> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<BucketNotes>>, Fault> {
-        Ok(Answer::head(self.own_bucket_notes()))
+        Ok(Answer::head(self.own_bucket_notes().await))
+    }
+}
+
+/// Asks another node for the result of its last sweep.
+pub(super) struct GetHeldBack;
+
+impl Protocol for GetHeldBack {
+    const KIND: Kind = Kind(0x0336);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(1);
+    const AFTER_SEEN: bool = false;
+    type Request = ();
+    type Response = Option<HeldBack>;
+}
+
+impl Serve<GetHeldBack> for Reports {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<HeldBack>>, Fault> {
+        Ok(Answer::head(self.transfer.bucket_report().and_then(|report| report.held)))
     }
 }
 
@@ -51,33 +70,42 @@ impl Reports {
     pub(super) async fn bucket(&self) -> Option<BucketOverview> {
         let report = self.transfer.bucket_report()?;
         let ask = async |node: NodeView| {
-            let notes = match node.record.id {
-                id if id == self.node => self.own_bucket_notes(),
-                _ if node.suspect => None,
-                id => self.peers.call::<GetBucketNotes>(id, &()).await.ok().and_then(|answer| answer.head),
+            let (notes, held) = match node.record.id {
+                id if id == self.node => (self.own_bucket_notes().await, None),
+                _ if node.suspect => return None,
+                id => {
+                    let (notes, held) = tokio::join!(
+                        self.peers.call::<GetBucketNotes>(id, &()),
+                        self.peers.call::<GetHeldBack>(id, &())
+                    );
+                    (notes.ok()?.head, held.ok().and_then(|answer| answer.head))
+                }
             };
-            Some((node.record, notes?))
+            Some((node.record, notes?, held))
         };
         let view = self.view.load();
-        let talks = |node: &NodeView| view.bucket().is_none() || view.talks_to_bucket(node.record.id);
-        let nodes = self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone()).filter(talks);
-        let answers = join_all(nodes.map(ask)).await;
+        let answers = join_all(self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone()).map(ask)).await;
         let mut overview = BucketOverview { report, failures: Vec::new(), working: Vec::new() };
-        for (node, notes) in answers.into_iter().flatten() {
-            if overview.working.is_empty() && notes.error.is_none() {
-                overview.report.other_clusters = notes.other_clusters;
-            }
-            match notes.error {
-                Some(error) => overview.failures.push((node.name, error)),
-                None => overview.working.push(node.id),
+        for (node, notes, held) in answers.into_iter().flatten() {
+            overview.report.held = overview.report.held.take().into_iter().chain(held).max_by_key(|held| held.swept_at);
+            if let Some(error) = notes.error {
+                overview.failures.push((node.name, error));
+            } else if view.talks_to_bucket(node.id) {
+                if overview.working.is_empty() {
+                    overview.report.other_clusters = notes.other_clusters;
+                }
+                overview.working.push(node.id);
             }
         }
         Some(overview)
     }
 
-    fn own_bucket_notes(&self) -> Option<BucketNotes> {
+    /// Returns `None` before the first probe, so that the node does not count as working.
+    async fn own_bucket_notes(&self) -> Option<BucketNotes> {
+        let _may_be_slow = timeout(GetBucketNotes::DEADLINE / 3, self.transfer.refresh_bucket_standing()).await;
         let BucketReport { error, other_clusters, .. } = self.transfer.bucket_report()?;
-        Some(BucketNotes { error, other_clusters })
+        let is_probed = error.is_some() || self.transfer.bucket_standing() == BucketStanding::Trusted;
+        is_probed.then_some(BucketNotes { error, other_clusters })
     }
 }
 

@@ -97,6 +97,22 @@ shapes! {
         failures: Vec<BucketFailure>,
         /// The keep lists of other clusters and epochs. The objects that those need are not deleted.
         other_keep_lists: Vec<String>,
+        + /// What the last sweep has not deleted; absent if no reachable node has swept since its start.
+        held_back: HeldObjects,
+    }
+
+    /// The objects that stay in the bucket, although the cluster no longer names them.
+    HeldObjects {
+        swept_at: f64,
+        total: BlobAmount,
+        /// Sorted by name. An object counts for each of its holders.
+        holders: Vec<ObjectHolder>,
+    }
+
+    ObjectHolder {
+        /// `node 'NAME'`, `backups`, `the grace period`, or the name of a file in the bucket.
+        name: String,
+        held: BlobAmount,
     }
 
     BucketFailure {

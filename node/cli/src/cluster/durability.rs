@@ -42,7 +42,7 @@ fn interval(seconds: u64) -> String {
     }
 }
 
-fn bucket_facts(bucket: &BucketStatus) -> [Fact; 4] {
+fn bucket_facts(bucket: &BucketStatus) -> [Fact; 5] {
     let amount = |amount: &BlobAmount| format!("{} in {} blobs", ByteLen(amount.bytes), amount.blobs);
     let state = match (bucket.on, bucket.counted) {
         (true, false) => "its blobs are being counted".to_owned(),
@@ -51,10 +51,15 @@ fn bucket_facts(bucket: &BucketStatus) -> [Fact; 4] {
         (false, true) => format!("being turned off, {} still to return to the disks", amount(&bucket.stored)),
     };
     let (damaged, lists) = (bucket.damaged_blobs, &bucket.other_keep_lists);
+    let held = bucket.held_back.as_ref().filter(|held| held.total.blobs > 0).map(|held| {
+        let shares = held.holders.iter().map(|holder| format!("{} for {}", ByteLen(holder.held.bytes), holder.name));
+        format!("{} in {} objects: {}", ByteLen(held.total.bytes), held.total.blobs, Vec::from_iter(shares).join(", "))
+    });
     [
         ("bucket", Some(format!("{}: {state}", bucket.url))),
         ("to upload", (bucket.waiting.blobs > 0).then(|| amount(&bucket.waiting))),
         ("objects", (damaged > 0).then(|| format!("{damaged} damaged or missing"))),
+        ("held back", held),
         ("kept for", (!lists.is_empty()).then(|| format!("other clusters or epochs: {}", lists.join(", ")))),
     ]
 }
@@ -94,12 +99,15 @@ mod tests {
             "bucket  s3://b: being turned off, 2 KiB in 2 blobs still to return to the disks\n"
         );
         let busy = r#""on": true, "counted": true, "waiting": {"blobs": 3, "bytes": 1024}, "damagedBlobs": 1,
+            "heldBack": {"total": {"blobs": 4, "bytes": 4096}, "holders": [
+                {"name": "backups", "held": {"bytes": 1024}}, {"name": "node 'n3'", "held": {"bytes": 3072}}]},
             "otherKeepLists": ["keep/cluster-0c-1"]"#;
         assert_eq!(
             bucket(busy),
             "bucket     s3://b: 2 KiB in 2 blobs\n\
              to upload  1 KiB in 3 blobs\n\
              objects    1 damaged or missing\n\
+             held back  4 KiB in 4 objects: 1 KiB for backups, 3 KiB for node 'n3'\n\
              kept for   other clusters or epochs: keep/cluster-0c-1\n"
         );
     }

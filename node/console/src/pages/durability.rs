@@ -50,6 +50,10 @@ fn bucket(bucket: &BucketStatus) -> Html {
     let amount = |amount: &BlobAmount| text(format!("{} in {}", bytes(amount.bytes), count(amount.blobs, "blob")));
     let (stored, waiting) = (bucket.stored.bytes as f64, bucket.waiting.bytes as f64);
     let progress = || amount(&bucket.waiting) + meter(stored / (stored + waiting).max(1.0), Tone::Accent);
+    let held = bucket.held_back.as_ref().filter(|held| held.total.blobs > 0).map(|held| {
+        let shares = held.holders.iter().map(|it| detail(format!("{} for {}", bytes(it.held.bytes), it.name)));
+        text(format!("{} in {}", bytes(held.total.bytes), count(held.total.blobs, "object"))) + shares.collect::<Html>()
+    });
     let or_nothing = Option::unwrap_or_default;
     let body = facts(vec![
         ("URL", code(&bucket.url)),
@@ -60,6 +64,7 @@ fn bucket(bucket: &BucketStatus) -> Html {
         ("To upload", or_nothing((bucket.waiting.blobs > 0).then(progress))),
         ("Damaged or missing", or_nothing((bucket.damaged_blobs > 0).then(|| text(number(bucket.damaged_blobs))))),
         ("Fails on", bucket.failures.iter().map(|failure| badge(Tone::Plain, &failure.node_name)).collect()),
+        ("Held back", or_nothing(held)),
         ("Kept for other clusters", bucket.other_keep_lists.iter().map(code).collect()),
     ]);
     card("Bucket", badge(tone, state), body)

@@ -132,6 +132,10 @@ impl Config {
         if !grace.contains(&self.collection.grace_seconds) {
             return value("collection.grace_seconds", "must be 10 to 2592000");
         }
+        // A running backup needs the time to write its keep list.
+        if self.collection.object_grace_seconds < self.collection.grace_seconds.min(3600) {
+            return value("collection.object_grace_seconds", "must be at least 3600, or collection.grace_seconds");
+        }
         if self.collection.metadata_retention_seconds < 3600 {
             return value("collection.metadata_retention_seconds", "must be at least 3600");
         }

@@ -7,13 +7,13 @@ use flotilla_consensus::ProposeError;
 use flotilla_oci::Digest;
 use flotilla_runtime::{Backoff, BucketError, Throttle, panics};
 use flotilla_state::{BlobRecord, BucketObject, ObjectChange, Op, Placement, View};
-use flotilla_transfer::{TransferError, verify_object};
+use flotilla_transfer::{BucketStanding, TransferError, verify_object};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
 };
 
-use super::{Activity, BucketJob, MAX_QUEUED, keep_list};
+use super::{Activity, BucketJob, MAX_QUEUED};
 use crate::{Replicas, run_error::RunError};
 
 /// Maximum number of blobs that are uploaded or checked at once.
@@ -50,6 +50,7 @@ impl Replicas {
         };
         let is_damaged = !verify_object(&*self.transfer.bucket()?, digest, len, &object, throttle).await?;
         if is_damaged != object.is_damaged
+            && self.transfer.bucket_standing() != BucketStanding::Foreign
             && self.change_object(digest, Some(&object), Some(BucketObject { is_damaged, ..object })).await?
             && is_damaged
         {
@@ -142,7 +143,7 @@ impl BucketJob {
 
     fn dequeue(&self, view: &View) -> Option<Digest> {
         let mut state = self.state.lock();
-        if state.keep_list.is_some() && state.keep_list == keep_list(view) { state.queue.pop_first() } else { None }
+        if state.may_write(view) { state.queue.pop_first() } else { None }
     }
 
     fn postpone(&self, digest: Digest, error: &RunError) {

@@ -1,5 +1,8 @@
 //! Tests the bucket as a holder of durable blobs.
 
+mod deletion;
+mod probes;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -20,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     N1, N2, N3,
-    fleet::{FAR_REGION, Fleet, LEN, content, digest_of},
+    fleet::{FAR_REGION, Fleet, LEN, OBJECT_GRACE_HOURS, content, digest_of},
     world::World,
 };
 use crate::RepairConfig;
@@ -178,18 +181,18 @@ async fn the_sweep_deletes_only_what_nothing_needs() {
     let all = fleet.object_names();
 
     fleet.bucket.objects().insert("keep/backup-2".into(), Bytes::from_static(b"flotilla keep list 1\n"));
-    fleet.pass_hours(3).await;
+    fleet.pass_hours(2 + OBJECT_GRACE_HOURS).await;
     assert_eq!(fleet.object_names(), all, "a truncated keep list must prevent deletions");
     fleet.bucket.objects().remove("keep/backup-2");
     fleet.suspect(&[N2]);
-    fleet.pass_hours(3).await;
+    fleet.pass_hours(2 + OBJECT_GRACE_HOURS).await;
     assert_eq!(fleet.object_names(), all, "a node that is out of reach may have been promoted");
     fleet.suspect(&[]);
     fleet.pass_hours(1).await;
     assert_eq!(fleet.object_names(), all, "one sweep must not be enough");
 
     fleet.run(Op::DeleteRepository { name: "hub/a".parse().unwrap(), force: true });
-    fleet.pass_hours(5).await;
+    fleet.pass_hours(4 + OBJECT_GRACE_HOURS).await;
     let mut kept = vec![backed_up, of_running, foreign.to_owned()];
     kept.sort();
     assert_eq!(fleet.object_names(), kept);
@@ -325,7 +328,7 @@ async fn objects_follow_the_keys_of_their_blobs() {
 
     fleet.run(fleet.link("b", shared, &[]));
     fleet.until_uploaded(&[shared]).await;
-    fleet.pass_hours(4).await;
+    fleet.pass_hours(3 + OBJECT_GRACE_HOURS).await;
     assert_eq!(fleet.object_names(), [fleet.object_name(&shared)], "a deleted key must take its objects with it");
     fleet.remove_from_disks(&[shared]).await;
     assert_eq!(fleet.read(N1, &shared).await, Ok(shared));

@@ -34,6 +34,9 @@ use crate::{
 pub(super) const FAR_REGION: &str = "far";
 /// The size of each test blob, in bytes.
 pub(super) const LEN: u64 = 100_000;
+/// The grace period of objects. A week would take long even on a simulated clock.
+pub(super) const OBJECT_GRACE_HOURS: u32 = 3;
+
 pub(super) struct Fleet {
     world: Arc<World>,
     nodes: BTreeMap<NodeId, Node>,
@@ -130,7 +133,9 @@ impl Fleet {
         };
         let job = Replicas::start(parts, &mut registry);
         let (group, url) = (Arc::new(GroupMember { node: id, world: self.world.clone() }), self.bucket_url.clone());
-        let parts = BucketParts { replicas: job.clone(), group, url, collection: CollectionConfig::default() };
+        let object_grace_seconds = u64::from(OBJECT_GRACE_HOURS) * 3_600;
+        let collection = CollectionConfig { object_grace_seconds, ..CollectionConfig::default() };
+        let parts = BucketParts { replicas: job.clone(), group, url, collection };
         BucketJob::start(parts, &mut registry);
         let parts = ReplicationParts {
             node: id,

@@ -165,11 +165,14 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.count(&selection)).await
     }
 
-    /// Evicts cached blobs. The eviction runs to completion even if the future is dropped.
+    /// Evicts cached blobs. Once begun, the eviction runs to completion even if the future is dropped.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub async fn evict(&self, eviction: EvictionRequest) -> Result<EvictionOutcome, StorageError> {
+        if let Some(refresh) = self.0.evictable.refresh() {
+            refresh.await;
+        }
         let inner = self.0.clone();
         self.0.host.blocking.run(move || inner.run_eviction(&eviction)).await
     }

@@ -13,6 +13,8 @@ use super::objects::cut;
 pub const FOLDER: &str = "keep";
 /// The start of the name of each cluster's list.
 pub const CLUSTER_PREFIX: &str = "keep/cluster-";
+/// The start of the name of each backup's list.
+pub const BACKUP_PREFIX: &str = "keep/backup-";
 const FIRST_LINE: &str = "flotilla keep list 1";
 const LAST_LINE: &str = "end";
 /// Maximum size of a list, which is enough for 30 million objects.
@@ -39,17 +41,25 @@ pub async fn write(bucket: &dyn Bucket, name: &str, nonces: impl IntoIterator<It
 /// Fails if the bucket does, or the file is no complete list of this format.
 pub async fn read(bucket: &dyn Bucket, name: &str) -> Result<Vec<u64>, BucketError> {
     let unreadable = || BucketError::Unavailable(format!("{name} is damaged, or is no keep list of this version"));
-    let (mut content, mut bytes) = (bucket.get(name, 0).await?, Vec::new());
-    while let Some(chunk) = content.body.chunk().await {
-        bytes.extend_from_slice(&chunk.map_err(cut)?);
-        if content.len.max(bytes.len() as u64) > MAX_BYTES {
-            return Err(unreadable());
-        }
-    }
-    let text = flotilla_base::text::decode(&bytes).map_err(|_| unreadable())?;
+    let text = read_text(bucket, name, MAX_BYTES).await?.ok_or_else(unreadable)?;
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     if lines.next() != Some(FIRST_LINE) || lines.next_back() != Some(LAST_LINE) {
         return Err(unreadable());
     }
     lines.map(|line| u64::from_str_radix(line, 16).map_err(|_| unreadable())).collect()
+}
+
+/// Returns a file's text, or `None` if it is no text or longer than `max_bytes`.
+///
+/// # Errors
+/// Fails if the bucket does, or has no such file.
+pub async fn read_text(bucket: &dyn Bucket, name: &str, max_bytes: u64) -> Result<Option<String>, BucketError> {
+    let (mut content, mut bytes) = (bucket.get(name, 0).await?, Vec::new());
+    while let Some(chunk) = content.body.chunk().await {
+        bytes.extend_from_slice(&chunk.map_err(cut)?);
+        if content.len.max(bytes.len() as u64) > max_bytes {
+            return Ok(None);
+        }
+    }
+    Ok(flotilla_base::text::decode(&bytes).ok())
 }

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{NodeState, Settings, cache_rule::CacheRules, document::Documents};
-use flotilla_runtime::Published;
+use flotilla_runtime::{BoxFuture, Published};
 use flotilla_state::View;
 use flotilla_storage::Evictable;
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use crate::{
 /// Decides which blobs may be evicted from this node's disk.
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
-/// - A durable blob must have a verified object in the bucket, or verified copies in other regions.
+/// - A durable blob must have a verified object in a bucket that is trusted, or verified copies in other regions.
 /// - For a cached blob, every repository that links it must still have an upstream.
 ///
 /// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
@@ -129,7 +129,8 @@ impl EvictionPolicy {
         let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
         if record.object().is_some() {
             // A node that has not caught up may not know yet that the object is damaged, or the bucket is off.
-            return Ok(is_current && self.node.is_some_and(|node| is_kept_by_bucket(view, node, digest, &record)));
+            let is_kept = is_current && self.node.is_some_and(|node| is_kept_by_bucket(view, node, digest, &record));
+            return Ok(is_kept && self.handovers.last_probe.get().is_some_and(|probe| probe.allows_eviction()));
         }
         if record.is_durable() {
             let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
@@ -178,6 +179,10 @@ impl Evictable for EvictionPolicy {
         let in_use = self.in_use.get(&self.view.load());
         let in_use = in_use.inspect_err(|error| tracing::error!(%error, "failed to read which images are in use"));
         digests.iter().map(|digest| in_use.as_ref().map_or(true, |in_use| in_use.contains(digest))).collect()
+    }
+
+    fn refresh(&self) -> Option<BoxFuture<'_, ()>> {
+        Some(Box::pin(self.handovers.last_probe.get()?.refresh()))
     }
 
     fn is_deciding(&self) -> bool {

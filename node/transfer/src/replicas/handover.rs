@@ -3,7 +3,11 @@
 //! The nodes that must store the blob read their copies and check them against the digest. Checking only the file's
 //! name and length would miss damage.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
@@ -17,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Transfer, keepers};
+use crate::{Transfer, bucket::standing::LastProbe, keepers};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
@@ -115,12 +119,14 @@ pub struct Handovers {
     work_available: Notify,
     confirmed: TtlCache<Digest, ()>,
     last_confirmed_at: Mutex<Option<Instant>>,
+    /// A probe of the bucket confirms the blobs that have an object.
+    pub(super) last_probe: OnceLock<Arc<LastProbe>>,
 }
 
 impl Default for Handovers {
     fn default() -> Self {
-        let (pending, last_confirmed_at) = Default::default();
-        Self { pending, work_available: Notify::new(), confirmed: TtlCache::new(MAX_BLOBS), last_confirmed_at }
+        let (pending, work_available, last_confirmed_at, last_probe) = Default::default();
+        Self { pending, work_available, confirmed: TtlCache::new(MAX_BLOBS), last_confirmed_at, last_probe }
     }
 }
 
@@ -151,6 +157,7 @@ impl Transfer {
     /// Starts the task that makes the blobs in `handovers` safe to evict from this node. It does so by asking other
     /// nodes to verify their own copies. The task ends when the node stops.
     pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
+        let _already_set = handovers.last_probe.set(self.core.bucket.last_probe.clone());
         let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
         self.core.host.tasks.spawn("handovers", async move {
             let work = async {

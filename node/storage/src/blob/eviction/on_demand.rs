@@ -59,6 +59,11 @@ pub trait Evictable: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns a short wait that brings the answers up to date. Only a fill that needs room at once does without it.
+    fn refresh(&self) -> Option<flotilla_runtime::BoxFuture<'_, ()>> {
+        None
+    }
+
     /// Returns whether a background check is still running that may allow more blobs to be evicted. If the check finds
     /// such blobs, the implementer of this trait calls [`BlobStore::reconsider_unevictable`].
     fn is_deciding(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The shapes of the backups and the bucket, which both the status and the recovery status contain.
 
 use flotilla_admin::BucketOverview;
-use flotilla_aws::flotilla::{BackupStatus, BlobAmount, BucketFailure, BucketStatus};
+use flotilla_aws::flotilla::{BackupStatus, BlobAmount, BucketFailure, BucketStatus, HeldObjects, ObjectHolder};
 
 pub(super) fn backups_shape(status: flotilla_admin::BackupStatus) -> BackupStatus {
     let history = status.history;
@@ -30,5 +30,15 @@ pub(super) fn bucket_shape(BucketOverview { report, failures, .. }: BucketOvervi
         damaged_blobs: report.damaged,
         failures: failures.into_iter().map(|(node_name, message)| BucketFailure { node_name, message }).collect(),
         other_keep_lists: report.other_clusters,
+        held_back: report.held.map(|held| HeldObjects {
+            swept_at: held.swept_at.seconds(),
+            total: BlobAmount { blobs: held.total.blobs, bytes: held.total.bytes },
+            holders: Vec::from_iter(
+                held.by_holder.into_iter().map(|(name, held)| ObjectHolder {
+                    name,
+                    held: BlobAmount { blobs: held.blobs, bytes: held.bytes },
+                }),
+            ),
+        }),
     }
 }

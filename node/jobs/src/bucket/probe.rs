@@ -1,0 +1,147 @@
+//! Checks that this node reaches the cluster's bucket, and that the bucket still has its objects. See
+//! `docs/design/bucket.md#one-bucket`.
+
+use std::cmp::Ordering;
+
+use flotilla_base::NodeId;
+use flotilla_state::View;
+use flotilla_transfer::{BucketStanding, Landmarks, PROBE_PAUSE, Sighting, keep_lists};
+use tokio::time::sleep;
+
+use super::{
+    Activity, BucketJob, PROBE_INTERVAL, inherited_objects, keep_list,
+    roster::{Roster, names_in},
+    wait_at_most,
+};
+use crate::run_error::RunError;
+
+impl BucketJob {
+    pub(super) async fn run_probes(&self) -> Option<()> {
+        let (mut views, transfer) = (self.replicas.view.clone(), &self.replicas.transfer);
+        let number = self.replicas.host.entropy.u64();
+        loop {
+            views.wait_until(|view| view.bucket().is_some()).await?;
+            // The count finds the landmarks.
+            while !self.state.lock().report.is_counted {
+                self.has_counted.notified().await;
+            }
+            let view = views.load();
+            let standing = self.judge(&view, number).await;
+            let is_trusted = standing == BucketStanding::Trusted;
+            let pause = if is_trusted { PROBE_INTERVAL.min(self.sweep_interval) } else { PROBE_PAUSE };
+            let wanted = async {
+                sleep(PROBE_PAUSE).await;
+                transfer.bucket_probe_wanted().await;
+            };
+            let subject = |view: &View| {
+                let users = view.bucket().map(|bucket| bucket.nodes.clone());
+                (keep_list(view), users, view.is_bucket_on(), view.cluster.nodes.len())
+            };
+            let probed = subject(&view);
+            tokio::select! {
+                biased;
+                waited = wait_at_most(pause, &mut views, |now| subject(now) != probed) => waited?,
+                () = wanted => {}
+            }
+            if keep_list(&views.load()) != keep_list(&view) {
+                transfer.set_bucket_standing(BucketStanding::Unknown);
+                self.differs_from.send_replace(None);
+                self.record(Activity::Probe, &Ok(()));
+            }
+        }
+    }
+
+    /// Finds and publishes the bucket's standing. `number` distinguishes this process in its roster entry.
+    async fn judge(&self, view: &View, number: u64) -> BucketStanding {
+        let transfer = &self.replicas.transfer;
+        let is_configured = view.bucket().is_some_and(|bucket| Some(&bucket.url) == self.url.as_ref());
+        let outcome = match is_configured || view.talks_to_bucket(self.replicas.node) {
+            true => self.probe(view, number).await.map(|()| BucketStanding::Trusted),
+            false => Ok(transfer.bucket_standing_elsewhere().await),
+        };
+        let standing = match &outcome {
+            Ok(standing) => *standing,
+            Err(RunError::ForeignBucket(_)) => BucketStanding::Foreign,
+            Err(RunError::ObjectsMissing) => BucketStanding::Incomplete,
+            Err(_) => BucketStanding::Unknown,
+        };
+        transfer.set_bucket_standing(standing);
+        self.record(Activity::Probe, &outcome);
+        if standing == BucketStanding::Incomplete && self.is_sweeper(view) && self.group.barrier().await {
+            // The next probe tries again.
+            let _may_fail = self.record_missing_objects().await;
+        }
+        standing
+    }
+
+    async fn probe(&self, view: &View, number: u64) -> Result<(), RunError> {
+        let (transfer, Some((url, own))) = (&self.replicas.transfer, keep_list(view)) else { return Ok(()) };
+        let (bucket, roster) = (transfer.bucket()?, Roster::of(view)?);
+        let mut lists = names_in(&*bucket, keep_lists::FOLDER).await?;
+        let objects = self.state.lock().landmarks.filter(|_| view.is_bucket_on());
+        let landmarks = Landmarks { objects, entry: roster.entry(self.replicas.node) };
+        let mut sighting = transfer.find_landmarks(&landmarks).await?;
+        // Returning the blobs to the disks needs no right to write.
+        if view.is_bucket_on() && sighting.number.replace(number) != Some(number) {
+            bucket.put_bytes(&landmarks.entry, format!("{number}\n").into()).await?;
+        }
+        let differs_from = self.compare(view, &landmarks, sighting).await?;
+        self.differs_from.send_if_modified(|known| std::mem::replace(known, differs_from.clone()) != differs_from);
+        if let Some(other) = differs_from {
+            self.update(|state| state.keep_list = None);
+            return Err(RunError::ForeignBucket(other));
+        }
+        if !lists.remove(&own) {
+            keep_lists::write(&*bucket, &own, inherited_objects(view).await?).await?;
+        }
+        if self.is_sweeper(view) {
+            roster.complete(&*bucket, view).await?;
+        }
+        transfer.retry_failed_bucket_read().await?;
+        let lists = lists.into_iter().filter(|name| name.starts_with(keep_lists::CLUSTER_PREFIX)).collect();
+        self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
+        self.has_queued.notify_one();
+        if sighting.is_missing.contains(&true) { Err(RunError::ObjectsMissing) } else { Ok(()) }
+    }
+
+    /// Returns the name of a node that reaches the cluster's bucket, if this node reaches another. An earlier result
+    /// stands while no node answers.
+    async fn compare(&self, view: &View, landmarks: &Landmarks, own: Sighting) -> Result<Option<String>, RunError> {
+        let (transfer, node) = (&self.replicas.transfer, self.replicas.node);
+        let earlier = self.differs_from.borrow().clone();
+        let rank = |id: NodeId| (view.cluster.get(id).map(|known| known.record.joined_at), id);
+        let is_senior = |other: NodeId| earlier.is_some() || rank(other) < rank(node);
+        let is_whole = !own.is_missing.contains(&true);
+        let mut others = Vec::from_iter(view.bucket().map(|bucket| bucket.nodes.clone()).unwrap_or_default());
+        others.retain(|other| *other != node && view.cluster.admits(*other) && (!is_whole || is_senior(*other)));
+        others.sort_by_key(|other| rank(*other));
+        let mut is_confirmed = others.is_empty();
+        for other in others {
+            let Some(theirs) = transfer.find_landmarks_on(other, landmarks).await else { continue };
+            let must_yield = match own.is_missing.cmp(&theirs.is_missing) {
+                Ordering::Equal => own.number != theirs.number && is_senior(other),
+                order => order.is_gt(),
+            };
+            // The bucket may have changed between the two looks.
+            if must_yield && transfer.find_landmarks(landmarks).await? == own {
+                return Ok(view.cluster.get(other).map(|known| known.record.name.clone()));
+            }
+            is_confirmed |= !must_yield;
+            if is_confirmed && is_whole {
+                break;
+            }
+        }
+        Ok(earlier.filter(|_| !is_confirmed))
+    }
+
+    /// Marks the missing objects as damaged, and chooses other landmarks.
+    async fn record_missing_objects(&self) -> Result<(), RunError> {
+        self.compare_with_listing(&self.replicas.view.load(), |_, _, _| {}).await?;
+        // A listing spares objects that seem newer than itself, which a wrong clock can make permanent.
+        let landmarks = self.state.lock().landmarks;
+        for (digest, _) in landmarks.into_iter().flatten() {
+            self.replicas.check_object(&digest, None).await?;
+        }
+        self.count(&self.replicas.view.load()).await.map(drop)
+    }
+}

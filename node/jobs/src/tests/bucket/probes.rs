@@ -1,0 +1,95 @@
+//! Tests nodes that reach another bucket than the cluster's, and a bucket that has lost its objects.
+
+use flotilla_runtime::MemoryBucket;
+use flotilla_storage::{EvictionGoal, EvictionRequest};
+
+use super::*;
+
+impl Fleet {
+    fn error(&self, node: NodeId) -> String {
+        self.node(node).transfer.bucket_report().and_then(|report| report.error).unwrap_or_default()
+    }
+
+    fn users(&self) -> Vec<NodeId> {
+        self.view().bucket().iter().flat_map(|bucket| bucket.nodes.clone()).collect()
+    }
+
+    /// Evicts all that the node may evict, and returns the number of blobs.
+    async fn evict_all(&self, node: NodeId) -> u64 {
+        let (goal, time_limit) = (EvictionGoal::Everything, HOUR);
+        let request =
+            EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };
+        self.node(node).blobs.evict(request).await.unwrap().blobs()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_with_another_server_is_reported_and_keeps_its_own_copies() {
+    for (earlier_blobs, is_copy) in [(0, false), (2, false), (2, true)] {
+        let mut fleet = Fleet::with_bucket(&[]).await;
+        let mut blobs = fleet.add_durable_blobs(N1, earlier_blobs).await;
+        fleet.until_uploaded(&blobs).await;
+        let home = std::mem::take(&mut fleet.bucket);
+        fleet.bucket.objects().extend(home.objects().clone().into_iter().filter(|_| is_copy));
+        fleet.join_in(FAR_REGION, N2).await;
+        fleet.wait_until("the node is reported", || fleet.error(N2).contains("another bucket than node 'n1'")).await;
+        blobs.extend(fleet.add_durable_blobs(N2, 2).await);
+        fleet.until_uploaded(&blobs).await;
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!((fleet.users(), fleet.error(N1)), (vec![N1], String::new()));
+        for blob in &blobs {
+            assert!(home.objects().contains_key(&fleet.object_name(blob)) && fleet.holders(blob).await.contains(&N2));
+        }
+        assert!(!fleet.node(N2).may_evict(&blobs).await.contains(&true));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_oldest_node_yields_while_its_endpoint_leads_to_an_empty_bucket() {
+    let mut fleet = Fleet::with_bucket(&[N2]).await;
+    let blobs = fleet.add_durable_blobs(N1, 2).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    for (bucket, users) in [(MemoryBucket::default(), &[N2][..]), (fleet.bucket.clone(), &[N1, N2])] {
+        fleet.bucket = bucket;
+        fleet.node(N1).host.tasks.begin_drain();
+        fleet.restart(N1).await;
+        sleep(Duration::from_secs(120)).await;
+        assert_eq!(fleet.users(), users);
+        assert!(blobs.iter().all(|blob| fleet.view().is_in_bucket(blob)), "no object may count as damaged");
+        assert_eq!(fleet.read(N1, &blobs[0]).await, Ok(blobs[0]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_url_without_effect_is_reported() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    fleet.wait_until("the bucket is on", || fleet.view().is_bucket_on()).await;
+    fleet.bucket_url = Some("s3://other".into());
+    fleet.join_in(FAR_REGION, N2).await;
+    fleet.wait_until("the URL is named", || fleet.error(N2).contains("s3://other")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_node_evicts_a_copy_once_the_bucket_is_gone() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    fleet.bucket_url = None;
+    fleet.join(N2).await;
+    fleet.wait_until_settled().await;
+    let blobs = fleet.add_durable_blobs(N2, 4).await;
+    fleet.until_uploaded(&blobs).await;
+    let pause = async || {
+        fleet.advance_clock(Duration::from_secs(70));
+        sleep(Duration::from_secs(70)).await;
+    };
+    pause().await;
+    fleet.bucket.objects().clear();
+    fleet.bucket.fail_with(Some(BucketError::Unavailable("it does not exist".into())));
+    assert_eq!([fleet.evict_all(N2).await, fleet.evict_all(N1).await], [0, 0], "no regular probe has run yet");
+
+    fleet.bucket.fail_with(None);
+    pause().await;
+    assert_eq!(fleet.object_names().len(), 4, "an empty bucket must be filled again before the next sweep");
+    pause().await;
+    assert_eq!(fleet.evict_all(N2).await, 4);
+}

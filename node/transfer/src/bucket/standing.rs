@@ -1,0 +1,107 @@
+//! The result of this node's last probe of the bucket, on which the eviction of durable blobs depends.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_runtime::ByteStream;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+use crate::Transfer;
+
+/// The least time between two probes. A result counts as current for that long.
+pub const PROBE_PAUSE: Duration = Duration::from_secs(2);
+/// How long an eviction waits for a new probe, before it goes by the last one.
+const PROBE_PATIENCE: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BucketStanding {
+    /// The node has not probed the bucket yet, or the probe has failed.
+    #[default]
+    Unknown,
+    /// The node reaches another bucket than the cluster's.
+    Foreign,
+    /// The bucket lacks an object that the state counts on.
+    Incomplete,
+    Trusted,
+}
+
+#[derive(Default)]
+pub(crate) struct LastProbe {
+    result: watch::Sender<(BucketStanding, Option<Instant>)>,
+    pub(super) wanted: Notify,
+}
+
+impl LastProbe {
+    /// Returns whether the bucket is trusted. Also asks for another probe, so that they are frequent during evictions.
+    pub(crate) fn allows_eviction(&self) -> bool {
+        self.wanted.notify_one();
+        self.result.borrow().0 == BucketStanding::Trusted
+    }
+
+    /// Waits for a new probe if the bucket is trusted on the strength of an old one.
+    pub(crate) async fn refresh(&self) {
+        let mut results = self.result.subscribe();
+        let (standing, at) = *results.borrow();
+        if standing == BucketStanding::Trusted && at.is_none_or(|at| at.elapsed() > PROBE_PAUSE) {
+            self.wanted.notify_one();
+            let _may_be_slow = timeout(PROBE_PATIENCE, results.changed()).await;
+        }
+    }
+}
+
+/// Asks a node that talks to the bucket whether it trusts it.
+pub(crate) struct TrustsBucket;
+
+impl Protocol for TrustsBucket {
+    const KIND: Kind = Kind(0x0215);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(5);
+    type Request = ();
+    type Response = bool;
+}
+
+impl Serve<TrustsBucket> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<bool>, Fault> {
+        self.refresh_bucket_standing().await;
+        Ok(Answer::head(self.core.talks_to_bucket() && self.bucket_standing() == BucketStanding::Trusted))
+    }
+}
+
+impl Transfer {
+    pub fn bucket_standing(&self) -> BucketStanding {
+        self.core.bucket.last_probe.result.borrow().0
+    }
+
+    /// Waits for a new probe if the bucket is trusted on the strength of an old one. Cancel safe.
+    pub async fn refresh_bucket_standing(&self) {
+        self.core.bucket.last_probe.refresh().await;
+    }
+
+    pub fn set_bucket_standing(&self, standing: BucketStanding) {
+        let (before, _) = self.core.bucket.last_probe.result.send_replace((standing, Some(Instant::now())));
+        if standing == BucketStanding::Trusted && before != standing {
+            self.core.blobs.reconsider_unevictable();
+        }
+    }
+
+    /// Waits until a failed read or an eviction calls for a probe. Cancel safe.
+    pub async fn bucket_probe_wanted(&self) {
+        self.core.bucket.last_probe.wanted.notified().await;
+    }
+
+    /// Returns the bucket's standing for a node that does not talk to it.
+    pub async fn bucket_standing_elsewhere(&self) -> BucketStanding {
+        let cluster = &self.core.cluster;
+        let users = self.core.bucket_users(&cluster.view.load(), &Digest::Sha256([0; 32]));
+        for node in users.into_iter().filter(|node| *node != cluster.node) {
+            if cluster.peers.call::<TrustsBucket>(node, &()).await.is_ok_and(|answer| answer.head) {
+                return BucketStanding::Trusted;
+            }
+        }
+        BucketStanding::Unknown
+    }
+}
