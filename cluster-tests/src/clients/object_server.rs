@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::{Daemon, Tool, free_port, installed, run};
@@ -105,6 +106,15 @@ impl ObjectServer {
     pub fn create_bucket(&self, name: &str) {
         let is_created = || self.try_request("PUT", &format!("/{name}"), "", b"").is_ok_and(|it| it.status == 200);
         wait_for("the server to create a bucket", Duration::from_secs(60), is_created);
+    }
+
+    /// Lets requests without a signature do anything with a bucket of MinIO.
+    pub fn allow_anonymous(&self, bucket: &str) {
+        let resources = [format!("arn:aws:s3:::{bucket}"), format!("arn:aws:s3:::{bucket}/*")];
+        let statement = json!({"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": resources});
+        let policy = json!({"Version": "2012-10-17", "Statement": [statement]}).to_string();
+        let response = self.try_request("PUT", &format!("/{bucket}"), "policy=", policy.as_bytes()).expect("an answer");
+        assert!(response.status < 300, "{}", response.text());
     }
 
     pub const fn address(&self) -> SocketAddr {

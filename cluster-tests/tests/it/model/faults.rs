@@ -195,12 +195,12 @@ fn flip_last_byte(file: &Path) -> std::io::Result<()> {
     file.write_all_at(&[!byte[0]], at)
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }
 
-fn while_frozen(site: &Site<'_>, node: usize, work: impl FnOnce()) {
+pub fn while_frozen(site: &Site<'_>, node: usize, work: impl FnOnce()) {
     let process = site.machines[node].process.as_ref().unwrap();
     process.freeze();
     await_threads(process.pid(), |status| status.contains("State:\tT"));

@@ -6,10 +6,12 @@
 
 mod checks;
 mod clients;
+mod gateway;
 mod ledger;
 mod operator;
 mod plan;
 mod run;
+mod storage;
 mod timers;
 mod world;
 

@@ -172,8 +172,10 @@ impl World<'_> {
         let (cached, pushed): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.is_cached);
         let mut files = Files::of(&self.site);
         self.expect_all(Promise::PushSurvives, PROMPTLY, pushed.clone(), |world, entry| {
-            let is_kept =
-                |files: &Files| entry.image.blobs.iter().all(|it| files.holders(it).len() >= members.len().min(2));
+            let has_object = |blob| world.storage.as_ref().is_some_and(|storage| storage.has_object(blob));
+            let is_kept = |files: &Files| {
+                entry.image.blobs.iter().all(|it| files.holders(it).len() >= members.len().min(2) || has_object(it))
+            };
             if !is_kept(&files) {
                 files = Files::of(&world.site);
             }
@@ -214,7 +216,7 @@ impl World<'_> {
     }
 
     /// Reports the promise as broken unless `check` passes in time.
-    fn expect(&mut self, promise: Promise, bound: Duration, check: impl FnMut(&mut Self) -> Attempt) {
+    pub fn expect(&mut self, promise: Promise, bound: Duration, check: impl FnMut(&mut Self) -> Attempt) {
         if self.clients.ledger.lock().is_broken(promise) {
             return;
         }

@@ -30,6 +30,12 @@ pub enum Promise {
     /// After its last fault the cluster becomes whole, without an operator.
     ClusterHeals,
     LifecyclePolicyRuns,
+    /// No pushed blob leaves its last disk while the bucket fails.
+    LastCopyStays,
+    /// `status` names a node whose settings do not lead to the cluster's bucket.
+    MistakeIsReported,
+    /// A backup that was called good restores every acknowledged push, with the operator's passphrase.
+    GoodBackupRestores,
 }
 
 /// An image that was acknowledged to a pushing client, or served through a cache rule.

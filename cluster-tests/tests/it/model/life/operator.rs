@@ -157,7 +157,9 @@ impl World<'_> {
         let mut ledger = clients.ledger.lock();
         ledger.left_behind.extend(others);
         ledger.entries.retain(|_, entry| entry.is_settled || (is_safe && !entry.is_cached));
-        self.called_safe = ledger.select(|entry| is_safe && !entry.is_cached).iter().map(|entry| entry.id).collect();
+        // The last audit has heard that a recovery region is safe with the bucket.
+        let was_safe = is_safe || region == Region::Recovery && self.storage.is_some();
+        self.called_safe = ledger.select(|entry| was_safe && !entry.is_cached).iter().map(|entry| entry.id).collect();
         ledger.counts.add("regions trusted to be safe", is_safe.into());
         drop(ledger);
         self.begin(fault);

@@ -3,6 +3,8 @@
 //! A life is a row of *episodes*. Each begins with a whole cluster, draws faults and procedures, and ends with
 //! [`Step::Heal`] and [`Step::Audit`].
 
+mod storage;
+
 use cluster_tests::Rng;
 
 use super::timers::{LEAPS, Timer};
@@ -10,6 +12,8 @@ use crate::model::site::FAR_REGION;
 
 /// The first seed from which every cluster has two regions and a recovery node.
 const LARGE_SEEDS: u64 = 1_000;
+/// The first seed from which every cluster has a bucket, scheduled backups, one region and a recovery node.
+const BUCKET_SEEDS: u64 = 100_000;
 /// The number of messages that a node logs in a join, a rejoin or a promotion, roughly. In a drain it logs one.
 const MESSAGES: u64 = 6;
 
@@ -51,6 +55,18 @@ pub enum Fault {
     /// The nodes have no room for another blob.
     Full(Nodes),
     UpstreamDown,
+    BucketDown,
+    /// The server has no such bucket, until that is brought back with its objects.
+    BucketDeleted,
+    Misconfigured(Nodes, Mistake),
+}
+
+/// A setting in which some nodes differ from the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mistake {
+    Server,
+    Url,
+    Passphrase,
 }
 
 impl Fault {
@@ -61,8 +77,9 @@ impl Fault {
             | Self::Freeze(nodes)
             | Self::Cut(nodes)
             | Self::ClosedPort(nodes)
+            | Self::Misconfigured(nodes, _)
             | Self::Full(nodes) => nodes,
-            Self::UpstreamDown => &[],
+            Self::UpstreamDown | Self::BucketDown | Self::BucketDeleted => &[],
         }
     }
 }
@@ -121,6 +138,17 @@ pub enum Step {
     /// Pushes more images than a lifecycle policy allows.
     PushSurplus,
     ExpectExpiry,
+    Evict,
+    Encrypt,
+    /// Checks that the current mistakes are reported.
+    ExpectWarning,
+    Snapshot(Nodes),
+    RollBack {
+        survivor: usize,
+    },
+    Restore {
+        botches: bool,
+    },
     AwaitReady,
     /// Checks what the nodes promise while the current faults last.
     Probe,
@@ -151,13 +179,18 @@ pub struct Plan {
     pub founders: usize,
     /// Whether a rule replicates pushed images to the far region.
     pub replicates: bool,
+    pub has_bucket: bool,
     pub steps: Vec<Step>,
 }
 
 impl Plan {
     /// Below [`LARGE_SEEDS`], the seed's remainder by five selects the layout.
     pub fn new(seed: u64, episodes: u64) -> Self {
-        let layout = LAYOUTS[if seed < LARGE_SEEDS { seed as usize % LAYOUTS.len() } else { 0 }];
+        let (layout, has_bucket) = match seed {
+            ..LARGE_SEEDS => (LAYOUTS[seed as usize % LAYOUTS.len()], false),
+            LARGE_SEEDS..BUCKET_SEEDS => (LAYOUTS[0], false),
+            _ => (LAYOUTS[3], true),
+        };
         let sized = || Region::ALL.into_iter().zip(layout);
         let mut regions: Vec<_> = sized().flat_map(|(region, nodes)| vec![region; nodes]).collect();
         let founders = regions.len();
@@ -165,8 +198,8 @@ impl Plan {
         let (rng, members) = (Rng::new(seed), (0..founders).collect());
         let mut chooser = Chooser { rng, regions, members, steps: Vec::new() };
         let replicates = chooser.rng.chance(0.4) && chooser.regions.contains(&Region::Far);
-        (0..episodes).for_each(|_| chooser.episode());
-        Self { seed, regions: chooser.regions, founders, replicates, steps: chooser.steps }
+        (0..episodes).for_each(|_| chooser.episode(has_bucket));
+        Self { seed, regions: chooser.regions, founders, replicates, has_bucket, steps: chooser.steps }
     }
 }
 
@@ -178,12 +211,13 @@ struct Chooser {
 }
 
 impl Chooser {
-    fn episode(&mut self) {
+    fn episode(&mut self, has_bucket: bool) {
         // The clients push images that no check has pulled, and so copied, yet.
         self.wait(3_000, 6_000);
         let is_cluster = self.members.len() > 1;
         let has_regions = self.regions.iter().any(|region| *region != Region::Home);
         match self.rng.below(16) {
+            _ if has_bucket && self.rng.chance(0.7) => self.storage_episode(),
             0 | 1 if is_cluster => {
                 let region = self.region();
                 self.swap(region, true);

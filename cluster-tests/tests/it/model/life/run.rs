@@ -19,7 +19,7 @@ use super::{
     ledger::{Counts, Promise},
     operator::EXPIRING,
     plan::{Plan, Region, Step},
-    timers::IN_THE_END,
+    timers::{IN_THE_END, PROMPTLY},
     world::World,
 };
 use crate::{
@@ -119,6 +119,7 @@ fn live(world: &mut World<'_>, plan: &Plan, done: &mut Vec<String>) -> Result<()
         let lines_now = world.logs.iter().map(Vec::len).collect();
         let promise = match step {
             Step::Heal | Step::Audit | Step::AwaitReady | Step::LoseDisk(_) => Promise::ClusterHeals,
+            Step::Restore { .. } => Promise::GoodBackupRestores,
             _ => Promise::ProcedureEnds,
         };
         perform(world, step, &lines_before, at + 1 == plan.steps.len()).map_err(|breach| (promise, breach))?;
@@ -151,6 +152,14 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
         Step::Disaster { survivors, fault, destroys } => world.disaster(survivors, fault, *destroys),
         Step::PushSurplus => (0..3).try_for_each(|_| world.push_anew(world.running()[0], EXPIRING, 100, true))?,
         Step::ExpectExpiry => world.expect_expiry(),
+        Step::Evict => world.evict(),
+        Step::Encrypt => world.encrypt(),
+        Step::ExpectWarning => {
+            world.expect(Promise::MistakeIsReported, PROMPTLY, |world| world.reports_mistakes(world.running()[0]));
+        }
+        Step::Snapshot(nodes) => world.snapshot(nodes),
+        Step::RollBack { survivor } => world.roll_back(*survivor)?,
+        Step::Restore { botches } => world.restore(*botches)?,
         Step::AwaitReady => {
             world.within(IN_THE_END, |world| world.running().into_iter().try_for_each(|node| world.is_ready(node)))?;
         }

@@ -18,7 +18,8 @@ use super::{
     clients::{CACHED, Clients, NETWORKS},
     ledger::Promise,
     operator::Pending,
-    plan::{Fault, Nodes, Plan, Region},
+    plan::{Fault, Mistake, Nodes, Plan, Region},
+    storage::Storage,
     timers,
 };
 use crate::model::{
@@ -35,6 +36,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(8);
 
 pub struct World<'a> {
     pub site: Site<'a>,
+    pub storage: Option<Storage>,
     /// Declared after `site`, because it must outlive the processes.
     network: Network,
     pub clients: Arc<Clients>,
@@ -57,6 +59,8 @@ pub struct World<'a> {
     pub logs: Vec<Vec<String>>,
     /// The machines whose current process has no room.
     full: BTreeSet<usize>,
+    /// The wrong setting of each machine's current process.
+    mistakes: Vec<Option<Mistake>>,
     /// The senders that each machine's firewall drops, and whether it closes the peer port.
     firewalls: Vec<(Nodes, bool)>,
     is_upstream_on: bool,
@@ -72,7 +76,9 @@ impl<'a> World<'a> {
         site.fakes_clocks = true;
         site.write_private("secret", &"s".repeat(40));
         let seed = site.machines[0].peer.to_string();
-        site.found(process(&site, &network, &plan.regions, 0).env("FLOTILLA_CLUSTER_SEEDS", &seed));
+        let storage = plan.has_bucket.then(|| Storage::start(&site, network.upstream_address(), plan.seed));
+        let founder = process(&site, &network, &plan.regions, 0).env("FLOTILLA_CLUSTER_SEEDS", &seed);
+        site.found(storage.iter().fold(founder, |founder, storage| storage.configure(&site, founder, None)));
         let clients = Clients {
             nodes: (0..count).map(|node| Node { patience: PATIENCE, ..site.node(node) }).collect(),
             folders: site.machines.iter().map(Machine::data).collect(),
@@ -84,6 +90,7 @@ impl<'a> World<'a> {
         };
         let mut world = Self {
             site,
+            storage,
             network,
             clients: Arc::new(clients),
             regions: plan.regions.clone(),
@@ -98,6 +105,7 @@ impl<'a> World<'a> {
             seconds_ahead: 0,
             logs: vec![Vec::new(); count],
             full: BTreeSet::new(),
+            mistakes: vec![None; count],
             firewalls: vec![Default::default(); count],
             is_upstream_on: true,
         };
@@ -106,7 +114,7 @@ impl<'a> World<'a> {
     }
 
     pub fn begin(&mut self, fault: &Fault) {
-        if let Fault::Stop(nodes) | Fault::Full(nodes) = fault {
+        if let Fault::Stop(nodes) | Fault::Full(nodes) | Fault::Misconfigured(nodes, _) = fault {
             self.excused.extend(nodes);
         }
         self.is_home_intact &= fault.nodes().iter().all(|node| self.regions[*node] != Region::Home);
@@ -169,9 +177,14 @@ impl<'a> World<'a> {
             _ => {}
         }
         self.is_upstream_on = !self.faults.contains(&Fault::UpstreamDown);
+        self.storage.iter().for_each(|storage| storage.enforce(&self.faults));
         let is_full = |world: &Self, node| world.suffers(node, |fault| matches!(fault, Fault::Full(_)));
         let is_killed = |node: &usize| self.suffers(*node, |fault| matches!(fault, Fault::Kill(_)));
-        let must_stop = |node: &usize| self.is_off(*node) || is_full(self, *node) != self.full.contains(node);
+        let must_stop = |node: &usize| {
+            self.is_off(*node)
+                || is_full(self, *node) != self.full.contains(node)
+                || self.mistake(*node) != self.mistakes[*node]
+        };
         let (killed, stopped): (Nodes, Nodes) = nodes.iter().copied().filter(must_stop).partition(is_killed);
         self.stop(&killed, Signal::KILL);
         self.stop(&stopped, Signal::TERM);
@@ -181,6 +194,10 @@ impl<'a> World<'a> {
             }
             if self.site.machines[node].process.is_none() {
                 let mut process = process(&self.site, &self.network, &self.regions, node);
+                self.mistakes[node] = self.mistake(node);
+                if let Some(storage) = &self.storage {
+                    process = storage.configure(&self.site, process, self.mistakes[node]);
+                }
                 self.full.remove(&node);
                 if is_full(self, node) {
                     self.full.insert(node);
@@ -305,6 +322,13 @@ impl<'a> World<'a> {
     fn is_cut(&self, one: usize, other: usize) -> bool {
         let divides = |fault: &Fault| matches!(fault, Fault::Cut(side) if side.contains(&one) != side.contains(&other));
         self.faults.iter().any(divides)
+    }
+
+    fn mistake(&self, node: usize) -> Option<Mistake> {
+        self.faults.iter().find_map(|fault| match fault {
+            Fault::Misconfigured(nodes, mistake) if nodes.contains(&node) => Some(*mistake),
+            _ => None,
+        })
     }
 
     fn suffers(&self, node: usize, is_kind: impl Fn(&Fault) -> bool) -> bool {
