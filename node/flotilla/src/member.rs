@@ -10,6 +10,7 @@ mod bootstrap;
 mod config_drift;
 mod directory;
 mod enrolment;
+mod fixed_folder;
 mod founding;
 mod inquiring;
 mod introducing;

@@ -13,7 +13,7 @@ use flotilla_peer::{NodeIdentity, NodeKey};
 use flotilla_runtime::Host;
 use flotilla_storage::data_folder::DataFolder;
 
-use super::{MemberError, NodeCredentials, joining, seed_peers};
+use super::{MemberError, NodeCredentials, fixed_folder, joining, seed_peers};
 
 /// The folders that belong to one node id: the Raft log, and the state and snapshot that were built from it.
 pub(super) const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
@@ -73,6 +73,10 @@ impl NextState {
     /// Replaces the log and the state. Returns the new credentials, or `None` if no switch is decided.
     fn move_into_place(&self, key: Arc<NodeKey>) -> Result<Option<NodeCredentials>, MemberError> {
         let complete = self.folder.join(COMPLETE);
+        // A half-emptied log must never be opened.
+        for name in LOG_FOLDERS.into_iter().filter(|name| fixed_folder::saved(&self.folder.join(name)).exists()) {
+            set_aside(&self.host, &self.folder, &[name])?;
+        }
         let Some(identity) = NodeIdentity::load(&self.host, &complete, key)? else { return Ok(None) };
         let seed_peers = seed_peers::read(&self.host, &complete)?;
         let mut waiting = Vec::new();
@@ -82,10 +86,18 @@ impl NextState {
             }
         }
         set_aside(&self.host, &self.folder, &waiting)?;
-        for name in waiting {
-            self.rename(&complete.join(name), &self.folder.join(name))?;
+        for name in LOG_FOLDERS {
+            let (new, place) = (complete.join(name), self.folder.join(name));
+            // A folder that was only emptied gets a copy. The other name shows that its former content is safe.
+            let arriving = new.with_extension("arriving");
+            if waiting.contains(&name) {
+                self.rename(&new, if place.exists() { &arriving } else { &place })?;
+                self.host.disk.sync_dir(&complete).map_err(failed("sync", &complete))?;
+            }
+            if arriving.try_exists().map_err(failed("look into", &complete))? {
+                fixed_folder::fill(&place, &arriving).map_err(failed("fill", &place))?;
+            }
         }
-        self.host.disk.sync_dir(&complete).map_err(failed("sync", &complete))?;
         Ok(Some(NodeCredentials { identity, seed_peers }))
     }
 
@@ -109,13 +121,18 @@ impl NextState {
     }
 }
 
-/// Moves the subfolders `names` aside by renaming them. They are not deleted, because `flotilla dr divergence` reads
-/// the old log to list void changes.
+/// Moves the subfolders `names` aside, or only their content if they are on another disk. They are not deleted, because
+/// `flotilla dr divergence` reads the old log to list void changes.
 pub(super) fn set_aside(host: &Host, folder: &Path, names: &[&str]) -> Result<(), MemberError> {
     let now = host.clock.now().0;
     for name in names {
         let (from, to) = (folder.join(name), folder.join(format!("{name}.former-{now}")));
-        match host.disk.rename(&from, &to) {
+        let is_linked = from.is_symlink() && LOG_FOLDERS.contains(name);
+        let renamed = if is_linked { Err(io::ErrorKind::ResourceBusy.into()) } else { host.disk.rename(&from, &to) };
+        match renamed {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                fixed_folder::move_out(&*host.disk, &from, &to).map_err(failed("move the content of", &from))?;
+            }
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("rename", &from)(error)),
             _ => {}
         }
@@ -193,6 +210,31 @@ mod tests {
         let mut fixture = Fixture::downloaded().await;
         assert_eq!(fixture.start().await, ["raft former", "snapshot former", "state former"]);
         assert_ne!(fixture.folder.record.node, NEW_ID);
+    }
+
+    #[tokio::test]
+    async fn a_log_on_another_disk_stays_there_after_a_crash_at_any_step() {
+        for steps in 0..4 {
+            let (mut fixture, disk) = (Fixture::decided().await, tempfile::tempdir().unwrap());
+            let (path, raft) = (fixture.folder.path().to_owned(), fixture.folder.join("raft"));
+            fixture.next.rename(&raft, disk.path()).unwrap();
+            std::os::unix::fs::symlink(disk.path(), &raft).unwrap();
+            match steps {
+                0 => {}
+                1 => fixed_folder::move_out(&*fixture.next.host.disk, &raft, &fixed_folder::saved(&raft)).unwrap(),
+                _ => set_aside(&fixture.next.host, &path, &["raft"]).unwrap(),
+            }
+            if steps == 3 {
+                fixture.next.rename(&path.join("rejoin/raft"), &path.join("rejoin/raft.arriving")).unwrap();
+                fs::write(raft.join("of"), "ne").unwrap();
+            }
+            assert_eq!(
+                fixture.start().await[..3],
+                ["raft new", "raft.former- former", "snapshot new"],
+                "{steps} steps"
+            );
+            assert_eq!(fs::read_to_string(disk.path().join("of")).unwrap(), "new");
+        }
     }
 
     #[tokio::test]
