@@ -15,7 +15,7 @@ use std::{
 use flotilla_base::{NodeId, causes};
 use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::Published;
-use flotilla_state::{MAX_UNSETTLED_EPOCHS, Op, View};
+use flotilla_state::{ClusterNode, MAX_UNSETTLED_EPOCHS, Op, View};
 use leader_candidates::LeaderCandidates;
 use openraft::{ChangeMembers, EmptyNode};
 pub(crate) use plan::{MembershipSnapshot, MembershipStep, NodeInfo, plan};
@@ -224,7 +224,12 @@ impl MembershipManager {
             Some(true) => lag(node).map_or(0, |lag| last.saturating_sub(lag)),
             _ => 0,
         };
-        let recorded = view.cluster.nodes.values().map(|node| {
+        // A lost node that another has replaced is no longer expected.
+        let missing: BTreeSet<NodeId> = view.cluster.missing().map(ClusterNode::id).collect();
+        let counts = |node: &&ClusterNode| {
+            node.record.state != NodeState::Lost || missing.contains(&node.id()) || group.contains(&node.id())
+        };
+        let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
             let silent = leader_state.silent.get(&id).copied().unwrap_or_default();
             let member = node.member.as_ref();
@@ -232,7 +237,9 @@ impl MembershipManager {
             let is_frozen = recovery.requires_dr_regions()
                 && member.is_some_and(|member| member.dr)
                 && !leader_state.recovery_quorum.may_change(region, applied, entries_on);
-            let is_kept = is_frozen && node.is_for_recovery() && !voters.iter().any(|set| set.contains(&id));
+            let is_one_of_three = recovery.requires_dr_regions() && leader_state.recovery_quorum.has_three(region);
+            let is_kept =
+                (is_frozen || is_one_of_three) && node.is_for_recovery() && !voters.iter().any(|set| set.contains(&id));
             let maintenance_until = member.and_then(|member| member.maintenance_until);
             let in_maintenance = maintenance_until.is_some_and(|until| now < until);
             NodeInfo {

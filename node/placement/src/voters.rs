@@ -88,7 +88,8 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
             chosen.insert(best, node);
         }
     }
-    if chosen.keys().eq(current) {
+    // A recovery node that gave its only vote away could not help the next two nodes to make three.
+    if chosen.keys().eq(current) && (chosen.len() > 1 || !is_recovery_needed) {
         improve_spread(&mut chosen, &newcomers);
     }
     let mut set: BTreeSet<NodeId> = chosen.into_keys().collect();
@@ -104,7 +105,7 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 /// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
 /// two cases:
 /// - No other nodes are left.
-/// - DR nodes are already voting, and too few other nodes are ready to replace them.
+/// - DR nodes are already voting, and too few other nodes are ready to replace them. Lost nodes raise that number.
 ///
 /// Without the second case, the first ordinary node to come back would replace three DR voters. With only one voter,
 /// the cluster could not survive another failure.
@@ -113,8 +114,9 @@ fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTree
     let others = || staying().filter(|node| !node.dr);
     let does_vote = staying().any(|node| node.dr && current.contains(&node.node));
     let replacements = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
-    others().next().is_none()
-        || (does_vote && replacements < round_down_to_odd(current.len()).min(MIN_FAULT_TOLERANT_VOTERS))
+    let expected = nodes.values().filter(|node| !node.dr && node.disposition != NodeDisposition::Leaving).count();
+    let enough = round_down_to_odd(current.len().max(expected)).min(MIN_FAULT_TOLERANT_VOTERS);
+    others().next().is_none() || does_vote && replacements < enough
 }
 
 /// Returns the largest odd number up to `n`, or 0 for 0.

@@ -146,12 +146,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
 }
 
 fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidate> {
-    let takes_part = |node: &&NodeInfo| match node.state {
-        NodeState::Active | NodeState::Draining => true,
-        // A joining voter was lost and has resumed.
-        NodeState::Lost | NodeState::Joining => voters.contains(&node.node),
-        NodeState::Removed => false,
-    };
+    // A lost or joining node gets no vote, but keeps one that it has.
+    let takes_part = |node: &&NodeInfo| node.state != NodeState::Removed;
     let candidate = |node: &NodeInfo| VoterCandidate {
         node: node.node,
         region: node.region.clone(),

@@ -58,6 +58,12 @@ impl RecoveryQuorum {
         applied >= self.seen_at && majority_knows(None) && majority_knows(region)
     }
 
+    /// Returns whether the cluster, or `region`, has exactly three recovery nodes. A silent one must then stay in the
+    /// set: the other two are needed either way, and it could not return once one of them has failed.
+    pub(crate) fn has_three(&self, region: Option<&str>) -> bool {
+        self.nodes.len() == 3 || self.nodes.values().filter(|of| Some(of.as_str()) == region).count() == 3
+    }
+
     /// Forgets the recorded nodes, so that the wait for a majority starts over. Call this just before a disaster
     /// recovery node is added or removed.
     pub(crate) fn reset(&mut self) {

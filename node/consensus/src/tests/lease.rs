@@ -207,19 +207,18 @@ async fn a_silent_recovery_region_is_declared_lost_only_after_the_lease_is_disab
     tokio::time::timeout(LONG_TIMEOUT, leader.view().wait_until(|view| present(view) == 0)).await.unwrap().unwrap();
 }
 
-/// Two of the three recovery nodes answer and know the current membership. Any promotion needs the promise of one of
-/// them.
 #[tokio::test(start_paused = true)]
-async fn a_silent_recovery_node_is_declared_lost_only_while_most_of_its_region_answers() {
+async fn any_two_of_three_recovery_nodes_suffice_after_long_absences() {
     let group = two_regions(LEASED).await;
-    let present = |view: &View| view.cluster.for_recovery().map(ClusterNode::id).count();
+    for (away, rule) in [(6, "aa"), (5, "cc")] {
+        group.hub.heal();
+        group.isolate(id(away));
+        tokio::time::sleep(3 * LONG_TIMEOUT).await;
+        create(&*group.leader().await, rule).await.unwrap();
+    }
     group.isolate(id(6));
-    let leader = group.leader().await;
-    tokio::time::timeout(3 * LONG_TIMEOUT, leader.view().wait_until(|view| present(view) == 2)).await.unwrap().unwrap();
-    create(&leader, "aa").await.unwrap();
-    group.isolate(id(5));
     tokio::time::sleep(3 * LONG_TIMEOUT).await;
     let leader = group.leader().await;
-    assert_eq!(present(&leader.view().load()), 2);
+    assert_eq!(leader.view().load().cluster.for_recovery().count(), 3);
     assert_eq!(create(&leader, "bb").await, Err(NO_LEASE));
 }

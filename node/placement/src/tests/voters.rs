@@ -111,6 +111,19 @@ fn a_region_for_disaster_recovery_votes_until_enough_others_are_back() {
     }
 }
 
+#[test]
+fn a_lone_recovery_node_votes_until_three_lost_nodes_are_back() {
+    let promoted = VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(4, "x") };
+    let lost = |id| VoterCandidate { alive: false, disposition: NodeDisposition::Lost, ..node(id, "x") };
+    let (mut nodes, mut voters) = ([promoted.clone(), lost(1), lost(2), lost(3)], set(&[4]));
+    for (back, expected) in [(1u8, &[4][..]), (2, &[1, 2, 4]), (3, &[1, 2, 3])] {
+        nodes[usize::from(back)] = node(back.into(), &format!("z{back}"));
+        voters = converged_voters(&nodes, voters);
+        assert_eq!(voters, set(expected));
+    }
+    assert_eq!(converged_voters(&[promoted, node(1, "a")], set(&[4])), set(&[1]), "no other node is expected");
+}
+
 /// Applies `choose_voters` repeatedly, and returns the set that it converges to.
 fn converged_voters(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     for _ in 0..20 {
