@@ -332,7 +332,7 @@ async fn run_node(
         }
     }
     if let Some(known) = consensus.view().load().cluster.get(folder.record.node) {
-        member::warn_on_config_drift(&known.record, &config.node);
+        member::warn_on_config_drift(known, &config.node);
     }
     let app_state = AppState::new(services.clone(), admin.clone(), host.clone(), config.api_config(), registry);
     let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state).await;

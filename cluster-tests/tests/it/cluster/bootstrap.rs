@@ -287,3 +287,19 @@ fn empty_seeds_join_a_member_in_cluster_join_instead_of_founding() {
     }
     fleet.wait_for_one_cluster(&[0, 1, 2]);
 }
+
+#[test]
+fn an_empty_node_without_the_mark_does_not_replace_a_recovery_node() {
+    let (mut fleet, region) = (Fleet::new(2), ("FLOTILLA_NODE_REGION", "eu-west-1"));
+    fleet.seeds = format!("localhost:{}", fleet.nodes[0].peer.port());
+    fleet.start(0);
+    fleet.start_with(1, &[region, ("FLOTILLA_NODE_DR", "true")]);
+    wait_for("a recovery region", WAIT_TIMEOUT, || fleet.run(0, &["dr", "configure", "--sync"]).is_some());
+    fleet.lose_volume(1);
+    fleet.start_with(1, &[region]);
+    fleet.wait_for_log(1, "node.dr");
+    fleet.kill(1);
+    fleet.run(0, &["node", "remove", "n1"]).unwrap();
+    let warnings = fleet.json(0, &["status"]).unwrap()["warnings"].to_string();
+    assert!(warnings.contains("`--sync` have no effect"), "{warnings}");
+}

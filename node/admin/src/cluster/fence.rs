@@ -9,7 +9,7 @@ use flotilla_registry::{
     document::{DocumentId, Recovery},
 };
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{Op, Outcome, View};
+use flotilla_state::{ClusterNode, Op, Outcome, View};
 
 use super::{DisasterRecovery, NodeView};
 
@@ -123,7 +123,8 @@ impl DisasterRecovery {
     }
 }
 
-/// Returns warnings that explain why this node cannot acknowledge changes although there is a leader.
+/// Returns warnings that explain why this node cannot acknowledge changes although there is a leader, or why the
+/// settings protect nothing.
 pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -> Vec<String> {
     let recovery = view.recovery();
     let mut warnings = Vec::new();
@@ -134,9 +135,18 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
                 .to_owned(),
         );
     }
+    if recovery.requires_dr_regions() && view.cluster.for_recovery().next().is_none() {
+        warnings.push(
+            "no disaster recovery node is left, so `--fence` and `--sync` have no effect: add one, or turn them off \
+             with `flotilla dr configure`"
+                .to_owned(),
+        );
+    }
     if recovery.sync {
         let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for node in nodes.iter().filter(|node| node.member.as_ref().is_some_and(|member| member.dr)) {
+        for node in
+            nodes.iter().filter(|node| view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery))
+        {
             let (all, reachable) = regions.entry(&node.record.region).or_default();
             *all += 1;
             *reachable += usize::from(!node.suspect);

@@ -147,11 +147,13 @@ impl Nodes {
     ///
     /// # Errors
     /// - `Refused(NodeNameTaken)` if that member answers, or is in another region, where it may only be cut off.
+    /// - `Refused(BadSetting)` if only that member is a recovery node, because only an operator ends a recovery region.
     /// - `Unavailable` if too few voters would remain reachable.
     pub(crate) async fn remove_predecessor(
         &self,
         name: &str,
         region: &str,
+        dr: bool,
         spki: &[u8; 32],
     ) -> Result<(), ServiceError> {
         let view = self.view.load();
@@ -162,6 +164,9 @@ impl Nodes {
         let suspected = tokio::time::timeout(PREDECESSOR_TIMEOUT, health.wait_until(|health| health.is_suspect(node)));
         if old.record.region != region || !matches!(suspected.await, Ok(Some(_))) {
             return Err(Refusal::NodeNameTaken(name.to_owned()).into());
+        }
+        if !dr && old.member.as_ref().is_some_and(|member| member.dr) {
+            return Err(Refusal::BadSetting("node.dr, which the node that has this name had set".into()).into());
         }
         let unavailable = |_| ServiceError::Unavailable { retry_after: PREDECESSOR_TIMEOUT };
         self.check_majority_without(&self.node_view(node)?).map_err(unavailable)?;

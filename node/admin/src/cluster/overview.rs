@@ -135,6 +135,11 @@ impl Reports {
         if node.suspect && !in_maintenance {
             warnings.push(format!("node '{name}' is unreachable"));
         }
+        // A lost node that reaches only some nodes resumes again and again.
+        let was_active = node.member.as_ref().is_some_and(|member| member.placed > 0);
+        if node.record.state == NodeState::Joining && was_active && !node.suspect {
+            warnings.push(format!("node '{name}' has returned, but is not active yet"));
+        }
         if let Some(fault) = node.disk.fault() {
             warnings.push(format!("node '{name}' is not ready, and other nodes avoid it: {fault}"));
         }

@@ -45,7 +45,7 @@ impl Enrolment {
         self.authorities.proposer.check_clock()?;
         self.authorities.proposer.barrier().await?;
         if let Some(joining) = &self.joining {
-            joining.nodes.remove_predecessor(&params.name, &params.region, &spki).await?;
+            joining.nodes.remove_predecessor(&params.name, &params.region, params.dr, &spki).await?;
         }
         self.join_with_temporary_token(from, spki, params).await
     }

@@ -1,13 +1,15 @@
-//! Detects a node whose configured name, region or zone differs from the values that it joined with. The cluster keeps
+//! Detects a node whose configured name, region, zone or `dr` differs from what it joined with. The cluster keeps
 //! using the original values to place blobs and choose voters, so later changes to the file have no effect.
 
 use flotilla_registry::NodeRecord;
+use flotilla_state::ClusterNode;
 
 use crate::config::NodeConfig;
 
 /// Logs a warning for each setting in which the configuration differs from the node's record.
-pub(crate) fn warn_on_config_drift(record: &NodeRecord, config: &NodeConfig) {
-    for (key, file, cluster) in differences(record, config) {
+pub(crate) fn warn_on_config_drift(node: &ClusterNode, config: &NodeConfig) {
+    let dr = node.member.as_ref().map_or(config.dr, |member| member.dr);
+    for (key, file, cluster) in differences(&node.record, dr, config) {
         tracing::warn!(
             key,
             file,
@@ -19,8 +21,10 @@ pub(crate) fn warn_on_config_drift(record: &NodeRecord, config: &NodeConfig) {
 }
 
 /// Returns each differing key, with its value in the file and its value in the cluster.
-fn differences<'a>(record: &'a NodeRecord, config: &'a NodeConfig) -> Vec<(&'static str, &'a str, &'a str)> {
+fn differences<'a>(record: &'a NodeRecord, dr: bool, config: &'a NodeConfig) -> Vec<(&'static str, &'a str, &'a str)> {
+    let word = |is_set| if is_set { "true" } else { "false" };
     let settings = [
+        ("node.dr", word(config.dr), word(dr)),
         ("node.name", config.name.as_str(), record.name.as_str()),
         ("node.region", config.region.as_str(), record.region.as_str()),
         ("node.zone", config.zone.as_str(), record.zone.as_str()),
@@ -48,8 +52,9 @@ mod tests {
             state: NodeState::Active,
             joined_at: Timestamp(0),
         };
-        assert!(differences(&joined, &config).is_empty());
+        assert!(differences(&joined, false, &config).is_empty());
+        assert_eq!(differences(&joined, true, &config), [("node.dr", "false", "true")]);
         let elsewhere = NodeConfig { zone: "b".to_owned(), ..config };
-        assert_eq!(differences(&joined, &elsewhere), [("node.zone", "b", "a")]);
+        assert_eq!(differences(&joined, false, &elsewhere), [("node.zone", "b", "a")]);
     }
 }
