@@ -16,4 +16,5 @@ pub(crate) mod replicas;
 pub(crate) mod run;
 pub(crate) mod scrub;
 mod second_copy;
+mod takeover;
 pub(crate) mod walk;

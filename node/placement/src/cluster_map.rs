@@ -109,11 +109,6 @@ impl ClusterMap {
         self.epochs.iter().all(|rings| rings.regions.get(region).map_or(&[][..], |ring| ring.members()) == current)
     }
 
-    /// Returns whether `node` has a share in all epochs that are still in use, so that no data moves because it joined.
-    pub fn has_settled_on(&self, node: NodeId) -> bool {
-        self.epochs.iter().all(|rings| rings.node(node).is_some_and(|node| node.weight > 0))
-    }
-
     /// Returns the current nodes sorted by id, including those with weight 0, which own no keys.
     pub fn nodes(&self) -> &[RingNode] {
         self.current().map_or(&[], |rings| &rings.nodes)

@@ -309,6 +309,24 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
 }
 
 #[test]
+fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 3).regions(&["home", "dr", "dr"]).start();
+    wait_for("settled nodes", WAIT_TIMEOUT, || {
+        let status = cluster.aws(2).flotilla("GetStatus", &json!({}));
+        status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(1))
+    });
+    [0, 2].into_iter().for_each(|node| cluster.kill(node));
+    fs::remove_dir_all(cluster.node(2).folder().join("blobs")).unwrap();
+    cluster.restart(2);
+    wait_for("an isolated node that is not ready", WAIT_TIMEOUT, || {
+        let warnings = cluster.aws(2).flotilla("GetStatus", &json!({}))["warnings"].to_string();
+        warnings.contains("isolated") && cluster.client(2).get("/readyz").text().contains("this new node")
+    });
+    cluster.kill(1);
+    wait_for("the region's last node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
+}
+
+#[test]
 fn a_new_node_is_ready_beside_one_that_has_reached_its_storage_limit() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
     push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(909, &[MIB; 4]));

@@ -32,7 +32,7 @@ impl LocalNode {
     /// After starting, a node becomes ready when it has caught up with the cluster. If it is cut off from the leader,
     /// it becomes ready anyway and serves what it has.
     ///
-    /// A new node also waits until it has [settled in](Self::set_settling_in), unless it is cut off.
+    /// A new node also waits until it has [settled in](Self::set_settling_in).
     ///
     /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
     /// stops, because its state would then silently go stale, or while its blob disk cannot be used.
@@ -51,7 +51,7 @@ impl LocalNode {
             ConsensusHealth::Stopped(_) if self.consensus.is_left_behind() => Ok(()),
             ConsensusHealth::Stopped(_) => Err("the state machine has stopped; see the log"),
             ConsensusHealth::Healthy if !self.consensus.is_ready() => Err("catching up with the cluster"),
-            ConsensusHealth::Healthy => self.settling_in.lock().filter(|_| !status.is_isolated).map_or(Ok(()), Err),
+            ConsensusHealth::Healthy => self.settling_in.lock().map_or(Ok(()), Err),
         }
     }
 

@@ -1,9 +1,16 @@
-//! Keeps a node that has joined with an empty folder from being ready until the cluster can spare another node.
+//! Keeps a node that has started with an empty blob disk from being ready until the cluster can spare another node.
 //!
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
-//! node serves all requests meanwhile. A node that returns with its own blobs does not wait.
+//! node serves all requests meanwhile. A node that returns with its own blobs does not wait, and a wait that has
+//! ended never begins again.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_admin::{LocalNode, Reports};
 use flotilla_base::{NodeId, Timestamp};
@@ -11,18 +18,36 @@ use flotilla_consensus::Consensus;
 use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::Health;
 use flotilla_placement::voters_for;
-use flotilla_registry::NodeState;
-use flotilla_runtime::{Host, Published, Publisher};
+use flotilla_runtime::{Host, Published, Publisher, write_file};
 use flotilla_state::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
+/// The file in the data folder that makes the wait outlast a restart.
+const MARK: &str = "settling-in";
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a node that waits for copies asks its neighbours whether they have room for them.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOINING: &str = "this new node serves, but waits until it is active and the cluster has its voters";
 const COPYING: &str = "this new node serves, but waits until the pushed blobs of its region have their copies";
 
+/// Marks the data folder if its blob store has yet to be created. Returns the mark's path if the folder has it.
+///
+/// # Errors
+/// Fails if the folder cannot be read or written.
+pub(crate) async fn mark_if_empty(host: &Host, folder: &Path) -> io::Result<Option<PathBuf>> {
+    let (disk, store, mark) = (host.disk.clone(), folder.join("blobs/sealed"), folder.join(MARK));
+    let write = move || {
+        // The store reports its own errors.
+        if matches!(store.try_exists(), Ok(false)) {
+            write_file(&*disk, &mark, b"")?;
+        }
+        Ok(mark.try_exists()?.then_some(mark))
+    };
+    host.blocking.run(write).await
+}
+
 pub(crate) struct SettlingIn {
+    pub mark: Option<PathBuf>,
     pub node: NodeId,
     pub consensus: Arc<Consensus>,
     pub health: Published<Health>,
@@ -34,43 +59,54 @@ pub(crate) struct SettlingIn {
 impl SettlingIn {
     /// Spawns the task that ends the wait, unless this node need not wait.
     pub(crate) fn start(self, host: &Host) {
-        if !is_new(&self.cluster(), self.node) {
-            return;
-        }
-        self.local.set_settling_in(Some(JOINING));
-        let drain = host.tasks.drain();
+        let cluster = self.cluster();
+        let is_known = cluster.get(self.node).is_some();
+        let must_wait = !is_known || self.mark.is_some() && cluster.nodes.len() > 1;
+        self.local.set_settling_in(must_wait.then_some(JOINING));
+        let (drain, disk, blocking) = (host.tasks.drain(), host.disk.clone(), host.blocking);
         host.tasks.spawn("settle in", async move {
-            tokio::select! {
-                () = drain.begun() => {}
-                () = self.wait() => self.local.set_settling_in(None),
+            if must_wait && drain.unless_begun(self.wait()).await.is_none() {
+                return;
             }
+            if let Some(mark) = self.mark {
+                // A mark that stays only makes the next start count the copies again.
+                let _may_fail = blocking.run(move || disk.remove(&mark)).await;
+            }
+            self.local.set_settling_in(None);
         });
     }
 
     async fn wait(&self) {
         super::wait_for_own_record(&mut self.consensus.view(), self.node).await;
-        if has_rejoined(&self.cluster(), self.node) {
+        if self.mark.is_none() && has_rejoined(&self.cluster(), self.node) {
             return;
         }
         while !self.has_its_place() {
+            self.report(JOINING);
             sleep(CHECK_INTERVAL).await;
         }
-        self.local.set_settling_in(Some(COPYING));
-        let report = |is_waiting: bool| self.local.set_settling_in(is_waiting.then_some(COPYING));
         let (publisher, full) = Publisher::new(BTreeSet::new());
         let others = OtherNodes { health: self.health.clone(), full };
-        let watch_room = async {
+        let watch = async {
             loop {
+                self.report(COPYING);
                 sleep(ROOM_CHECK_INTERVAL).await;
-                if self.local.ready().is_err() {
-                    publisher.publish(self.reports.full_neighbours().await.into_iter().collect());
-                }
+                publisher.publish(self.reports.full_neighbours().await.into_iter().collect());
             }
         };
         tokio::select! {
-            () = self.replicas.wait_for_copies(&others, &report) => {}
-            () = watch_room => {}
+            () = self.replicas.wait_for_copies(&others) => {}
+            () = watch => {}
         }
+    }
+
+    /// Keeps the node unready, unless it is isolated and its region's clients have no established node to turn to.
+    fn report(&self, reason: &'static str) {
+        let (cluster, health) = (self.cluster(), self.health.load());
+        let region = cluster.get(self.node).map(|own| own.record.region.as_str());
+        let serves = |node: &ClusterNode| node.id() != self.node && node.placed() > 0 && !health.is_suspect(node.id());
+        let is_last_resort = self.consensus.is_isolated() && !cluster.active(region).any(serves);
+        self.local.set_settling_in((!is_last_resort).then_some(reason));
     }
 
     /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
@@ -93,15 +129,6 @@ impl SettlingIn {
     fn cluster(&self) -> Arc<Cluster> {
         self.consensus.view().load().cluster.clone()
     }
-}
-
-/// Returns whether the node, or another of its region, has yet to get the blobs that its joining has moved.
-fn is_new(cluster: &Cluster, node: NodeId) -> bool {
-    let Some(own) = cluster.get(node) else { return true };
-    // A node without a share of the ring never reports that it has its blobs.
-    let has_no_share = own.record.state == NodeState::Active && own.weight() == 0;
-    let is_moving = own.placed() == 0 || own.weight() > 0 && !cluster.map.has_settled_on(node);
-    is_moving && !has_no_share && cluster.present().count() > 1 && !has_rejoined(cluster, node)
 }
 
 /// Returns whether the node's folder was a member before, under another id.

@@ -11,10 +11,10 @@ use flotilla_peer::Health;
 use flotilla_runtime::{Backoff, Published};
 use flotilla_state::{Cluster, ClusterNode, Placement, View};
 use flotilla_transfer::keepers;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::walk::{PAGE_SIZE, is_needed};
-use crate::{Replicas, run_error::RunError};
+use crate::{RepairPhase, Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
 pub(super) const MIN_COPIES: usize = 2;
@@ -22,16 +22,13 @@ pub(super) const MIN_COPIES: usize = 2;
 const RECOUNT: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The pause after a walk that has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(15);
-/// The longest pause after a walk that could not judge every blob. A node that returns ends it.
-const WALK_PAUSE: Duration = Duration::from_secs(120);
 /// Number of counts of the same blobs between two warnings.
 const ROUNDS_PER_WARNING: u32 = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Copies {
+    /// No reachable node can add a copy, and the loss of this region's next node would not take the last one.
     Enough,
-    /// Only silent nodes could add a copy, and the loss of this region's next node would not take the last one.
-    Unknown,
     Lacking,
 }
 
@@ -43,23 +40,17 @@ pub struct OtherNodes {
 }
 
 impl Replicas {
-    /// Returns once every blob that this region must keep has its copies. Until then, tells `report` whenever it finds
-    /// that this node must wait for a copy (`true`), or that it need not (`false`). Cancel safe.
-    pub async fn wait_for_copies(&self, others: &OtherNodes, report: &(dyn Fn(bool) + Sync)) {
+    /// Returns once every blob that this region must keep has its copies. Cancel safe.
+    pub async fn wait_for_copies(&self, others: &OtherNodes) {
         let mut views = self.view.clone();
         loop {
             // A node that is lost or joining is in no region, so it would find nothing to wait for.
             let placed =
                 views.wait_until(|view| view.cluster.get(self.node).is_some_and(ClusterNode::takes_part)).await;
             let Some(cluster) = placed.map(|view| view.cluster.clone()) else { return };
-            let answering = answering(&cluster, &others.health.load());
-            match self.walk_copies(others, report).await {
-                Ok(_) if self.view.load().cluster.map.epoch() != cluster.map.epoch() => {}
-                Ok(true) => return,
-                Ok(false) => {
-                    report(false);
-                    let _has_passed = timeout(WALK_PAUSE, self.until_another_answers(others, &answering)).await;
-                }
+            match self.walk_copies(others).await {
+                Ok(()) if self.view.load().cluster.map.epoch() != cluster.map.epoch() => {}
+                Ok(()) => return,
                 Err(error) => {
                     tracing::warn!(error = causes(&error), "failed to count the copies of this region's blobs");
                     sleep(RETRY_PAUSE).await;
@@ -68,30 +59,21 @@ impl Replicas {
         }
     }
 
-    async fn until_another_answers(&self, others: &OtherNodes, before: &BTreeSet<NodeId>) {
-        while answering(&self.view.load().cluster, &others.health.load()).is_subset(before) {
-            sleep(RECOUNT.first).await;
-        }
-    }
-
-    /// Walks the blob records, and waits at each page until none of its blobs lacks a copy. Returns whether all blobs
-    /// could be judged.
-    async fn walk_copies(&self, others: &OtherNodes, report: &(dyn Fn(bool) + Sync)) -> Result<bool, RunError> {
-        let (mut after, mut is_certain) = (None, true);
+    /// Walks the blob records, and waits at each page until none of its blobs lacks a copy.
+    async fn walk_copies(&self, others: &OtherNodes) -> Result<(), RunError> {
+        let mut after = None;
         loop {
             let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             let mut open: Vec<Digest> = page.into_iter().map(|(digest, _)| digest).collect();
-            let Some(last) = open.last() else { return Ok(is_certain) };
+            let Some(last) = open.last() else { return Ok(()) };
             after = Some(*last);
             // Only the blobs that lacked a copy are counted again, so that new pushes cannot prolong the wait.
             for round in 0.. {
                 let counted = self.count_copies(others, &open).await?;
-                is_certain &= counted.iter().all(|(_, copies)| *copies != Copies::Unknown);
                 open = counted.into_iter().filter(|(_, copies)| *copies == Copies::Lacking).map(|it| it.0).collect();
                 if open.is_empty() {
                     break;
                 }
-                report(true);
                 if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
                     tracing::warn!(blob = %open[0], "this new node is not ready, because a pushed blob still lacks copies; \
                          remove the nodes that are gone for good");
@@ -120,10 +102,11 @@ impl Replicas {
         // A node that is away may have the last copy, and may be the next to be replaced when it is back. No wait
         // brings back a blob that no node has. The repair job reports it.
         let silent = cluster.nodes.keys().filter(|node| cluster.admits(**node) && !answering.contains(node));
-        let if_not_found = silent.map(|node| if is_near(*node) { Copies::Lacking } else { Copies::Unknown }).max();
+        let if_not_found = silent.map(|node| if is_near(*node) { Copies::Lacking } else { Copies::Enough }).max();
         // If all nodes of the region are new, it has no copies to protect, and no other node to serve its clients.
         let is_established = |node: &NodeId| cluster.get(*node).is_some_and(|known| known.placed() > 0);
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
+        let is_full = self.progress().load().phase == RepairPhase::DiskFull;
         let (full, mut judged) = (others.full.load(), Vec::new());
         for (((digest, _), (len, keepers)), holders) in blobs.into_iter().zip(keeping).zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
@@ -136,6 +119,8 @@ impl Replicas {
             let (near, anywhere) = (count(&|node| has_older_node && is_near(node) && has_room(node)), count(&|_| true));
             let copies = if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
+            } else if is_full && self.is_spare_copy(&digest, &holders) {
+                Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)
             } else if self.keep_second_copy(&digest, len, &holders).await {
@@ -193,7 +178,7 @@ fn judge_count(Count { held, reachable, keepers }: Count) -> Copies {
         // The next node to be replaced may have the last copy. Once the silent keepers are lost, others take over.
         1 => Copies::Lacking,
         _ if held < reachable => Copies::Lacking,
-        _ => Copies::Unknown,
+        _ => Copies::Enough,
     }
 }
 
@@ -203,12 +188,12 @@ mod tests {
 
     #[test]
     fn a_node_waits_for_copies_that_can_be_made_and_for_a_second_one() {
-        use Copies::{Enough, Lacking, Unknown};
+        use Copies::{Enough, Lacking};
         let count = |[held, reachable, keepers]: [usize; 3]| Count { held, reachable, keepers };
         for (near, anywhere, expected) in [
             ([3, 3, 3], [3, 3, 3], Enough),
             ([2, 3, 3], [2, 3, 3], Lacking),
-            ([2, 2, 3], [2, 2, 3], Unknown),
+            ([2, 2, 3], [2, 2, 3], Enough),
             ([1, 1, 3], [1, 1, 3], Lacking),
             ([3, 2, 3], [3, 2, 3], Enough),
             // Another region counts towards the second copy, but not for this region.

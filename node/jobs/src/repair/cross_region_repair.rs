@@ -74,6 +74,10 @@ impl Replicas {
                 {
                     continue;
                 }
+                if !self.admits_copy(&copy) {
+                    is_complete = false;
+                    continue;
+                }
                 let Some(bytes_per_second) = self.limiter.acquire(copy.len, &copy.holders).await else { continue };
                 let (digest, len) = (&copy.digest, copy.len);
                 match self.transfer.store_throttled_on(self.node, digest, len, &copy.holders, bytes_per_second).await {

@@ -53,6 +53,8 @@ pub struct Replicas {
     progress: Published<RepairProgress>,
     wake: Notify,
     pub(crate) wake_immediate: Notify,
+    /// The bytes that the current repair run may still give to another region's blobs.
+    pub(super) spare_room: AtomicU64,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
     /// The last version (epoch) of the hash ring for which this node re-verified its copies.
@@ -83,6 +85,7 @@ impl Replicas {
             progress,
             wake: Notify::new(),
             wake_immediate: Notify::new(),
+            spare_room: AtomicU64::new(0),
             wake_cross_region: Notify::new(),
             damage: DamageLog::new(metrics.clone()),
             verified_epoch: AtomicU64::new(0),

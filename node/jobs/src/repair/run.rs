@@ -46,6 +46,10 @@ impl Replicas {
     /// Performs one repair run for version `epoch` of the hash ring, and returns whether work remains for a later run.
     /// `tries` is the number of earlier runs for this version that left work undone. Cancel safe.
     pub(crate) async fn run(&self, epoch: u64, tries: u32) -> Result<bool, RunError> {
+        // The ring decides which durable blobs may be evicted.
+        if self.progress().load().epoch != epoch {
+            self.transfer.blobs().reconsider_unevictable();
+        }
         self.update_progress(|progress| {
             let RepairProgress { placed, runs, .. } = *progress;
             *progress = RepairProgress { epoch, placed, runs, ..RepairProgress::default() };
@@ -82,7 +86,8 @@ impl Replicas {
 
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<StopReason>, RunError> {
         self.update_progress(|progress| progress.phase = RepairPhase::Counting);
-        let tiers = self.count().await?;
+        self.measure_spare_room().await?;
+        let (tiers, mut has_left_out) = (self.count().await?, false);
         let copying_since = self.host.clock.now();
         self.update_progress(|progress| {
             progress.phase = RepairPhase::Copying;
@@ -91,13 +96,18 @@ impl Replicas {
         for tier in tiers {
             let mut walk = Walk::new();
             while let Some(missing) = self.next_missing(&mut walk).await? {
-                if let Some(stop) = self.execute(plan(missing, tier), epoch).await? {
+                let mut copies = plan(missing, tier);
+                has_left_out |= copies.extract_if(.., |copy| !self.admits_copy(copy)).count() > 0;
+                if let Some(stop) = self.execute(copies, epoch).await? {
                     return Ok(Some(stop));
                 }
             }
         }
         if self.epoch() != epoch {
             return Ok(Some(StopReason::RingChanged));
+        }
+        if has_left_out {
+            return Ok(Some(StopReason::DiskFull));
         }
         let progress = self.progress().load();
         let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0;

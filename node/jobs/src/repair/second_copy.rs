@@ -1,13 +1,25 @@
-//! Replaces the copy of another region's blob that may have gone with this node's predecessor. No repair does that,
-//! because this region is no keeper of the blob.
+//! Replaces the second copy of a push that a node outside the blob's keepers took, because those were full or silent.
 
 use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
 
 use super::copy_check::MIN_COPIES;
-use crate::Replicas;
+use crate::{Replicas, run_error::RunError};
 
 impl Replicas {
+    /// Has any other node store those of `blobs` that only this node has.
+    pub(super) async fn give_second_copies(&self, blobs: Vec<(Digest, ByteLen)>) -> Result<(), RunError> {
+        for (digest, len) in blobs {
+            if self.transfer.holds(&digest).await?
+                && self.transfer.survey_all_nodes(&[digest]).await.iter().all(|found| found.holders.is_empty())
+                && let Err(error) = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await
+            {
+                tracing::debug!(%digest, error = causes(&error), "failed to give a blob its second copy");
+            }
+        }
+        Ok(())
+    }
+
     /// Copies the blob to this node if `holders` are too few. Returns whether nothing is left to do.
     pub(super) async fn keep_second_copy(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> bool {
         if holders.len() >= MIN_COPIES || holders.contains(&self.node) {

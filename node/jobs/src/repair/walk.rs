@@ -34,6 +34,8 @@ struct Page {
     ///
     /// Each blob is checked by just one node: the first in its list.
     to_place: Vec<(Digest, Vec<NodeId>)>,
+    /// Pushed blobs that are not placed yet, and have lost a node of another region that took their push.
+    bereft: Vec<(Digest, ByteLen)>,
     next: Option<Digest>,
 }
 
@@ -55,8 +57,11 @@ impl Replicas {
     ///
     /// As a side effect, it records which pushed blobs now have all their required copies.
     pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
-        let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
+        let Some(Page { owned: mut lacked, to_place, bereft, .. }) = self.next_page(walk).await? else {
+            return Ok(None);
+        };
         self.mark_placed(to_place).await?;
+        self.give_second_copies(bereft).await?;
         self.find_holders(&mut lacked, false).await;
         Ok(Some(lacked))
     }
@@ -166,6 +171,13 @@ impl Replicas {
                 if keepers.first() == Some(&self.node) {
                     page.to_place.push((digest, keepers));
                 }
+            }
+            let is_gone = |node: &NodeId| {
+                let known = view.cluster.get(*node).map(|known| &known.record);
+                known.is_some_and(|known| known.state.is_gone() && !record.homes.contains(&known.region))
+            };
+            if matches!(&record.placement, Placement::Copies(copies) if copies.iter().any(is_gone)) {
+                page.bereft.extend(record.size.map(|len| (digest, len)));
             }
             if let Some((missing, true)) = self.describe(map, digest, &record) {
                 page.owned.push(missing);

@@ -2,10 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -399,10 +396,7 @@ impl Node {
 
     /// Returns whether the node, if it were new, would still wait for copies after ten minutes.
     pub(super) async fn waits_for_copies(&self) -> bool {
-        let (others, is_waiting) = (&self.others, AtomicBool::new(true));
-        let report = |lacks_copies| is_waiting.store(lacks_copies, Ordering::Relaxed);
-        let waited = tokio::time::timeout(Duration::from_mins(10), self.job.wait_for_copies(others, &report)).await;
-        waited.is_err() && is_waiting.load(Ordering::Relaxed)
+        tokio::time::timeout(Duration::from_mins(10), self.job.wait_for_copies(&self.others)).await.is_err()
     }
 
     /// Waits until the repair job has finished `runs` runs.

@@ -169,3 +169,35 @@ async fn a_draining_node_passes_on_the_copies_for_which_another_region_has_no_ro
         assert!(holders.iter().filter(|node| **node != N3).count() >= 2, "only {holders:?} have the blob");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_second_copy_in_another_region_is_replaced_when_its_node_is_removed() {
+    let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
+    fleet.set_capacity(FAR[1], ByteLen(LEN / 2));
+    fleet.join_in("far", FAR[1]).await;
+    fleet.wait_until_settled().await;
+    let blob = fleet.add_cached_blobs(FAR[0], 1).await[0];
+    for node in [FAR[0], N3] {
+        fleet.run(fleet.push_in("far", blob, node));
+    }
+    fleet.kill(N3);
+    fleet.set_state(N3, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(fleet.holders(&blob).await.iter().any(|node| [N1, N2].contains(node)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.set_capacity(FAR[0], ByteLen(10 * LEN));
+    for (region, node) in [("r", N2), ("far", FAR[0])] {
+        fleet.join_in(region, node).await;
+        fleet.wait_until_settled().await;
+    }
+    fleet.add_placed_blobs(&["r"]).await;
+    fleet.kill(N2);
+    fleet.set_state(N2, NodeState::Lost);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(fleet.node(FAR[0]).blobs.usage().blobs, 8);
+    assert!(!fleet.node(FAR[0]).waits_for_copies().await);
+}

@@ -1,0 +1,59 @@
+//! Limits the room that a node gives to another region's blobs while that region waits for a lost node. Without the
+//! limit, one lost node of a large region would fill every smaller one, and end its pushes.
+
+use std::sync::atomic::Ordering;
+
+use flotilla_base::NodeId;
+use flotilla_oci::Digest;
+
+use super::{plan::MissingBlob, walk::PAGE_SIZE};
+use crate::{Replicas, run_error::RunError};
+
+impl Replicas {
+    /// Returns whether this region keeps the blob only in place of a lost node, and one of `holders` is elsewhere.
+    pub(super) fn is_spare_copy(&self, digest: &Digest, holders: &[NodeId]) -> bool {
+        let view = self.view.load();
+        let region = |node| view.cluster.map.region_of(node);
+        holders.iter().any(|holder| region(*holder) != region(self.node)) && self.stands_in(digest)
+    }
+
+    fn stands_in(&self, digest: &Digest) -> bool {
+        let view = self.view.load();
+        let (Some(own), Ok(Some(record))) = (view.cluster.get(self.node), view.tables().blob(digest)) else {
+            return false;
+        };
+        !own.is_for_recovery()
+            && !record.homes.contains(&own.record.region)
+            && view.cluster.missing().any(|lost| record.homes.contains(&lost.record.region))
+    }
+
+    /// Works out how many bytes of spare copies fit below the low watermark, beside this node's other durable blobs.
+    pub(super) async fn measure_spare_room(&self) -> Result<(), RunError> {
+        let (blobs, mut after, mut kept, mut stored) = (self.transfer.blobs(), None, 0, 0);
+        while self.view.load().cluster.missing().next().is_some() {
+            let view = self.view.load();
+            let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(*last);
+            for (digest, record) in &page {
+                match self.describe(&view.cluster.map, *digest, record) {
+                    Some((blob, true)) if blob.is_durable && !self.stands_in(digest) => kept += blob.len.0,
+                    Some((blob, _)) if blob.is_durable => stored += blobs.indexed_len(digest).unwrap_or_default().0,
+                    _ => {}
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        let limit = blobs.usage().max.0 / 100 * u64::from(blobs.watermarks().low_percent);
+        self.spare_room.store(limit.saturating_sub(kept + stored), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns whether the blob may be copied. A spare copy uses up some of the room for such copies.
+    pub(super) fn admits_copy(&self, copy: &MissingBlob) -> bool {
+        let take = |room: u64| room.checked_sub(copy.len.0);
+        !copy.is_durable
+            || !self.is_spare_copy(&copy.digest, &copy.holders)
+            || self.spare_room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
+}
