@@ -9,6 +9,7 @@
 //! - No error quotes a key, a token, or the arguments or output of a `credential_process`.
 
 pub(crate) mod config;
+pub(crate) mod endpoints;
 pub(crate) mod fetch;
 pub(crate) mod identity;
 pub(crate) mod metadata;

@@ -40,6 +40,12 @@ impl AwsConfig {
         }
     }
 
+    /// Returns the profile whose settings apply.
+    pub(crate) fn profile_name(&self) -> &str {
+        let named = self.variables.get("AWS_PROFILE").or(self.variables.get("AWS_DEFAULT_PROFILE"));
+        self.profile.as_deref().or(named).unwrap_or("default")
+    }
+
     /// Returns whether a pattern matches `arn`. A `*` never matches a slash, or `role/cache-*` would allow any role's
     /// name after the path `cache-/`.
     pub(crate) fn allows_role(&self, arn: &str) -> bool {

@@ -7,7 +7,8 @@ use url::{Url, form_urlencoded::Serializer};
 
 use super::{
     AwsError,
-    config::AwsVariables,
+    config::AwsConfig,
+    endpoints::{Partition, Variant},
     fetch::{Fetcher, IssuedKeys},
     quote,
 };
@@ -15,15 +16,6 @@ use crate::{
     AwsKeys,
     net::{destinations::NamedBy, origin::UrlOrigin},
 };
-
-/// AWS's partitions: the name in ARNs, the start of its regions' names, one region, and its domain. The last one has
-/// all other regions.
-const PARTITIONS: [(&str, &str, &str, &str); 4] = [
-    ("aws-cn", "cn-", "cn-north-1", "amazonaws.com.cn"),
-    ("aws-us-gov", "us-gov-", "us-gov-west-1", "amazonaws.com"),
-    ("aws-eusc", "eusc-", "eusc-de-east-1", "amazonaws.eu"),
-    ("aws", "", "us-east-1", "amazonaws.com"),
-];
 
 /// The error codes with a status below 500 that a later attempt may not get.
 const OUTAGES: [&str; 4] = ["IDPCommunicationError", "RequestLimitExceeded", "Throttling", "ThrottlingException"];
@@ -44,24 +36,25 @@ impl Role {
 /// Returns the URL and the region of the STS that knows the role `arn`. It is never the global endpoint, whose keys do
 /// not work in the newer regions.
 ///
-/// `AWS_ENDPOINT_URL` is ignored, because `flotilla env` sets it to a registry.
-pub(crate) fn endpoint(variables: &AwsVariables, arn: &str) -> Result<(Url, String), String> {
+/// `AWS_ENDPOINT_URL` is ignored, because `flotilla env` sets it to a registry. Does blocking I/O.
+pub(crate) fn endpoint(config: &AwsConfig, arn: &str) -> Result<(Url, String), String> {
+    let variables = &config.variables;
     let region = variables.get("AWS_REGION").or(variables.get("AWS_DEFAULT_REGION"));
     if let Some(text) = variables.get("AWS_ENDPOINT_URL_STS") {
         let url = Url::parse(text).ok().filter(|url| UrlOrigin::of(url).is_some());
         let url = url.ok_or("AWS_ENDPOINT_URL_STS is not an https:// or http:// URL")?;
         return Ok((url, region.unwrap_or("us-east-1").to_owned()));
     }
-    let partition = PARTITIONS.into_iter().find(|(name, ..)| arn.split(':').nth(1) == Some(name));
-    let (name, _, default, domain) =
-        partition.ok_or_else(|| format!("no STS is known for the role '{arn}': set AWS_ENDPOINT_URL_STS"))?;
+    let partition = Partition::of_arn(arn)
+        .ok_or_else(|| format!("no STS is known for the role '{arn}': set AWS_ENDPOINT_URL_STS"))?;
     // The variable may be meant for a bucket outside AWS, and hold a name such as `auto`.
     let fits = |region: &&str| {
         let is_plain = region.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') && region.split('-').count() > 2;
-        is_plain && PARTITIONS.iter().find(|(_, start, ..)| region.starts_with(start)).is_some_and(|it| it.0 == name)
+        is_plain && Partition::of_region(region) == partition
     };
-    let region = region.filter(fits).unwrap_or(default);
-    let url = Url::parse(&format!("https://sts.{region}.{domain}/")).map_err(|error| format!("AWS_REGION: {error}"))?;
+    let region = region.filter(fits).unwrap_or(partition.default_region);
+    let host = Variant::read(config)?.sts_host(region);
+    let url = Url::parse(&format!("https://{host}/")).map_err(|error| format!("AWS_REGION: {error}"))?;
     Ok((url, region.to_owned()))
 }
 
@@ -85,7 +78,8 @@ impl Fetcher {
         keys: Option<&AwsKeys>,
         secret: Option<&Secret>,
     ) -> Result<IssuedKeys, AwsError> {
-        let (url, region) = endpoint(&self.config.variables, &role.arn).map_err(AwsError::Unusable)?;
+        let (config, arn) = (self.config.clone(), role.arn.clone());
+        let (url, region) = self.blocking.run(move || endpoint(&config, &arn)).await.map_err(AwsError::Unusable)?;
         let is_safe = |origin: &UrlOrigin| origin.https || origin.is_loopback() || self.shared.http.lists(origin);
         let Some(origin) = UrlOrigin::of(&url).filter(is_safe) else {
             let why = "AWS_ENDPOINT_URL_STS may use http:// only for loopback or a host in upstream.allow_hosts";

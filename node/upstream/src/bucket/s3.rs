@@ -16,7 +16,10 @@ use super::{
     failure::{Failure, Kind},
     transport::Transport,
 };
-use crate::{AwsError, AwsIdentity, AwsKeys, aws::source::standard_profiles};
+use crate::{
+    AwsError, AwsIdentity, AwsKeys,
+    aws::{endpoints::Variant, source::standard_profiles},
+};
 
 /// The variables that hold a bucket's own key id, secret key and session token. They are no keys of the configuration
 /// file, which holds no secrets.
@@ -30,9 +33,7 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
     let aws = upstreams.aws_config();
     let has_own_keys = access.credentials_file.is_some() || variables.get(BUCKET_KEY_VARIABLES[0]).is_some();
     let profiles = if has_own_keys { None } else { standard_profiles(&aws.variables).ok() };
-    let named =
-        aws.profile.as_deref().or(aws.variables.get("AWS_PROFILE")).or(aws.variables.get("AWS_DEFAULT_PROFILE"));
-    let profile = profiles.as_ref().and_then(|profiles| profiles.get(named.unwrap_or("default")));
+    let profile = profiles.as_ref().and_then(|profiles| profiles.get(aws.profile_name()));
     let of_profile = |key| Some((key, profile?.get(key)?));
 
     let given = access.region.as_deref().map(|text| ("region", text));
@@ -42,7 +43,7 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
     let given = given.or(variables.first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])).or(of_profile("endpoint_url"));
     let (endpoint, names_bucket) = match given {
         Some((key, text)) => (endpoint(key, text)?, false),
-        None => amazon_endpoint(bucket, region),
+        None => amazon_endpoint(bucket, &Variant::read(aws)?.s3_host(region)?),
     };
     let builder = AmazonS3Builder::new()
         .with_bucket_name(bucket)
@@ -66,11 +67,10 @@ pub(super) fn region<'a>(key: &str, text: &'a str) -> Result<&'a str, String> {
 }
 
 /// Returns Amazon's endpoint, and whether its host has the bucket's name. No certificate covers a name with dots.
-fn amazon_endpoint(bucket: &str, region: &str) -> (String, bool) {
-    let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+fn amazon_endpoint(bucket: &str, host: &str) -> (String, bool) {
     match bucket.contains(['.', '_']) {
-        true => (format!("https://s3.{region}.{domain}"), false),
-        false => (format!("https://{bucket}.s3.{region}.{domain}"), true),
+        true => (format!("https://{host}"), false),
+        false => (format!("https://{bucket}.{host}"), true),
     }
 }
 
@@ -123,11 +123,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amazons_endpoint_follows_the_region_and_the_buckets_name() {
-        assert_eq!(amazon_endpoint("images", "eu-west-1"), ("https://images.s3.eu-west-1.amazonaws.com".into(), true));
-        assert_eq!(
-            amazon_endpoint("my.images", "cn-north-1"),
-            ("https://s3.cn-north-1.amazonaws.com.cn".into(), false)
-        );
+    fn a_bucket_is_named_in_the_host_unless_its_name_has_a_dot() {
+        assert_eq!(amazon_endpoint("images", "s3.test"), ("https://images.s3.test".into(), true));
+        assert_eq!(amazon_endpoint("my.images", "s3.test"), ("https://s3.test".into(), false));
     }
 }

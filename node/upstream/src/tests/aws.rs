@@ -273,11 +273,13 @@ fn sts_is_chosen_by_the_region_and_the_partition_of_the_role() {
         ("aws-cn", "eu-west-1", "sts.cn-north-1.amazonaws.com.cn"),
         ("aws-us-gov", "", "sts.us-gov-west-1.amazonaws.com"),
     ] {
-        let set = variables(&[("AWS_REGION", region), ("AWS_ENDPOINT_URL", "http://registry.example")]);
+        let set = Machine::new().config(&[("AWS_REGION", region), ("AWS_ENDPOINT_URL", "http://registry.example")]);
         let (url, region) = sts::endpoint(&set, &format!("arn:{partition}:iam::111122223333:role/a")).unwrap();
         assert_eq!((url.as_str(), Some(&*region)), (&*format!("https://{host}/"), host.split('.').nth(1)));
     }
-    assert!(sts::endpoint(&variables(&[]), "role").unwrap_err().contains("AWS_ENDPOINT_URL_STS"));
+    let fips = Machine::new().config(&[("AWS_USE_FIPS_ENDPOINT", "true")]);
+    assert_eq!(sts::endpoint(&fips, ROLE).unwrap().0.as_str(), "https://sts-fips.us-east-1.amazonaws.com/");
+    assert!(sts::endpoint(&AwsConfig::default(), "role").unwrap_err().contains("AWS_ENDPOINT_URL_STS"));
 }
 
 #[test]
