@@ -26,7 +26,9 @@ use crate::{
     config::{reload::LIVE_KEYS, variables::config_file},
     dev, help,
     node::{NodeError, start_for_drill},
-    peer_check, serve,
+    peer_check,
+    process::telemetry,
+    serve,
     serve::ServeArguments,
 };
 
@@ -170,6 +172,9 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     if let Err(why) = flotilla_cli::check_arguments(&parser, &matches).and_then(|()| variables()) {
         print_error(&NodeError::Usage(why));
         return ExitCode::from(if configures { EXIT_CONFIG } else { EXIT_USAGE });
+    }
+    if matches!(command, Command::Backup(_) | Command::Restore(_) | Command::Client(ClientCommand::Dr(_))) {
+        telemetry::show_waits();
     }
     match command {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),

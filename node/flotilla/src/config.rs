@@ -20,7 +20,7 @@ use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
 use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, RulesConfig};
 use flotilla_storage::Watermarks;
-use flotilla_upstream::{AwsConfig, BucketAccess, BucketUrl, HostConfig, UpstreamConfig};
+use flotilla_upstream::{AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, UpstreamConfig};
 use serde::{Deserialize, Deserializer};
 
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
@@ -283,7 +283,7 @@ impl BucketConfig {
 
     pub(crate) fn access(&self) -> BucketAccess {
         let Self { endpoint, region, credentials_file, .. } = self.clone();
-        BucketAccess { endpoint, region, credentials_file }
+        BucketAccess { endpoint, region, credentials_file, patience: Duration::ZERO }
     }
 }
 
@@ -354,6 +354,8 @@ impl Config {
             endpoint: own.endpoint.or(default.endpoint),
             region: own.region.or(default.region),
             credentials_file: own.credentials_file.or(default.credentials_file),
+            // Once the next backup is due, a failure that `status` shows is worth more than further waiting.
+            patience: JOB_PATIENCE.min(Duration::from_secs(own.every_seconds)),
         }
     }
 

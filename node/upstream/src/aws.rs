@@ -33,6 +33,9 @@ pub enum AwsError {
     /// The source has an outage, so a later attempt may succeed.
     #[error("AWS credentials are not available now: {0}")]
     Unavailable(String),
+    /// The service that issues keys has answered that it cannot do so now. Its address is thus no mistake.
+    #[error("AWS credentials are not available now: {0}")]
+    Busy(String),
 }
 
 /// Returns whether a service's error `code` says that it does not accept the keys that signed the call.

@@ -5,8 +5,10 @@
 
 mod azure;
 mod client;
+mod download;
 mod failure;
 mod google;
+mod retry;
 mod s3;
 mod transport;
 mod unfinished;
@@ -24,20 +26,18 @@ use std::{
 use ::url::Url;
 use flotilla_base::{ByteLen, causes, text};
 use flotilla_runtime::{Bucket, Host, OpenBucket};
-use object_store::{BackoffConfig, RetryConfig};
 use prometheus_client::registry::Registry;
 
 pub(crate) use self::variables::Variables;
-use self::{client::Client, transport::Transport, url::Provider};
-pub use self::{s3::BUCKET_KEY_VARIABLES, url::BucketUrl};
+use self::{
+    client::Client,
+    retry::{Retries, SharedHistory},
+    transport::Transport,
+    url::Provider,
+};
+pub use self::{failure::is_bucket_busy, retry::JOB_PATIENCE, s3::BUCKET_KEY_VARIABLES, url::BucketUrl};
 use crate::{AwsConfig, AwsVariables, EnvironmentProxies, UpstreamConfig, Upstreams, net::origin::UrlOrigin};
 
-/// A pull may be waiting, so a request is repeated only if it fails quickly. The time is below the default timeouts.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(1), base: 3.0 },
-    max_retries: 4,
-    retry_timeout: Duration::from_secs(4),
-};
 const CREDENTIALS_FILE_LIMIT: ByteLen = ByteLen::mib(1);
 
 /// How to reach a bucket. The provider's usual environment variables supply what is not set.
@@ -47,6 +47,8 @@ pub struct BucketAccess {
     /// Only S3 has regions.
     pub region: Option<String>,
     pub credentials_file: Option<PathBuf>,
+    /// How long one request waits for a fault to pass. Leave it at zero if a pull may be waiting.
+    pub patience: Duration,
 }
 
 /// The settings from which each provider's store is built.
@@ -82,6 +84,7 @@ impl Upstreams {
         advice_if_denied: Option<&'static str>,
     ) -> OpenBucket {
         let (upstreams, (shared, profile)) = (self.clone(), self.unmetered());
+        let history = SharedHistory::default();
         Arc::new(move |url| {
             let url: BucketUrl = url.parse()?;
             let (bucket, advice_if_denied) =
@@ -92,6 +95,7 @@ impl Upstreams {
                 bucket,
                 advice_if_denied,
                 identity: None,
+                is_for_job: !access.patience.is_zero(),
             };
             let settings = Settings { upstreams: &upstreams, access: &access, variables: &variables, transport };
             let store = match url.provider {
@@ -100,7 +104,9 @@ impl Upstreams {
                 Provider::Google => google::store(&url.bucket, settings)?,
             };
             let prefix = if url.path().is_empty() { String::new() } else { format!("{}/", url.path()) };
-            let client = Client { store, prefix, entropy: shared.entropy.clone(), tasks: shared.tasks.clone() };
+            let retries = Retries::new(access.patience, &history, shared.entropy.clone());
+            let client =
+                Client { store, prefix, retries, entropy: shared.entropy.clone(), tasks: shared.tasks.clone() };
             Ok(Arc::new(client) as Arc<dyn Bucket>)
         })
     }
@@ -119,6 +125,7 @@ pub fn command_line_buckets(host: &Host) -> Result<OpenBucket, String> {
         endpoint: text("FLOTILLA_BUCKET_ENDPOINT"),
         region: text("FLOTILLA_BUCKET_REGION"),
         credentials_file: path("FLOTILLA_BUCKET_CREDENTIALS_FILE"),
+        patience: JOB_PATIENCE,
     };
     access.endpoint.as_deref().map(|text| endpoint("FLOTILLA_BUCKET_ENDPOINT", text)).transpose()?;
     access.region.as_deref().map(|text| s3::region("FLOTILLA_BUCKET_REGION", text)).transpose()?;

@@ -81,7 +81,7 @@ impl KeyService {
     /// Fails if the service refuses the call, or does not answer it properly in time.
     pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, KeyServiceError> {
         let keys = &self.identity.keys().await.map_err(|error| match error {
-            AwsError::Unavailable(_) => KeyServiceError::Unreachable(error.to_string()),
+            AwsError::Unavailable(_) | AwsError::Busy(_) => KeyServiceError::Unreachable(error.to_string()),
             AwsError::Unusable(_) | AwsError::Rejected(_) => KeyServiceError::Credentials(error.to_string()),
         })?;
         let unreachable = |why: String| KeyServiceError::Unreachable(format!("{}: {why}", self.origin.authority()));

@@ -255,7 +255,7 @@ impl Upstreams {
         let mut metrics = metrics.host(&label.into());
         // The peer is not a registry, so keep its bytes out of the shared total.
         metrics.total_bytes = Counter::default();
-        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics }
+        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics, timeout_factor: 1 }
     }
 
     /// Exports the metrics of `host`, even if it has not been contacted yet.
@@ -370,6 +370,7 @@ impl Upstreams {
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
             no_ranges_before: Mutex::default(),
             profile: ClientProfile {
+                timeout_factor: 1,
                 number: shared.next_number(),
                 tls: tls.get(host).unwrap_or(system_tls).clone(),
                 metrics,
@@ -381,7 +382,7 @@ impl Upstreams {
 
 fn unmetered_profile(shared: &SharedState, tls: Arc<ClientConfig>) -> ClientProfile {
     let metrics = Metrics::register(&mut Registry::default()).host(&"".into());
-    ClientProfile { number: shared.next_number(), tls, metrics }
+    ClientProfile { number: shared.next_number(), tls, metrics, timeout_factor: 1 }
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -33,7 +33,7 @@ fn open(access: BucketAccess, url: &str) -> Arc<dyn Bucket> {
 
 fn access(server: &ObjectServer, file: &Path) -> BucketAccess {
     let (endpoint, region) = (Some(server.endpoint()), Some(server.region().to_owned()));
-    BucketAccess { endpoint, region, credentials_file: Some(file.to_owned()) }
+    BucketAccess { endpoint, region, credentials_file: Some(file.to_owned()), ..BucketAccess::default() }
 }
 
 fn file_with(text: &str) -> NamedTempFile {
@@ -196,7 +196,7 @@ fn azurite_keeps_the_contract() {
 fn an_endpoint_that_is_flotilla_is_named() {
     let node = Builder::new(crate::FLOTILLA).start();
     let (endpoint, credentials_file) = (Some(node.endpoint().to_owned()), Some(node.credentials()));
-    let bucket = open(BucketAccess { endpoint, region: None, credentials_file }, "s3://images");
+    let bucket = open(BucketAccess { endpoint, credentials_file, ..BucketAccess::default() }, "s3://images");
     let errors = Runtime::new().unwrap().block_on(errors(&*bucket));
     assert!(errors.iter().all(|error| error.to_string().contains("is Flotilla itself")), "{errors:#?}");
 }

@@ -56,6 +56,13 @@ impl LogLevel {
     }
 }
 
+/// Lets a command that has no log say why it is waiting for a bucket or a node.
+pub fn show_waits() {
+    let filter = EnvFilter::new("off,flotilla_upstream::bucket::retry=warn,flotilla_recovery::retry=warn");
+    let lines = fmt::layer().with_ansi(false).with_target(false).fmt_fields(PlainFields).with_writer(std::io::stderr);
+    let _already = tracing_subscriber::registry().with(filter).with(lines).try_init();
+}
+
 /// Starts logging. `FLOTILLA_LOG` overrides the configured level. A second call has no effect.
 ///
 /// # Errors

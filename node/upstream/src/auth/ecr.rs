@@ -133,7 +133,7 @@ impl UpstreamSession {
     /// identity.
     fn role_error(&self, error: &AwsError) -> UpstreamError {
         let reason = match error {
-            AwsError::Unavailable(_) => return self.failed(HttpError::AwsRole),
+            AwsError::Unavailable(_) | AwsError::Busy(_) => return self.failed(HttpError::AwsRole),
             AwsError::Unusable(_) => AuthFailure::NoAwsIdentity,
             AwsError::Rejected(_) => AuthFailure::RoleDenied,
         };

@@ -123,7 +123,7 @@ impl Fetcher {
             let outgoing = OutgoingRequest { method, url, origin: &origin, named_by, headers };
             let mut response = self.shared.http.send(&self.profile, outgoing, body).await.map_err(failed)?;
             if response.status.is_server_error() || matches!(response.status.as_u16(), 408 | 429) {
-                return Err(AwsError::Unavailable(format!("{origin} answered {}", response.status.as_u16())));
+                return Err(AwsError::Busy(format!("{origin} answered {}", response.status.as_u16())));
             }
             let mut reply = Vec::new();
             while let Some(chunk) = response.body.chunk().await {

@@ -110,9 +110,18 @@ impl AwsIdentity {
 
     /// Makes the keys due. Call it when a service has rejected them, because a session can be revoked early.
     pub fn renew_soon(&self) {
+        self.renew_at_age(RETRY_PAUSE);
+    }
+
+    /// Makes the keys due as early as possible, because a service has called them expired.
+    pub(crate) fn renew_expired(&self) {
+        self.renew_at_age(PAUSE);
+    }
+
+    fn renew_at_age(&self, age: Duration) {
         if let Kind::Renewed(this) = &self.0 {
             let mut cache = this.cache.lock();
-            cache.due = cache.due.min(cache.fetched.plus(RETRY_PAUSE));
+            cache.due = cache.due.min(cache.fetched.plus(age));
         }
     }
 

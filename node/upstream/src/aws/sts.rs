@@ -108,7 +108,7 @@ impl Fetcher {
         };
         let text = quote(&code, &member("Message").unwrap_or_default(), secret);
         let text = format!("STS answered {action} for {} with {text}", role.arn);
-        Err(if OUTAGES.contains(&code.as_str()) { AwsError::Unavailable(text) } else { AwsError::Rejected(text) })
+        Err(if OUTAGES.contains(&code.as_str()) { AwsError::Busy(text) } else { AwsError::Rejected(text) })
     }
 }
 

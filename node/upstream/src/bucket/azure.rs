@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
 
-use super::{RETRIES, Settings, Variables, client::Store, endpoint, failure::Failure, read_credentials};
+use super::{Settings, Variables, client::Store, endpoint, failure::Failure, read_credentials, retry::no_retries};
 
 const CONNECTION_STRING: &str = "AZURE_STORAGE_CONNECTION_STRING";
 
@@ -43,7 +43,7 @@ pub(super) fn store(container: &str, settings: Settings<'_>) -> Result<Arc<dyn S
         .with_account(account)
         .with_endpoint(given.clone().map_or_else(usual, Ok)?)
         .with_container_name(container)
-        .with_retry(RETRIES)
+        .with_retry(no_retries())
         .with_http_connector(transport);
     for (key, names) in CREDENTIALS {
         if let Some((_, value)) = named.first(names) {

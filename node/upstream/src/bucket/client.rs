@@ -2,32 +2,35 @@
 
 use std::{future::ready, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use flotilla_runtime::{
-    BoxFuture, Bucket, BucketError, ByteStream, Entropy, ListedObject, ObjectContent, StreamError, Tasks,
-};
+use flotilla_runtime::{BoxFuture, Bucket, BucketError, ByteStream, Entropy, ListedObject, ObjectContent, Tasks};
 use futures_util::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use object_store::{
-    GetOptions, GetRange, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt, multipart::MultipartStore, path::Path,
+    GetOptions, GetRange, GetResult, ObjectMeta, ObjectStore, ObjectStoreExt,
+    list::{PaginatedListOptions, PaginatedListStore},
+    multipart::MultipartStore,
+    path::Path,
 };
 
 use super::{
-    failure::{Failure, Kind, bucket_error},
+    download,
+    failure::{Failure, Kind},
+    retry::Retries,
     transport::Streamed,
 };
 
-pub(super) trait Store: ObjectStore + MultipartStore {}
+pub(super) trait Store: ObjectStore + MultipartStore + PaginatedListStore {}
 
-impl<T: ObjectStore + MultipartStore> Store for T {}
+impl<T: ObjectStore + MultipartStore + PaginatedListStore> Store for T {}
 
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) store: Arc<dyn Store>,
     /// The URL's path with a slash at its end, or nothing for the whole bucket.
     pub(super) prefix: String,
+    pub(super) retries: Retries,
     pub(super) entropy: Entropy,
     pub(super) tasks: Tasks,
 }
@@ -40,18 +43,15 @@ impl Bucket for Client {
                 Kind::NoObject => BucketError::NotFound(name.to_owned()),
                 _ => failure.into_error(),
             };
-            let opened = match self.open(&path, from, None).await {
+            let opened = match self.open(&path, from).await {
                 // The length tells the caller that the object was truncated, which is no outage.
                 Err(failure) if failure.kind == Kind::BeyondEnd => {
-                    let len = self.open(&path, 0, None).await.map_err(failed)?.meta.size;
+                    let len = self.open(&path, 0).await.map_err(failed)?.meta.size;
                     return Ok(ObjectContent { len, body: ByteStream::empty() });
                 }
                 opened => opened.map_err(failed)?,
             };
-            let (meta, client) = (opened.meta.clone(), self.clone());
-            let len = meta.size;
-            let download = Download { client, meta, chunks: opened.into_stream(), opened_at: from, offset: from };
-            Ok(ObjectContent { len, body: ByteStream::new(stream::try_unfold(download, Download::next)) })
+            Ok(ObjectContent { len: opened.meta.size, body: download::body(self.clone(), opened) })
         })
     }
 
@@ -65,7 +65,8 @@ impl Bucket for Client {
 
     fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), BucketError>> {
         Box::pin(async move {
-            match self.store.delete(&self.path(name)?).await.map_err(|error| Failure::of(&error)) {
+            let path = self.path(name)?;
+            match self.retries.begin().run(|| self.store.delete(&path)).await {
                 Err(failure) if failure.kind != Kind::NoObject => Err(failure.into_error()),
                 _ => Ok(()),
             }
@@ -90,56 +91,55 @@ impl Client {
             Ok(folder) => folder,
             Err(error) => return stream::once(ready(Err(error))).boxed(),
         };
-        let (prefix, listing) = (self.prefix.clone(), self.store.list(Some(&folder)));
+        let (prefix, listing) = (self.prefix.clone(), self.pages(&folder));
         let named = move |meta: ObjectMeta| {
             // Web consoles create an empty object for a folder, and `object_store` drops the slash at its name's end.
             let name = meta.location.as_ref().strip_prefix(&prefix).filter(|_| meta.location != folder);
             ready(Ok(name.map(str::to_owned).map(|name| (name, meta))))
         };
-        listing.map_err(bucket_error).try_filter_map(named).boxed()
+        let objects = listing.map_ok(|page| stream::iter(page).map(Ok)).try_flatten();
+        objects.try_filter_map(named).boxed()
     }
 
-    pub(super) async fn open(&self, path: &Path, from: u64, if_match: Option<String>) -> Result<GetResult, Failure> {
+    /// Lists page by page, so that a failure repeats only one page.
+    fn pages(&self, folder: &Path) -> BoxStream<'static, Result<Vec<ObjectMeta>, BucketError>> {
+        let (client, prefix) = (self.clone(), (!folder.as_ref().is_empty()).then(|| format!("{folder}/")));
+        let next = move |options: Option<PaginatedListOptions>| {
+            let (client, prefix) = (client.clone(), prefix.clone());
+            async move {
+                let Some(options) = options else { return Ok(None) };
+                let request = || client.store.list_paginated(prefix.as_deref(), options.clone());
+                let page = client.retries.begin().run(request).await.map_err(Failure::into_error)?;
+                // Azure's last page has an empty token.
+                let token = page.page_token.filter(|token| !token.is_empty());
+                let next = token.map(|token| PaginatedListOptions { page_token: Some(token), ..options });
+                Ok(Some((page.result.objects, next)))
+            }
+        };
+        stream::try_unfold(Some(PaginatedListOptions::default()), next).boxed()
+    }
+
+    /// Returns a client for requests that are not worth a long wait.
+    pub(super) fn without_patience(&self) -> Self {
+        let mut client = self.clone();
+        client.retries.patience = Duration::ZERO;
+        client
+    }
+
+    pub(super) async fn open(&self, path: &Path, from: u64) -> Result<GetResult, Failure> {
+        self.retries.begin().run(|| self.open_once(path, from, None)).await
+    }
+
+    pub(super) async fn open_once(
+        &self,
+        path: &Path,
+        from: u64,
+        if_match: Option<String>,
+    ) -> Result<GetResult, Failure> {
         // No range fits an empty object.
         let range = (from > 0).then_some(GetRange::Offset(from));
         let mut options = GetOptions { range, if_match, ..GetOptions::default() };
         options.extensions.insert(Streamed);
-        self.store.get_opts(path, options).await.map_err(|error| Failure::of(&error))
-    }
-}
-
-/// An object's body. `object_store` resumes one only within the short time that it has for retries, and servers close
-/// the connection of a slow reader at any time.
-struct Download {
-    client: Client,
-    meta: ObjectMeta,
-    chunks: BoxStream<'static, object_store::Result<Bytes>>,
-    /// The offset at which `chunks` began.
-    opened_at: u64,
-    offset: u64,
-}
-
-impl Download {
-    async fn next(mut self) -> Result<Option<(Bytes, Self)>, StreamError> {
-        let interrupted = |failure: Failure| StreamError(failure.into_error().into());
-        loop {
-            let failure = match self.chunks.next().await {
-                None => return Ok(None),
-                Some(Ok(chunk)) => {
-                    self.offset += chunk.len() as u64;
-                    return Ok(Some((chunk, self)));
-                }
-                Some(Err(error)) => Failure::of(&error),
-            };
-            if failure.kind != Kind::Transient || self.offset == self.opened_at || self.meta.e_tag.is_none() {
-                return Err(interrupted(failure));
-            }
-            let opened = self.client.open(&self.meta.location, self.offset, self.meta.e_tag.clone()).await;
-            let opened = opened.map_err(interrupted)?;
-            if opened.meta.e_tag != self.meta.e_tag {
-                return Err(interrupted(failure));
-            }
-            (self.chunks, self.opened_at) = (opened.into_stream(), self.offset);
-        }
+        Ok(self.store.get_opts(path, options).await?)
     }
 }

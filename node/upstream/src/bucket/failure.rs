@@ -12,17 +12,24 @@ use object_store::client::{HttpError, HttpErrorKind};
 /// Maximum length of a server's or a library's text in an error.
 const MAX_MESSAGE_CHARS: usize = 300;
 
-/// The error codes for bad credentials that do not come with status 401 or 403. The last three are OAuth's.
-const BAD_CREDENTIALS: [&str; 8] = [
-    "ExpiredToken",
-    "InvalidAccessKeyId",
-    "InvalidToken",
-    "InvalidTokenId",
-    "TokenRefreshRequired",
-    "invalid_client",
-    "invalid_grant",
-    "unauthorized_client",
+/// The error codes for keys that the server does not know. MinIO also sends them for a session that has ended.
+const BAD_KEYS: [&str; 3] = ["InvalidAccessKeyId", "InvalidToken", "InvalidTokenId"];
+/// OAuth's error codes for bad credentials, which come with status 400.
+const BAD_GRANTS: [&str; 3] = ["invalid_client", "invalid_grant", "unauthorized_client"];
+/// Parts of the error codes that ask for another attempt, whatever their status. S3 passes on those of KMS.
+const BUSY: [&str; 9] = [
+    "DependencyTimeout",
+    "InternalError",
+    "KMSInternal",
+    "OperationAborted",
+    "RequestLimitExceeded",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttl",
 ];
+/// How the text of a [`BucketError`] ends if its cause is [`Kind::Busy`].
+const BUSY_ENDING: &str = " (try again later)";
 
 /// A failed request. It passes through `object_store` as the source of that crate's error.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -39,9 +46,28 @@ pub(super) enum Kind {
     /// The requested range begins at or after the object's end.
     BeyondEnd,
     Denied,
-    /// The request is worth repeating at once.
-    Transient,
+    /// The keys are missing or unknown, as they also are while another program replaces them.
+    BadKeys,
+    /// The keys must be renewed.
+    Expired,
+    /// The storage service, or the issuer of its keys, asks for a later attempt.
+    Busy,
+    /// No connection was made, or a proxy reports that.
+    Unreachable,
+    Cut,
+    TimedOut,
     Other,
+}
+
+impl Kind {
+    /// Returns whether the failure can end without a change of the settings or the permissions.
+    pub(super) fn may_pass(self) -> bool {
+        matches!(self, Self::BadKeys | Self::Expired | Self::Busy | Self::Unreachable | Self::Cut | Self::TimedOut)
+    }
+
+    pub(super) fn is_denial(self) -> bool {
+        matches!(self, Self::Denied | Self::BadKeys | Self::Expired)
+    }
 }
 
 /// The reply to a request that a server refused.
@@ -89,10 +115,16 @@ impl Refusal {
                 let advice = advice.as_deref().unwrap_or("check the bucket's region and endpoint");
                 (Kind::Other, format!("{advice}; {answer}"))
             }
-            (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout") => (Kind::Transient, answer),
+            (500 | 502..=504, "") => (Kind::Unreachable, answer),
+            (408 | 429 | 500 | 502..=504, _) => (Kind::Busy, answer),
+            (_, code) if BUSY.iter().any(|part| code.contains(part)) => (Kind::Busy, answer),
+            (_, "IncompleteBody") => (Kind::Cut, answer),
+            (_, "ExpiredToken" | "TokenRefreshRequired") => (Kind::Expired, answer),
+            (_, code) if BAD_KEYS.contains(&code) => (Kind::BadKeys, answer),
             (_, "RequestTimeTooSkewed") => (Kind::Other, format!("check this machine's clock; {answer}")),
-            (401 | 403, _) => (Kind::Denied, answer),
-            (_, code) if BAD_CREDENTIALS.contains(&code) => (Kind::Denied, answer),
+            (401, _) => (Kind::BadKeys, answer),
+            (403, _) => (Kind::Denied, answer),
+            (_, code) if BAD_GRANTS.contains(&code) => (Kind::Denied, answer),
             (_, "") => (Kind::Other, format!("{answer}, but not like a storage service: check the bucket's endpoint")),
             _ => (Kind::Other, answer),
         };
@@ -117,22 +149,28 @@ impl Failure {
     /// Returns the error for a call other than reading an object.
     pub(super) fn into_error(self) -> BucketError {
         match self.kind {
-            Kind::Denied => BucketError::Denied(self.text),
+            kind if kind.is_denial() => BucketError::Denied(self.text),
+            Kind::Busy => BucketError::Unavailable(self.text + BUSY_ENDING),
             _ => BucketError::Unavailable(self.text),
         }
     }
 }
 
 impl From<Failure> for HttpError {
-    /// Makes `object_store` repeat exactly the requests that failed with [`Kind::Transient`].
     fn from(failure: Failure) -> Self {
-        let kind = if failure.kind == Kind::Transient { HttpErrorKind::Request } else { HttpErrorKind::Unknown };
-        Self::new(kind, failure)
+        Self::new(HttpErrorKind::Unknown, failure)
     }
 }
 
-pub(super) fn bucket_error(error: object_store::Error) -> BucketError {
-    Failure::of(&error).into_error()
+impl From<object_store::Error> for Failure {
+    fn from(error: object_store::Error) -> Self {
+        Self::of(&error)
+    }
+}
+
+/// Returns whether the bucket has asked for a later attempt. A node passes that on to a backup, which can wait.
+pub fn is_bucket_busy(error: &BucketError) -> bool {
+    matches!(error, BucketError::Unavailable(text) if text.ends_with(BUSY_ENDING))
 }
 
 /// Returns the first line of a server's text, shortened and without control characters.

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use object_store::gcp::GoogleCloudStorageBuilder;
 
-use super::{RETRIES, Settings, client::Store, endpoint, failure::Failure, read_credentials};
+use super::{Settings, client::Store, endpoint, failure::Failure, read_credentials, retry::no_retries};
 
 /// Where `gcloud auth application-default login` puts its file, below the home folder.
 const GCLOUD_FILE: &str = ".config/gcloud/application_default_credentials.json";
@@ -14,7 +14,7 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
         .with_disable_bulk_delete(true)
-        .with_retry(RETRIES)
+        .with_retry(no_retries())
         .with_http_connector(transport);
     if let Some(text) = &access.endpoint {
         builder = builder.with_base_url(&endpoint("endpoint", text)?);

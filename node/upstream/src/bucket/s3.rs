@@ -10,10 +10,11 @@ use object_store::{
 };
 
 use super::{
-    RETRIES, Settings,
+    Settings,
     client::Store,
     endpoint,
     failure::{Failure, Kind},
+    retry::no_retries,
     transport::Transport,
 };
 use crate::{
@@ -55,7 +56,7 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
         // A plain DELETE is what every compatible server has.
         .with_disable_bulk_delete(true)
         .with_credentials(Arc::new(Keys(identity.clone())))
-        .with_retry(RETRIES)
+        .with_retry(no_retries())
         .with_http_connector(Transport { identity: Some(identity), ..settings.transport });
     Ok(Arc::new(builder.build().map_err(|error| Failure::of(&error).text)?))
 }
@@ -103,7 +104,14 @@ impl CredentialProvider for Keys {
         let failed =
             |kind, text| object_store::Error::Generic { store: "S3", source: Box::new(Failure { kind, text }) };
         let keys = self.0.keys().await.map_err(|error| {
-            failed(if matches!(error, AwsError::Unavailable(_)) { Kind::Other } else { Kind::Denied }, causes(&error))
+            let kind = match error {
+                AwsError::Busy(_) => Kind::Busy,
+                AwsError::Unavailable(_) => Kind::Unreachable,
+                // The token with which the node signs in at STS expires too.
+                AwsError::Rejected(_) => Kind::Expired,
+                AwsError::Unusable(_) => Kind::BadKeys,
+            };
+            failed(kind, causes(&error))
         })?;
         let text = |bytes: &[u8]| {
             let text = str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control));

@@ -31,6 +31,10 @@ use crate::{
 const MAX_REPLY_BYTES: u64 = 32 << 20;
 /// How much of a refusal is read.
 const REFUSAL_BYTES: usize = 16 << 10;
+/// A write has this many times the usual time limits, because a server may be slow to store, and no pull waits for it.
+const WRITE_TIMEOUTS: u32 = 6;
+/// The same for the other requests of a job.
+const JOB_TIMEOUTS: u32 = 3;
 /// How a node's page `/` begins.
 const FLOTILLA_WELCOME: &str = "flotilla:";
 
@@ -48,6 +52,7 @@ pub(super) struct Transport {
     pub(super) advice_if_denied: Option<&'static str>,
     /// The source of an S3 bucket's keys. It renews those that the server refuses.
     pub(super) identity: Option<AwsIdentity>,
+    pub(super) is_for_job: bool,
 }
 
 impl fmt::Debug for Transport {
@@ -74,12 +79,23 @@ impl HttpService for Transport {
         if matches!(head.method, Method::PUT | Method::POST) {
             head.headers.entry(header::CONTENT_LENGTH).or_insert(HeaderValue::from(content.len()));
         }
+        let is_completion = is_completion(&head.method, &url);
         let response = self.send(head.method, &url, &origin, head.headers, content).await.map_err(unanswered)?;
         if !response.status.is_success() {
             return Err(self.explain(response, &url, &origin).await.into());
         }
         let limit = if head.extensions.get::<Streamed>().is_some() { u64::MAX } else { MAX_REPLY_BYTES };
-        let mut reply = HttpResponse::new(limited(response.body, limit));
+        let mut body = limited(response.body, limit);
+        // S3 sends status 200 before it joins the parts, and reports a failure in the body.
+        if is_completion {
+            let bytes = body.bytes().await?;
+            let refusal = Refusal::read(response.status, &response.headers, &String::from_utf8_lossy(&bytes));
+            if refusal.has_code() {
+                return Err(refusal.into_failure(&origin.to_string(), &self.bucket).into());
+            }
+            body = bytes.into();
+        }
+        let mut reply = HttpResponse::new(body);
         *reply.status_mut() = response.status;
         *reply.headers_mut() = response.headers;
         Ok(reply)
@@ -98,8 +114,13 @@ impl Transport {
         // Azure's and Google's metadata services demand these headers.
         let is_for_metadata = headers.contains_key("metadata") || headers.contains_key("metadata-flavor");
         let named_by = if is_for_metadata { NamedBy::CredentialSource } else { NamedBy::Operator };
+        let timeout_factor = match method == Method::PUT || is_completion(&method, url) {
+            true => WRITE_TIMEOUTS,
+            false if self.is_for_job => JOB_TIMEOUTS,
+            false => 1,
+        };
         let outgoing = OutgoingRequest { method, url, origin, named_by, headers };
-        self.shared.http.send(&self.profile, outgoing, content).await
+        self.shared.http.send(&ClientProfile { timeout_factor, ..self.profile.clone() }, outgoing, content).await
     }
 
     async fn explain(&self, response: UpstreamResponse, url: &Url, origin: &UrlOrigin) -> Failure {
@@ -108,7 +129,9 @@ impl Transport {
             return is_flotilla_itself(&origin.to_string());
         }
         let mut failure = refusal.into_failure(&origin.to_string(), &self.bucket);
-        if failure.kind == Kind::Denied {
+        if failure.kind == Kind::Expired {
+            self.identity.iter().for_each(AwsIdentity::renew_expired);
+        } else if failure.kind.is_denial() {
             self.identity.iter().for_each(AwsIdentity::renew_soon);
             failure.text.extend(self.advice_if_denied.map(|advice| format!(" ({advice})")));
         }
@@ -138,6 +161,11 @@ impl Transport {
     }
 }
 
+/// Returns whether a request completes an upload in parts.
+fn is_completion(method: &Method, url: &Url) -> bool {
+    method == Method::POST && url.query_pairs().any(|(name, _)| name == "uploadId")
+}
+
 fn limited(body: Body, limit: u64) -> HttpResponseBody {
     let frames = stream::try_unfold((body, limit), |(mut body, left)| async move {
         let Some(chunk) = body.chunk().await.transpose().map_err(unanswered)? else { return Ok(None) };
@@ -148,11 +176,17 @@ fn limited(body: Body, limit: u64) -> HttpResponseBody {
     HttpResponseBody::new(StreamBody::new(frames))
 }
 
-/// Describes a request that got no complete reply. Timeouts are not repeated, because they have taken their full time.
+/// Describes a request that got no complete reply.
 fn unanswered(error: HttpError) -> Failure {
     let kind = match &error {
         HttpError::Blocked { target, reason: BlockReason::Own } => return is_flotilla_itself(target),
-        HttpError::Resolve { .. } | HttpError::Connect { .. } | HttpError::Cut { .. } => Kind::Transient,
+        HttpError::Resolve { .. }
+        | HttpError::Connect { .. }
+        | HttpError::Tls { .. }
+        | HttpError::Proxy { .. }
+        | HttpError::ProxyStatus { status: 500.., .. } => Kind::Unreachable,
+        HttpError::Cut { .. } => Kind::Cut,
+        HttpError::ConnectTimeout { .. } | HttpError::HeadTimeout { .. } | HttpError::Stalled { .. } => Kind::TimedOut,
         _ => Kind::Other,
     };
     Failure { kind, text: causes(&error) }

@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     client::Client,
-    failure::{Failure, Kind, bucket_error},
+    failure::{Failure, Kind},
 };
 
 const FOLDER: &str = "uploads";
 /// An object that is written to learn the server's time, so that no process's clock decides a note's age.
-const CLOCK: &str = "uploads/clock";
+pub(super) const CLOCK: &str = "uploads/clock";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_NOTE_BYTES: u64 = 8 << 10;
 
@@ -56,9 +56,10 @@ impl<'a> Unfinished<'a> {
             failed => failed,
         };
         // If this fails, the note stays, and a later `abort_uploads` does the rest.
+        let client = self.client.without_patience();
         let _ = match sent {
-            Ok(()) => self.client.delete(&self.note_name).await,
-            Err(_) => self.client.abort(&self.note_name, &self.note).await.map(drop),
+            Ok(()) => client.delete(&self.note_name).await,
+            Err(_) => client.abort(&self.note_name, &self.note).await.map(drop),
         };
         self.has_ended = true;
         sent
@@ -66,7 +67,7 @@ impl<'a> Unfinished<'a> {
 
     async fn write_note(&self) -> Result<(), BucketError> {
         let json = serde_json::to_vec(&self.note).expect("strings can be serialized");
-        self.client.store.put(&self.client.path(&self.note_name)?, json.into()).await.map(drop).map_err(bucket_error)
+        self.client.send_whole(&self.client.path(&self.note_name)?, json.into()).await
     }
 
     async fn renew_note(&self) -> Infallible {
@@ -81,7 +82,7 @@ impl<'a> Unfinished<'a> {
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.has_ended && tokio::runtime::Handle::try_current().is_ok() {
-            let (client, note_name, note) = (self.client.clone(), self.note_name.clone(), self.note.clone());
+            let (client, note_name, note) = (self.client.without_patience(), self.note_name.clone(), self.note.clone());
             self.client
                 .tasks
                 .spawn_for_request("abort-upload", async move { drop(client.abort(&note_name, &note).await) });
@@ -115,14 +116,14 @@ impl Client {
     /// Returns the server's time, in seconds since 1970. The object stays, since another process may be reading it.
     async fn server_seconds(&self) -> Result<i64, BucketError> {
         let path = self.path(CLOCK)?;
-        self.store.put(&path, "".into()).await.map_err(bucket_error)?;
-        Ok(self.open(&path, 0, None).await.map_err(Failure::into_error)?.meta.last_modified.timestamp())
+        self.send_whole(&path, "".into()).await?;
+        Ok(self.open(&path, 0).await.map_err(Failure::into_error)?.meta.last_modified.timestamp())
     }
 
     async fn abort_noted(&self, note_name: &str) -> Result<bool, BucketError> {
         let path = self.path(note_name)?;
-        let read = async { self.store.get(&path).await?.bytes().await };
-        match read.await.map(|json| serde_json::from_slice(&json)).map_err(|error| Failure::of(&error)) {
+        let read = self.retries.begin().run(|| async { self.store.get(&path).await?.bytes().await });
+        match read.await.map(|json| serde_json::from_slice(&json)) {
             Ok(Ok(note)) => self.abort(note_name, &note).await,
             Err(failure) if failure.kind != Kind::NoObject => Err(failure.into_error()),
             // The upload has just ended, or the file is another program's.
@@ -132,8 +133,8 @@ impl Client {
 
     /// Aborts an upload and then deletes its note. Returns whether the server still knew the upload.
     async fn abort(&self, note_name: &str, note: &Note) -> Result<bool, BucketError> {
-        let aborted = self.store.abort_multipart(&self.path(&note.object)?, &note.upload).await;
-        match aborted.map_err(|error| Failure::of(&error)) {
+        let path = self.path(&note.object)?;
+        match self.retries.begin().run(|| self.store.abort_multipart(&path, &note.upload)).await {
             Err(failure) if !matches!(failure.kind, Kind::NoUpload | Kind::NoObject) => Err(failure.into_error()),
             aborted => self.delete(note_name).await.map(|()| aborted.is_ok()),
         }

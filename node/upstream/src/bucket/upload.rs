@@ -11,8 +11,8 @@ use object_store::{MultipartId, ObjectStoreExt, multipart::PartId, path::Path};
 
 use super::{
     client::Client,
-    failure::{Failure, Kind, bucket_error},
-    unfinished::Unfinished,
+    failure::{Failure, Kind},
+    unfinished::{CLOCK, Unfinished},
 };
 
 /// The size of a part, unless the object would then have too many. S3 refuses parts below 5 MiB.
@@ -21,8 +21,8 @@ const MAX_PARTS: u64 = 10_000;
 const MAX_OBJECT_BYTES: u64 = 5 << 40;
 /// Maximum size of one upload's parts in memory, unless a single part is larger.
 const MAX_BUFFERED_BYTES: u64 = 3 * PART_BYTES;
-/// How often a part is tried. `object_store` does not repeat a request that was slow to fail.
-const PART_ATTEMPTS: u32 = 3;
+/// Number of bytes at an object's end by which an upload recognises it.
+const TAIL_BYTES: usize = 4 << 10;
 
 impl Client {
     pub(super) async fn upload(&self, name: &str, len: u64, body: ByteStream) -> Result<(), BucketError> {
@@ -34,45 +34,59 @@ impl Client {
         if len <= PART_BYTES {
             return self.send_whole(&path, parts.next().await?).await;
         }
-        let id = self.store.create_multipart(&path).await.map_err(bucket_error)?;
+        let id = self.retries.begin().run(|| self.store.create_multipart(&path)).await.map_err(Failure::into_error)?;
         let sent = self.send_parts(&path, &id, parts);
         // Azure has no uploads to abort. It drops the parts of unfinished objects after a week.
         if id.is_empty() { sent.await } else { Unfinished::new(self, name, &id).during(sent).await }
     }
 
-    async fn send_whole(&self, path: &Path, bytes: Bytes) -> Result<(), BucketError> {
-        let Err(error) = self.store.put(path, bytes.into()).await else { return Ok(()) };
-        let failure = Failure::of(&error);
-        // A server that refuses a request may close the connection before it has read the body, so that its answer is
-        // lost. A request without a body gets that answer.
-        if failure.kind == Kind::Transient
-            && let Err(cause) = self.open(path, 0, None).await
-            && matches!(cause.kind, Kind::Denied | Kind::Other)
-        {
-            return Err(cause.into_error());
-        }
-        Err(failure.into_error())
+    pub(super) async fn send_whole(&self, path: &Path, bytes: Bytes) -> Result<(), BucketError> {
+        let probe = self.path(CLOCK)?;
+        let send = || async {
+            let Err(failure) = self.store.put(path, bytes.clone().into()).await.map_err(Failure::from) else {
+                return Ok(());
+            };
+            // A server that refuses a write may close the connection before it has read the body, so that its answer
+            // is lost. A write without a body gets that answer.
+            if failure.kind == Kind::Cut {
+                self.store.put(&probe, "".into()).await?;
+            }
+            Err(failure)
+        };
+        self.retries.begin_upload().run(send).await.map_err(Failure::into_error)
     }
 
     async fn send_parts(&self, path: &Path, id: &MultipartId, parts: Parts) -> Result<(), BucketError> {
-        let in_flight = (MAX_BUFFERED_BYTES / parts.part_len).max(1) as usize;
-        let (client, owned_path, owned_id) = (self.clone(), path.clone(), id.clone());
-        let send = move |(index, part): (usize, Result<Bytes, BucketError>)| {
-            let (client, path, id) = (client.clone(), owned_path.clone(), owned_id.clone());
-            async move { client.send_part(&path, &id, index, part?).await }
+        let (len, in_flight) = (parts.len, (MAX_BUFFERED_BYTES / parts.part_len).max(1) as usize);
+        let mut tail = Vec::new();
+        let send = |(index, part): (usize, Result<Bytes, BucketError>)| {
+            if let Ok(part) = &part {
+                tail.extend_from_slice(&part[part.len().saturating_sub(TAIL_BYTES)..]);
+                tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            }
+            async move { self.send_part(path, id, index, part?).await }
         };
-        let sent = parts.into_stream().enumerate().map(send).buffered(in_flight).boxed().try_collect().await?;
-        self.store.complete_multipart(path, id, sent).await.map(drop).map_err(bucket_error)
+        let sending = parts.into_stream().enumerate().map(send).buffered(in_flight).boxed();
+        let sent: Vec<_> = sending.try_collect().await?;
+        match self.retries.begin_upload().run(|| self.store.complete_multipart(path, id, sent.clone())).await {
+            // An attempt whose reply was lost may have completed the upload.
+            Err(failure) if failure.kind == Kind::NoUpload && self.ends_with(path, len, &tail).await => Ok(()),
+            completed => completed.map(drop).map_err(Failure::into_error),
+        }
     }
 
     async fn send_part(&self, path: &Path, id: &MultipartId, index: usize, part: Bytes) -> Result<PartId, BucketError> {
-        let mut attempts = 1;
-        loop {
-            match self.store.put_part(path, id, index, part.clone().into()).await.map_err(|error| Failure::of(&error)) {
-                Err(failure) if failure.kind == Kind::Transient && attempts < PART_ATTEMPTS => attempts += 1,
-                sent => return sent.map_err(Failure::into_error),
-            }
-        }
+        let send = || self.store.put_part(path, id, index, part.clone().into());
+        self.retries.begin_upload().run(send).await.map_err(Failure::into_error)
+    }
+
+    /// Returns whether an object has `len` bytes, of which `tail` are the last.
+    async fn ends_with(&self, path: &Path, len: u64, tail: &[u8]) -> bool {
+        let compare = || async {
+            let opened = self.open_once(path, len - tail.len() as u64, None).await?;
+            Ok::<_, Failure>(opened.meta.size == len && opened.bytes().await? == tail)
+        };
+        self.retries.begin().run(compare).await.unwrap_or(false)
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct ClientProfile {
     pub(crate) number: u64,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) metrics: HostMetrics,
+    /// Multiplies the time limits for a response's head and for progress in its body.
+    pub(crate) timeout_factor: u32,
 }
 
 pub(crate) struct OutgoingRequest<'a> {
@@ -158,7 +160,7 @@ impl HttpClient {
                 None => self.connect(profile, &route).await?,
             };
             let sending = Duration::from_secs(content.len() as u64 / MIN_UPLOAD_RATE);
-            let sent = timeout(self.head_timeout + sending, async {
+            let sent = timeout(self.head_timeout * profile.timeout_factor + sending, async {
                 connection.sender.ready().await?;
                 let request = Request::from_parts(head.clone(), RequestBody::Whole(content.clone()));
                 connection.sender.send_request(request).await
@@ -223,7 +225,7 @@ impl HttpClient {
             upload,
             received: [profile.metrics.bytes.clone(), profile.metrics.total_bytes.clone()],
             target: route.target,
-            progress_timeout: self.progress_timeout,
+            progress_timeout: self.progress_timeout * profile.timeout_factor,
         };
         if body.incoming.is_end_stream() {
             body.release_connection();

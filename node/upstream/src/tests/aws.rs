@@ -241,7 +241,7 @@ async fn a_web_identity_token_is_exchanged_and_a_refusal_is_no_outage() {
         machine.write("token", token);
         machine.advance(3600);
         match key_id(&identity).await.unwrap_err() {
-            AwsError::Unavailable(_) if is_outage => {}
+            AwsError::Busy(_) if is_outage => {}
             AwsError::Rejected(why) if !is_outage => assert!(why.ends_with("Token <(hidden)> is wrong"), "{why}"),
             other => panic!("{token}: {other}"),
         }
@@ -387,7 +387,7 @@ async fn keys_are_renewed_once_and_early_and_outlast_a_failed_renewal() {
     ten_get("K1").await;
     assert_eq!(server.log().len(), 3, "a failed renewal is not repeated at once");
     machine.advance(30);
-    assert!(matches!(key_id(&identity).await, Err(AwsError::Unavailable(_))));
+    assert!(matches!(key_id(&identity).await, Err(AwsError::Busy(_))));
     status.store(200, Ordering::Relaxed);
     machine.advance(1);
     ten_get("K4").await;

@@ -1,5 +1,7 @@
 //! Tests the client against scripted faults. `cluster-tests/tests/it/bucket` tests it against real servers.
 
+mod jobs;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -24,6 +26,8 @@ const KEYS: [(&str, &str); 3] = [
     ("FLOTILLA_BUCKET_SESSION_TOKEN", "hunter3"),
 ];
 const SAS: [(&str, &str); 2] = [("AZURE_STORAGE_ACCOUNT", "account"), ("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")];
+/// The size of the smallest object that is uploaded in parts.
+const IN_PARTS: usize = (8 << 20) + 1;
 
 fn config() -> UpstreamConfig {
     let (connect_timeout, head_timeout, progress_timeout) = (TEST_TIMEOUT, TEST_TIMEOUT, TEST_TIMEOUT);
@@ -50,6 +54,12 @@ fn open(server: &Server, variables: &[(&str, &str)], url: &str) -> Arc<dyn Bucke
 
 fn object(request: &Request, body: &[u8]) -> Reply {
     Reply::blob(request, body).header("ETag", "\"1\"").header("Last-Modified", "Tue, 01 Dec 2026 00:00:00 GMT")
+}
+
+/// Accepts any step of an upload.
+fn stored(request: &Request) -> Reply {
+    let body = if request.method == "POST" { "<Result><UploadId>7</UploadId><ETag>1</ETag></Result>" } else { "" };
+    Reply::ok(body).header("ETag", "\"1\"")
 }
 
 fn refusal(status: u16, code: &str) -> Reply {
@@ -128,9 +138,7 @@ async fn a_server_that_does_not_answer_is_asked_once() {
 #[tokio::test]
 async fn a_download_continues_after_any_number_of_cuts_and_is_no_upstream_traffic() {
     let server = Server::start(|request| {
-        let mut request = request.clone();
-        request.headers.entry("range".to_owned()).and_modify(|range| *range = range.replace("-6999", "-"));
-        let reply = object(&request, &blob(7000));
+        let reply = object(request, &blob(7000));
         if request.range_start() < Some(6000) { reply.close_at(1000) } else { reply }
     })
     .await;
@@ -151,7 +159,7 @@ async fn a_slow_link_has_more_time_for_a_part_than_the_head_timeout() {
     let receive = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.read_u8().await.unwrap();
-        elapse(2 * TEST_TIMEOUT).await;
+        elapse(7 * TEST_TIMEOUT).await;
         stream.read_exact(&mut vec![0; 8 << 20]).await.unwrap();
         stream
     };
