@@ -20,7 +20,9 @@ use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
 use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, RulesConfig};
 use flotilla_storage::Watermarks;
-use flotilla_upstream::{AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, UpstreamConfig};
+use flotilla_upstream::{
+    AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, ServerSideEncryption, UpstreamConfig,
+};
 use serde::{Deserialize, Deserializer};
 
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
@@ -198,6 +200,9 @@ pub struct BucketConfig {
     pub region: Option<String>,
     /// The file with the bucket's credentials. Default: the node's own.
     pub credentials_file: Option<PathBuf>,
+    /// The server-side encryption that writes to S3 ask for. Default: none, so that the bucket's default applies.
+    pub sse: Option<String>,
+    pub sse_kms_key_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -282,8 +287,9 @@ impl BucketConfig {
     }
 
     pub(crate) fn access(&self) -> BucketAccess {
-        let Self { endpoint, region, credentials_file, .. } = self.clone();
-        BucketAccess { endpoint, region, credentials_file, patience: Duration::ZERO }
+        let Self { endpoint, region, credentials_file, sse, sse_kms_key_id, .. } = self.clone();
+        let sse = ServerSideEncryption { method: sse, kms_key_id: sse_kms_key_id };
+        BucketAccess { endpoint, region, credentials_file, sse, patience: Duration::ZERO }
     }
 }
 
@@ -354,6 +360,7 @@ impl Config {
             endpoint: own.endpoint.or(default.endpoint),
             region: own.region.or(default.region),
             credentials_file: own.credentials_file.or(default.credentials_file),
+            sse: default.sse,
             // Once the next backup is due, a failure that `status` shows is worth more than further waiting.
             patience: JOB_PATIENCE.min(Duration::from_secs(own.every_seconds)),
         }
@@ -501,6 +508,9 @@ mod tests {
             (&format!("{node}[upstream]\nrealm_allow = [\"https://x/\"]\n"), "realm_allow"),
             (&format!("{node}[bucket]\nurl = \"/mnt/bucket\"\n"), "bucket.url"),
             (&format!("{node}[bucket]\nendpoint = \"minio\"\n"), "bucket: endpoint"),
+            (&format!("{node}[bucket]\nsse = 'kms'\n"), "bucket: sse: must be"),
+            (&format!("{node}[bucket]\nsse = 'AES256'\nsse_kms_key_id = 'a'\n"), "bucket: sse_kms_key_id"),
+            (&format!("{node}[bucket]\nsse = 'AES256'\n[backup]\nto = 'az://images'\n"), "backup: sse: applies only"),
             (&format!("{node}[backup]\nregion = \"a b\"\n"), "backup: region"),
             (&format!("{node}[backup]\nkeep = 0\n"), "backup.keep"),
             (&format!("{node}[aws]\nallowed_roles = [\"*\"]\n"), "aws: allowed_roles"),

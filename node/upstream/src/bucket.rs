@@ -4,8 +4,10 @@
 //! the cloud's metadata address.
 
 mod azure;
+mod checksum;
 mod client;
 mod download;
+mod encryption;
 mod failure;
 mod google;
 mod retry;
@@ -35,9 +37,13 @@ use self::{
     transport::Transport,
     url::Provider,
 };
-pub use self::{failure::is_bucket_busy, retry::JOB_PATIENCE, s3::BUCKET_KEY_VARIABLES, url::BucketUrl};
+pub use self::{
+    encryption::ServerSideEncryption, failure::is_bucket_busy, retry::JOB_PATIENCE, s3::BUCKET_KEY_VARIABLES,
+    url::BucketUrl,
+};
 use crate::{AwsConfig, AwsVariables, EnvironmentProxies, UpstreamConfig, Upstreams, net::origin::UrlOrigin};
 
+const SSE_VARIABLES: [&str; 2] = ["FLOTILLA_BUCKET_SSE", "FLOTILLA_BUCKET_SSE_KMS_KEY_ID"];
 const CREDENTIALS_FILE_LIMIT: ByteLen = ByteLen::mib(1);
 
 /// How to reach a bucket. The provider's usual environment variables supply what is not set.
@@ -47,6 +53,7 @@ pub struct BucketAccess {
     /// Only S3 has regions.
     pub region: Option<String>,
     pub credentials_file: Option<PathBuf>,
+    pub sse: ServerSideEncryption,
     /// How long one request waits for a fault to pass. Leave it at zero if a pull may be waiting.
     pub patience: Duration,
 }
@@ -60,11 +67,12 @@ struct Settings<'a> {
 }
 
 impl BucketAccess {
-    /// Checks the endpoint and the region.
+    /// Checks the values, and that they suit the bucket at `url`.
     ///
     /// # Errors
     /// Returns the key at fault, and what is wrong with it.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self, url: Option<&BucketUrl>) -> Result<(), String> {
+        self.sse.check(["sse", "sse_kms_key_id"], url)?;
         self.endpoint.as_deref().map(|text| endpoint("endpoint", text)).transpose()?;
         self.region.as_deref().map(|text| s3::region("region", text)).transpose().map(drop)
     }
@@ -121,10 +129,12 @@ pub fn command_line_buckets(host: &Host) -> Result<OpenBucket, String> {
     let variables = Variables::of_process();
     let text = |name: &str| variables.get(name).map(str::to_owned);
     let path = |name: &str| variables.get(name).map(PathBuf::from);
+    let sse = ServerSideEncryption { method: text(SSE_VARIABLES[0]), kms_key_id: text(SSE_VARIABLES[1]) };
     let access = BucketAccess {
         endpoint: text("FLOTILLA_BUCKET_ENDPOINT"),
         region: text("FLOTILLA_BUCKET_REGION"),
         credentials_file: path("FLOTILLA_BUCKET_CREDENTIALS_FILE"),
+        sse: sse.clone(),
         patience: JOB_PATIENCE,
     };
     access.endpoint.as_deref().map(|text| endpoint("FLOTILLA_BUCKET_ENDPOINT", text)).transpose()?;
@@ -146,7 +156,8 @@ pub fn command_line_buckets(host: &Host) -> Result<OpenBucket, String> {
     let has_own_keys = access.credentials_file.is_some() || variables.get(BUCKET_KEY_VARIABLES[0]).is_some();
     let advice = "if the AWS variables hold Flotilla's keys, put the bucket's in FLOTILLA_BUCKET_ACCESS_KEY_ID and \
                   FLOTILLA_BUCKET_SECRET_ACCESS_KEY";
-    Ok(upstreams.buckets_with(access, variables, Some(advice).filter(|_| !has_own_keys)))
+    let open = upstreams.buckets_with(access, variables, Some(advice).filter(|_| !has_own_keys));
+    Ok(Arc::new(move |url: &str| sse.check(SSE_VARIABLES, Some(&url.parse()?)).and_then(|()| open(url))))
 }
 
 /// Returns an endpoint without a slash at its end. `key` is the setting to name in an error.

@@ -41,7 +41,10 @@ pub use aws::{
     config::{AwsConfig, AwsVariables},
     identity::{AwsIdentity, AwsRole},
 };
-pub use bucket::{BUCKET_KEY_VARIABLES, BucketAccess, BucketUrl, JOB_PATIENCE, command_line_buckets, is_bucket_busy};
+pub use bucket::{
+    BUCKET_KEY_VARIABLES, BucketAccess, BucketUrl, JOB_PATIENCE, ServerSideEncryption, command_line_buckets,
+    is_bucket_busy,
+};
 pub use config::{HostConfig, UpstreamConfig, UpstreamConfigError};
 pub use error::{AuthFailure, CREDENTIAL_FAILURE_STATUS, HttpError, UpstreamError};
 pub use flotilla_aws::sigv4::Credentials as AwsKeys;

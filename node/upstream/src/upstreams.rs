@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Blocking, Host};
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
@@ -244,6 +244,10 @@ impl Upstreams {
     pub(crate) fn unmetered(&self) -> (Arc<SharedState>, ClientProfile) {
         let shared = &self.0.shared;
         (shared.clone(), unmetered_profile(shared, self.0.system_tls.clone()))
+    }
+
+    pub(crate) fn blocking(&self) -> Blocking {
+        self.0.fetcher.blocking
     }
 
     pub(crate) fn aws_config(&self) -> &AwsConfig {

@@ -52,6 +52,7 @@ choice, the address may be unreachable or IPv6.
 {{- define "flotilla.restoreContainer" -}}
 {{- $config := include "flotilla.config" . | fromJson -}}
 {{- $access := merge dict ($config.backup | default dict) ($config.bucket | default dict) -}}
+{{- $sse := ternary $access $config.backup (empty ($config.backup).sse) -}}
 - name: restore
   {{- include "flotilla.container" . | nindent 2 }}
   command: [sh, -c, {{ include "flotilla.literal" (.Files.Get "files/restore.sh") }}, restore.sh]
@@ -69,6 +70,8 @@ choice, the address may be unreachable or IPv6.
       "FLOTILLA_BUCKET_ENDPOINT" $access.endpoint
       "FLOTILLA_BUCKET_REGION" $access.region
       "FLOTILLA_BUCKET_CREDENTIALS_FILE" $access.credentials_file
+      "FLOTILLA_BUCKET_SSE" $sse.sse
+      "FLOTILLA_BUCKET_SSE_KMS_KEY_ID" $sse.sse_kms_key_id
       "FLOTILLA_AWS_CREDENTIALS_FILE" ($config.aws).credentials_file
       "FLOTILLA_AWS_PROFILE" ($config.aws).profile
       "FLOTILLA_AWS_INSTANCE_ROLE" ($config.aws).instance_role

@@ -163,8 +163,11 @@ impl Config {
         if let Some(Err(reason)) = self.bucket.url.as_ref().map(|url| url.parse::<BucketUrl>()) {
             return value("bucket.url", &reason);
         }
-        for (section, access) in [("bucket", self.bucket.access()), ("backup", self.backup_access())] {
-            access.check().or_else(|reason| value(section, &reason))?;
+        for (section, url, access) in
+            [("bucket", &self.bucket.url, self.bucket.access()), ("backup", &self.backup.to, self.backup_access())]
+        {
+            let url = url.as_ref().and_then(|url| url.parse().ok());
+            access.check(url.as_ref()).or_else(|reason| value(section, &reason))?;
         }
         if let Err((key, reason)) = self.backup.check() {
             return value(key, &reason);

@@ -45,6 +45,8 @@ pub(super) enum Kind {
     NoUpload,
     /// The requested range begins at or after the object's end.
     BeyondEnd,
+    /// The server objects to the form of the request, for example to a missing checksum.
+    BadRequest,
     Denied,
     /// The keys are missing or unknown, as they also are while another program replaces them.
     BadKeys,
@@ -126,6 +128,7 @@ impl Refusal {
             (403, _) => (Kind::Denied, answer),
             (_, code) if BAD_GRANTS.contains(&code) => (Kind::Denied, answer),
             (_, "") => (Kind::Other, format!("{answer}, but not like a storage service: check the bucket's endpoint")),
+            (400, _) => (Kind::BadRequest, answer),
             _ => (Kind::Other, answer),
         };
         Failure { kind, text }
@@ -135,15 +138,18 @@ impl Refusal {
 impl Failure {
     /// Finds the failure behind an error of `object_store`.
     pub(super) fn of(error: &object_store::Error) -> Self {
-        let causes = || successors(Some(error as &(dyn Error + 'static)), |&error| error.source());
-        if let Some(failure) = causes().find_map(|cause| cause.downcast_ref::<Self>()) {
+        if let Some(failure) = Self::behind(error) {
             return failure.clone();
         }
         // The outer errors only add the URL.
-        let text = printable(&causes().last().map(ToString::to_string).unwrap_or_default());
+        let text = printable(&causes(error).last().map(ToString::to_string).unwrap_or_default());
         // Azure reports the result of a deletion inside a successful reply.
         let is_missing = matches!(error, object_store::Error::NotFound { .. }) && !text.contains("container does not");
         Self { kind: if is_missing { Kind::NoObject } else { Kind::Other }, text }
+    }
+
+    pub(super) fn behind<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
+        causes(error).find_map(|cause| cause.downcast_ref())
     }
 
     /// Returns the error for a call other than reading an object.
@@ -171,6 +177,10 @@ impl From<object_store::Error> for Failure {
 /// Returns whether the bucket has asked for a later attempt. A node passes that on to a backup, which can wait.
 pub fn is_bucket_busy(error: &BucketError) -> bool {
     matches!(error, BucketError::Unavailable(text) if text.ends_with(BUSY_ENDING))
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    successors(Some(error), |&error| error.source())
 }
 
 /// Returns the first line of a server's text, shortened and without control characters.

@@ -11,6 +11,7 @@ use object_store::{
 
 use super::{
     Settings,
+    checksum::ChecksumOnDemand,
     client::Store,
     endpoint,
     failure::{Failure, Kind},
@@ -46,6 +47,14 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
         Some((key, text)) => (endpoint(key, text)?, false),
         None => amazon_endpoint(bucket, &Variant::read(aws)?.s3_host(region)?),
     };
+    let keys = Arc::new(Keys(identity.clone()));
+    let connector = ChecksumOnDemand {
+        transport: Transport { identity: Some(identity), ..settings.transport },
+        keys: keys.clone(),
+        region: region.to_owned(),
+        blocking: upstreams.blocking(),
+        is_demanded: Arc::default(),
+    };
     let builder = AmazonS3Builder::new()
         .with_bucket_name(bucket)
         .with_region(region)
@@ -55,10 +64,10 @@ pub(super) fn store(bucket: &str, settings: Settings<'_>) -> Result<Arc<dyn Stor
         .with_endpoint(endpoint)
         // A plain DELETE is what every compatible server has.
         .with_disable_bulk_delete(true)
-        .with_credentials(Arc::new(Keys(identity.clone())))
+        .with_credentials(keys)
         .with_retry(no_retries())
-        .with_http_connector(Transport { identity: Some(identity), ..settings.transport });
-    Ok(Arc::new(builder.build().map_err(|error| Failure::of(&error).text)?))
+        .with_http_connector(connector);
+    Ok(Arc::new(access.sse.apply(builder).build().map_err(|error| Failure::of(&error).text)?))
 }
 
 /// Checks a region. `key` is the setting to name in an error.

@@ -35,6 +35,7 @@ const REFUSAL_BYTES: usize = 16 << 10;
 const WRITE_TIMEOUTS: u32 = 6;
 /// The same for the other requests of a job.
 const JOB_TIMEOUTS: u32 = 3;
+const SSE_ADVICE: &str = " (if its policy demands server-side encryption, check the key sse, or FLOTILLA_BUCKET_SSE)";
 /// How a node's page `/` begins.
 const FLOTILLA_WELCOME: &str = "flotilla:";
 
@@ -76,13 +77,19 @@ impl HttpService for Transport {
         let url = Url::parse(&head.uri.to_string()).map_err(|_| unusable())?;
         let origin = UrlOrigin::of(&url).ok_or_else(unusable)?;
         let content = content.collect().await?.to_bytes();
-        if matches!(head.method, Method::PUT | Method::POST) {
+        let is_write = matches!(head.method, Method::PUT | Method::POST);
+        if is_write {
             head.headers.entry(header::CONTENT_LENGTH).or_insert(HeaderValue::from(content.len()));
         }
         let is_completion = is_completion(&head.method, &url);
         let response = self.send(head.method, &url, &origin, head.headers, content).await.map_err(unanswered)?;
         if !response.status.is_success() {
-            return Err(self.explain(response, &url, &origin).await.into());
+            let mut failure = self.explain(response, &url, &origin).await;
+            // S3 does not say which condition of a policy has failed.
+            if is_write && self.identity.is_some() && failure.text.contains("403 AccessDenied") {
+                failure.text += SSE_ADVICE;
+            }
+            return Err(failure.into());
         }
         let limit = if head.extensions.get::<Streamed>().is_some() { u64::MAX } else { MAX_REPLY_BYTES };
         let mut body = limited(response.body, limit);

@@ -1,5 +1,6 @@
 //! Tests the client against scripted faults. `cluster-tests/tests/it/bucket` tests it against real servers.
 
+mod demands;
 mod jobs;
 
 use std::{sync::Arc, time::Duration};
