@@ -356,11 +356,12 @@ impl Config {
     /// Returns how to reach the bucket of `backup.to`. Each key of `[backup]` defaults to the same one of `[bucket]`.
     pub(crate) fn backup_access(&self) -> BucketAccess {
         let (own, default) = (self.backup.clone(), self.bucket.access());
+        let sse = ServerSideEncryption { method: own.sse, kms_key_id: own.sse_kms_key_id };
         BucketAccess {
             endpoint: own.endpoint.or(default.endpoint),
             region: own.region.or(default.region),
             credentials_file: own.credentials_file.or(default.credentials_file),
-            sse: default.sse,
+            sse: if sse == ServerSideEncryption::default() { default.sse } else { sse },
             // Once the next backup is due, a failure that `status` shows is worth more than further waiting.
             patience: JOB_PATIENCE.min(Duration::from_secs(own.every_seconds)),
         }
@@ -461,6 +462,11 @@ mod tests {
         assert_eq!(config.bucket.normal_url().unwrap(), "s3://images/a");
         let BucketAccess { endpoint, region, .. } = config.backup_access();
         assert_eq!((endpoint.as_deref(), region.as_deref()), (Some("http://minio:9000"), Some("two")));
+        for (own, key) in [("", Some("a")), ("sse = 'default'", None)] {
+            let tables = format!("[bucket]\nsse = 'aws:kms'\nsse_kms_key_id = 'a'\n[backup]\n{own}");
+            let config = parsed(&format!("[node]\ndata_dir = '/x'\n{tables}")).unwrap();
+            assert_eq!(config.backup_access().sse.kms_key_id.as_deref(), key);
+        }
     }
 
     #[test]

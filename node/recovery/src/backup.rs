@@ -40,7 +40,7 @@ use std::{
     future::Future,
     path::{Path, PathBuf},
     process::ExitCode,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -163,7 +163,9 @@ pub fn drill(options: &DrillOptions, client: &ClientOptions, max_level: u16, sta
 fn this_machine(scratch: PathBuf) -> Machine {
     let host = Host::system();
     let for_buckets = host.clone();
-    Machine { host, buckets: Arc::new(move |url| command_line_buckets(&for_buckets)?(url)), scratch }
+    // All folders share one opener, which knows whether the bucket has answered before.
+    let open = LazyLock::new(move || command_line_buckets(&for_buckets));
+    Machine { host, buckets: Arc::new(move |url| open.as_ref()?(url)), scratch }
 }
 
 /// Runs `work` with a progress line, and ends that line afterwards.

@@ -25,6 +25,9 @@ pub struct BackupConfig {
     pub endpoint: Option<String>,
     pub region: Option<String>,
     pub credentials_file: Option<PathBuf>,
+    /// The server-side encryption that writes ask for. If neither key is set, both are those of `[bucket]`.
+    pub sse: Option<String>,
+    pub sse_kms_key_id: Option<String>,
 }
 
 impl Default for BackupConfig {
@@ -37,6 +40,8 @@ impl Default for BackupConfig {
             endpoint: None,
             region: None,
             credentials_file: None,
+            sse: None,
+            sse_kms_key_id: None,
         }
     }
 }
