@@ -4,7 +4,7 @@
 //! - the keys that decrypt the state's secrets.
 //!
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
-//! few exist at a time.
+//! few exist at a time. A client may fail without a word, so a new export takes the place of the stalest one.
 
 mod history;
 
@@ -13,11 +13,11 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
-use flotilla_runtime::{ByteStream, File, Host, Published};
+use flotilla_runtime::{BucketError, ByteStream, File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
-use flotilla_storage::Keyring;
-use flotilla_transfer::{Blob, BlobRequest, Reader, Transfer, TransferError};
+use flotilla_storage::{Evictable, Keyring};
+use flotilla_transfer::{Blob, BlobRequest, EvictionPolicy, Reader, Transfer, TransferError, keep_lists};
 use flotilla_upstream::Priority;
 use parking_lot::Mutex;
 use tokio::{
@@ -44,6 +44,8 @@ pub struct Backups {
     transfer: Arc<Transfer>,
     keyring: Arc<Keyring>,
     audit: Arc<Audit>,
+    /// Tells which cached blobs have no upstream any more.
+    eviction: EvictionPolicy,
     /// Allows only one export to be written at a time.
     export_slot: Semaphore,
     exports: Mutex<BTreeMap<String, OpenExport>>,
@@ -93,6 +95,7 @@ impl Backups {
             transfer: parts.transfer.clone(),
             keyring: parts.keyring.clone(),
             audit: audit.clone(),
+            eviction: EvictionPolicy::new(parts.view.clone()),
             export_slot: Semaphore::new(1),
             exports: Mutex::default(),
         })
@@ -101,7 +104,7 @@ impl Backups {
     /// Exports the current state for a backup. Writes continue during the export.
     ///
     /// # Errors
-    /// - `NotNow` if too many backups are in progress, the disk is full, or the cluster's key is being rotated.
+    /// - `NotNow` if another export is being written, the disk is full, or the cluster's key is being rotated.
     /// - `Unavailable` if so much is written during the export that a consistent copy cannot be made.
     pub async fn create(
         self: &Arc<Self>,
@@ -111,16 +114,19 @@ impl Backups {
         let not_now = |why: &str| ServiceError::NotNow(why.to_owned());
         let slot = self.export_slot.try_acquire();
         let _slot = slot.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
-        if !self.make_room() {
-            return Err(not_now(
-                "four backups are already being read from this node; an idle one expires after ten minutes",
-            ));
+        if self.exports.lock().len() >= MAX_OPEN_EXPORTS {
+            self.close_stalest();
         }
         // Catch up with the leader, so that the backup includes every acknowledged change. That fails if no majority is
         // reachable; the local state is then exported as it is.
         let lacks_majority = self.consensus.read_barrier().await.is_err();
         let keys = self.keyring.export();
-        let exported = self.consensus.export().await.map_err(export_error)?;
+        let exported = loop {
+            match self.consensus.export().await {
+                Err(error) if is_disk_full(&error) && self.close_stalest() => {}
+                exported => break exported.map_err(export_error)?,
+            }
+        };
         // If the keyring changed during the export, the exported keys may not decrypt all secrets in the state.
         if passphrase.is_some() && self.keyring.export() != keys {
             return Err(not_now("the cluster key is being rotated; try again"));
@@ -147,7 +153,7 @@ impl Backups {
     pub async fn read(&self, _: Permit<'_>, id: &str, first_byte: u64) -> Result<Vec<u8>, ServiceError> {
         let file = {
             let mut exports = self.exports.lock();
-            let why = "is not in progress on this node; a backup that is not read for ten minutes must be restarted";
+            let why = "is not in progress on this node; it was idle for ten minutes, or newer backups needed its room";
             let unknown = || ServiceError::Invalid { member: "backupId", why: why.to_owned() };
             let export = exports.get_mut(id).ok_or_else(unknown)?;
             export.read_at = Instant::now();
@@ -170,14 +176,18 @@ impl Backups {
         encrypts: bool,
     ) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
-        match self.open_blob(permit, digest, encrypts).await? {
+        let read = match self.open_blob(permit, digest, encrypts).await? {
             BackupBlob::Stored { content: Blob::Local(reader), .. } => read_blob_part(reader, range).await,
             BackupBlob::Stored { content: Blob::PassThrough { len, body }, .. } => {
-                read_passing_part(digest, len, body, range).await
+                read_passing_part(len, body, range).await
             }
             BackupBlob::Absent => Ok(BackupBlob::Absent),
             BackupBlob::Unreadable => Ok(BackupBlob::Unreadable),
             BackupBlob::Gone => Ok(BackupBlob::Gone),
+        };
+        match read {
+            Ok(part) => Ok(part),
+            Err(error) => self.unreadable(digest, error).await,
         }
     }
 
@@ -205,7 +215,7 @@ impl Backups {
         match self.transfer.open_local(digest).await {
             Ok(Some(reader)) => return stored(Blob::Local(reader)),
             Ok(None) => {}
-            Err(error) => return unreadable(digest, error),
+            Err(error) => return self.unreadable(digest, error).await,
         }
         let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_referenced()) else {
             return Ok(BackupBlob::Gone);
@@ -219,17 +229,48 @@ impl Backups {
         };
         match self.transfer.open(&wanted).await {
             Ok(blob) => stored(blob),
-            Err(TransferError::NotFound(_)) => Ok(BackupBlob::Absent),
-            Err(error) => unreadable(digest, error),
+            Err(TransferError::NotFound(_)) => {
+                // A backup excuses an absent cached blob, so a last copy on a silent node must not pass for one.
+                let is_last_copy = !record.is_durable() && self.eviction.evictable(&[*digest]) == [false];
+                let may_exist = is_last_copy && !self.transfer.is_missing_everywhere(digest).await;
+                Ok(if may_exist { BackupBlob::Unreadable } else { BackupBlob::Absent })
+            }
+            Err(error) => self.unreadable(digest, error).await,
         }
     }
 
-    /// Returns whether another export may be opened. At the limit, deletes the oldest one that was read to its end.
-    fn make_room(&self) -> bool {
+    /// Converts a read error to `BackupBlob::Unreadable`, so that the backup continues with the other blobs. Returns
+    /// the error instead if it concerns this node or the whole bucket, because the other blobs would fail too.
+    async fn unreadable<T>(&self, digest: &Digest, error: TransferError) -> Result<BackupBlob<T>, ServiceError> {
+        let concerns_all = match &error {
+            TransferError::Busy | TransferError::Stopping => true,
+            TransferError::Bucket(BucketError::NotFound(_)) => false,
+            // A node that reads through another one learns of a lost object only from the state.
+            TransferError::Bucket(_) if !self.transfer.is_in_bucket(digest) => false,
+            // A single object is refused if the bucket has archived it, or cannot use its key.
+            TransferError::Bucket(BucketError::Denied(_)) => !self.can_read_bucket().await,
+            TransferError::Bucket(_) => true,
+            error => error.is_disk_full(),
+        };
+        if concerns_all {
+            return Err(ServiceError::Transfer(error));
+        }
+        tracing::warn!(%digest, error = causes(&error), "failed to read a blob for a backup");
+        Ok(BackupBlob::Unreadable)
+    }
+
+    async fn can_read_bucket(&self) -> bool {
+        let (Ok(bucket), view) = (self.transfer.bucket(), self.view.load()) else { return false };
+        let name = keep_lists::of_cluster(view.meta.cluster.unwrap_or_default(), view.meta.cluster_epoch);
+        matches!(bucket.get(&name, 0).await, Ok(_) | Err(BucketError::NotFound(_)))
+    }
+
+    /// Deletes an export that was read to its end, or else the one that has been idle longest. Returns `false` if none
+    /// is open.
+    fn close_stalest(&self) -> bool {
         let mut exports = self.exports.lock();
-        let finished = exports.iter().filter(|(_, export)| export.is_finished);
-        let oldest = finished.min_by_key(|(_, export)| export.read_at).map(|(id, _)| id.clone());
-        exports.len() < MAX_OPEN_EXPORTS || oldest.and_then(|id| exports.remove(&id)).is_some()
+        let stalest = exports.iter().min_by_key(|(_, export)| (!export.is_finished, export.read_at));
+        stalest.map(|(id, _)| id.clone()).and_then(|id| exports.remove(&id)).is_some()
     }
 
     /// Spawns a task that deletes the export once it has been idle for [`IDLE_TIMEOUT`], or when the node stops.
@@ -267,31 +308,27 @@ fn read_part(file: &dyn File, first_byte: u64) -> io::Result<Vec<u8>> {
     Ok(part)
 }
 
-async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
+async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob<Vec<u8>>, TransferError> {
     let (mut reader, mut part) = (reader.range(range), Vec::new());
     while let Some(bytes) = reader.chunk().await {
-        match bytes {
-            Ok(bytes) => part.extend_from_slice(&bytes),
-            Err(error) => return unreadable(reader.digest(), error),
-        }
+        part.extend_from_slice(&bytes?);
     }
     Ok(BackupBlob::Stored { len: reader.len(), content: part })
 }
 
 /// Reads a part of a blob for which this node has no room. Its stream cannot seek, so the bytes before are skipped.
 async fn read_passing_part(
-    digest: &Digest,
     len: ByteLen,
     mut body: ByteStream,
     range: ByteRange,
-) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
+) -> Result<BackupBlob<Vec<u8>>, TransferError> {
     let (mut offset, mut part) = (0, Vec::new());
     while offset < range.end
         && let Some(bytes) = body.chunk().await
     {
         let bytes = match bytes.map_err(|error| error.0.downcast::<TransferError>()) {
             Ok(bytes) => bytes,
-            Err(Ok(error)) => return unreadable(digest, *error),
+            Err(Ok(error)) => return Err(*error),
             Err(Err(_)) => return Ok(BackupBlob::Unreadable),
         };
         let within = |position: u64| position.saturating_sub(offset).min(bytes.len() as u64) as usize;
@@ -301,25 +338,16 @@ async fn read_passing_part(
     Ok(BackupBlob::Stored { len, content: part })
 }
 
-/// Converts a read error to `BackupBlob::Unreadable`, so that the backup continues with the other blobs. Returns the
-/// error instead if this node is busy, stopping or out of disk space, or if the bucket is down, because the other blobs
-/// would fail too.
-fn unreadable<T>(digest: &Digest, error: TransferError) -> Result<BackupBlob<T>, ServiceError> {
-    if matches!(error, TransferError::Busy | TransferError::Stopping | TransferError::Bucket(_)) || error.is_disk_full()
-    {
-        return Err(ServiceError::Transfer(error));
-    }
-    tracing::warn!(%digest, error = causes(&error), "failed to read a blob for a backup");
-    Ok(BackupBlob::Unreadable)
+fn is_disk_full(error: &SnapshotError) -> bool {
+    let SnapshotError::Io { source, .. } = error else { return false };
+    matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 fn export_error(error: SnapshotError) -> ServiceError {
     match error {
         SnapshotError::Store(StoreError::FrozenTooLong) => ServiceError::Unavailable { retry_after: BUSY_RETRY_AFTER },
         SnapshotError::Store(error) => error.into(),
-        SnapshotError::Io { source, .. }
-            if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
-        {
+        error if is_disk_full(&error) => {
             ServiceError::NotNow("this node has no room for another copy of the state".into())
         }
         SnapshotError::Io { operation, source, .. } => StoreError::Io { operation, source }.into(),
@@ -335,10 +363,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_part_is_cut_from_a_stream_that_cannot_seek() {
-        let digest = Digest::Sha256([0; 32]);
         for (start, end, part) in [(0, 4, "0123"), (3, 7, "3456"), (8, 20, "89"), (15, 20, "")] {
             let body = Bytes::from("0123456789").into();
-            let read = read_passing_part(&digest, ByteLen(10), body, ByteRange { start, end }).await.unwrap();
+            let read = read_passing_part(ByteLen(10), body, ByteRange { start, end }).await.unwrap();
             assert_eq!(read, BackupBlob::Stored { len: ByteLen(10), content: part.into() });
         }
     }

@@ -108,17 +108,19 @@ async fn the_rest_of_a_blob_is_streamed_to_a_caller_that_accepts_it() {
 }
 
 #[tokio::test]
-async fn only_unfinished_backups_count_towards_the_limit() {
+async fn a_new_export_takes_the_place_of_the_stalest() {
     let world = World::new(true).await;
     let create = async || world.call::<CreateBackup>(&CreateBackupInput::default()).await;
-    let first = create().await.unwrap();
-    for _ in 0..3 {
-        create().await.unwrap();
+    let read =
+        async |id: &str| world.call::<ReadBackup>(&ReadBackupInput { backup_id: id.into(), first_byte: 0 }).await;
+    let mut ids = Vec::new();
+    for _ in 0..5 {
+        ids.push(create().await.unwrap().backup_id);
     }
-    assert!(create().await.unwrap_err().message.contains("four backups"));
-    state(&world, &first.backup_id, first.size_in_bytes).await;
+    assert!(read(&ids[0]).await.is_err(), "the export that was idle longest must go");
+    read(&ids[4]).await.unwrap();
     create().await.unwrap();
-    assert!(create().await.unwrap_err().message.contains("four backups"));
+    assert!(read(&ids[4]).await.is_err() && read(&ids[1]).await.is_ok(), "a finished export must go first");
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use flotilla_admin::BackupBlob;
 use flotilla_aws::{
+    ErrorCode,
     flotilla::{
         BackupBlobStatus, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput, FinishBackup, FinishBackupInput,
         FinishBackupOutput, HoldBackupTurn, HoldBackupTurnInput, HoldBackupTurnOutput, ReadBackup, ReadBackupBlob,
@@ -17,10 +18,11 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::GoodBackup,
 };
-use flotilla_transfer::Blob;
+use flotilla_service::ServiceError;
+use flotilla_transfer::{Blob, TransferError};
 
 use crate::{
-    aws::{Call, Failure, Handle, handle::StreamedBlob},
+    aws::{AwsError, Call, Failure, Handle, handle::StreamedBlob},
     http::{Body, body::slice},
 };
 
@@ -72,10 +74,12 @@ impl Handle for ReadBackupBlob {
         let digest = digest.map_err(|error| InvalidParameter::new("layerDigest", error.to_string()))?;
         let backups = &call.admin().backups;
         if !input.streams {
-            let part = backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await?;
+            let part =
+                backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await.map_err(explain)?;
             return Ok(blob_output(part, Base64));
         }
-        Ok(blob_output(backups.open_blob(call.permit, &digest, input.encrypts).await?, |blob| {
+        let blob = backups.open_blob(call.permit, &digest, input.encrypts).await.map_err(explain)?;
+        Ok(blob_output(blob, |blob| {
             let rest = ByteRange { start: input.first_byte.min(blob.len().0), end: blob.len().0 };
             let body = match blob {
                 Blob::Local(reader) => Body::Blob(Box::new(reader.range(rest))),
@@ -114,6 +118,16 @@ impl Handle for FinishBackup {
         let good = input.destination.map(|destination| GoodBackup { taken_at, destination });
         call.admin().backups.finish(call.permit, input.turn_id, good).await?;
         Ok(FinishBackupOutput {})
+    }
+}
+
+/// Names the bucket's fault, which other operations hide from their less trusted callers.
+fn explain(error: ServiceError) -> Failure {
+    match error {
+        ServiceError::Transfer(TransferError::Bucket(fault)) => {
+            AwsError::new(ErrorCode::SERVER, format!("the node cannot read a blob: {fault}")).into()
+        }
+        error => error.into(),
     }
 }
 
