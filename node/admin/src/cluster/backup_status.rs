@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_base::Timestamp;
-use flotilla_registry::document::BackupHistory;
+use flotilla_registry::{NodeState, document::BackupHistory};
 use flotilla_state::View;
 
 /// The least time by which a scheduled backup may be late. It covers the backup's own duration, or a restart.
@@ -16,6 +16,8 @@ pub struct BackupStatus {
     pub is_overdue: bool,
     /// The name of the node that is making a scheduled backup, or one into a bucket.
     pub running_on: Option<String>,
+    /// The name of the node that has the schedule, if that node is lost.
+    lost_maker: Option<String>,
 }
 
 impl BackupStatus {
@@ -24,7 +26,14 @@ impl BackupStatus {
         let history = view.documents.only::<BackupHistory>().cloned().unwrap_or_default();
         let turn = history.turn.as_ref().filter(|turn| turn.until > now);
         let running_on = turn.and_then(|turn| view.cluster.get(turn.node)).map(|node| node.record.name.clone());
-        view.meta.knows_buckets().then(|| Self { is_overdue: is_overdue(&history, now), running_on, history })
+        let maker = history.schedule.as_ref().and_then(|schedule| view.cluster.get(schedule.node));
+        let lost_maker = maker.filter(|node| node.record.state == NodeState::Lost).map(|node| node.record.name.clone());
+        view.meta.knows_buckets().then(|| Self {
+            is_overdue: is_overdue(&history, now),
+            running_on,
+            lost_maker,
+            history,
+        })
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -35,7 +44,10 @@ impl BackupStatus {
         // Without a schedule, no later attempt would clear the failure.
         let failure = self.history.last_failure.as_ref().filter(|_| self.history.schedule.is_some());
         let failed = failure.map(|failure| format!("the last scheduled backup failed: {}", failure.reason));
-        overdue.into_iter().chain(failed).collect()
+        let lost = self.lost_maker.as_ref().map(|name| {
+            format!("{name} made the scheduled backups, and is lost: they stop unless another node has backup.to")
+        });
+        overdue.into_iter().chain(failed).chain(lost).collect()
     }
 }
 

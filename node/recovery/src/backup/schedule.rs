@@ -114,7 +114,8 @@ async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner, job: &mut O
         }
         planner.overdue_for = not_due_at.elapsed();
         let advance = |history: &mut BackupHistory, now| {
-            let members = Vec::from_iter(parts.consensus.view().load().cluster.present().map(|node| node.id()));
+            let cluster = parts.consensus.view().load().cluster.clone();
+            let members = Vec::from_iter(cluster.nodes.values().map(|node| (node.id(), node.record.state)));
             planner.advance(history, now, &members)
         };
         // Trying it on the local view first spares the leader a barrier for each check.

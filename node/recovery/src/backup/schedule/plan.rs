@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use flotilla_aws::flotilla::MAX_BACKUP_TURN_SECONDS;
 use flotilla_base::{NodeId, Timestamp};
-use flotilla_registry::document::{BackupHistory, BackupSchedule, BackupTurn};
+use flotilla_registry::{
+    NodeState,
+    document::{BackupHistory, BackupSchedule, BackupTurn},
+};
 
 use crate::backup::location::Location;
 
@@ -69,11 +72,11 @@ pub(super) fn is_due(history: &BackupHistory, now: Timestamp) -> bool {
 impl Planner {
     /// Changes `history` as this node must, and returns whether it then has the turn. `members` are the cluster's
     /// nodes.
-    pub(super) fn advance(&self, history: &mut BackupHistory, now: Timestamp, members: &[NodeId]) -> bool {
+    pub(super) fn advance(&self, history: &mut BackupHistory, now: Timestamp, members: &[(NodeId, NodeState)]) -> bool {
         let maker = history.schedule.as_ref().map(|schedule| schedule.node);
         let Some(setting) = &self.setting else {
-            // Any node that still has the setting records the schedule again.
-            if maker.is_some_and(|maker| maker == self.node || !members.contains(&maker)) {
+            // Only an operator ends the schedule. Any node that still has the setting records it again.
+            if maker.is_some_and(|maker| maker == self.node || members.contains(&(maker, NodeState::Removed))) {
                 (history.schedule, history.last_failure) = (None, None);
             }
             return false;
@@ -83,9 +86,10 @@ impl Planner {
         if is_maker {
             history.schedule = Some(own.clone());
         }
+        let has_others = members.iter().any(|(node, state)| *node != self.node && !state.is_gone());
         let wait = match is_maker {
             false => setting.patience(),
-            true if self.failures >= MAX_FAILURES && members.len() > 1 => setting.patience() * 2,
+            true if self.failures >= MAX_FAILURES && has_others => setting.patience() * 2,
             true => Duration::ZERO,
         };
         if is_due(history, now) && self.overdue_for >= wait {
@@ -102,7 +106,7 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+    const MEMBERS: [(NodeId, NodeState); 2] = [(NodeId(1), NodeState::Active), (NodeId(2), NodeState::Active)];
     const START: Timestamp = Timestamp(1_000_000);
 
     fn planner(node: u64, to: Option<&str>, overdue_seconds: u64) -> Planner {
@@ -152,13 +156,14 @@ mod tests {
 
     #[test]
     fn the_schedule_follows_the_setting_of_its_node() {
-        for (case, node, members, remains) in [
-            ("another node lacks the setting", 2, &MEMBERS[..], true),
-            ("its node has lost the setting", 1, &MEMBERS[..], false),
-            ("its node was removed", 2, &MEMBERS[1..], false),
+        for (case, node, state, remains) in [
+            ("another node lacks the setting", 2, NodeState::Active, true),
+            ("its node has lost the setting", 1, NodeState::Active, false),
+            ("its node was removed", 2, NodeState::Removed, false),
+            ("its node is lost", 2, NodeState::Lost, true),
         ] {
             let mut history = after_first("/b");
-            assert!(!planner(node, None, 0).advance(&mut history, START, members));
+            assert!(!planner(node, None, 0).advance(&mut history, START, &[(NodeId(1), state), MEMBERS[1]]));
             assert_eq!(history.schedule.is_some(), remains, "{case}");
         }
         let mut history = after_first("/b");
