@@ -21,9 +21,12 @@ mod folder;
 mod holdings;
 mod images;
 mod index;
+mod last_copies;
+mod lineage;
 mod location;
 mod objects;
 mod order;
+mod passphrases;
 mod restore;
 mod retention;
 mod schedule;
@@ -94,6 +97,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
         let options = create::BackupOptions {
             blobs: arguments.blobs,
             passphrase: arguments::new_passphrase(arguments.passphrase_file.as_deref())?,
+            replaces_passphrase: arguments.replace_passphrase,
             keep: arguments.keep,
             ancestors: Vec::new(),
         };

@@ -8,7 +8,7 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ConsensusConfig};
 use flotilla_peer::{Health, Peers};
 use flotilla_registry::{NodeRecord, NodeState};
-use flotilla_runtime::{Host, Publisher, TASKS_DEADLINE};
+use flotilla_runtime::{Host, MemoryBucket, Publisher, TASKS_DEADLINE};
 use flotilla_service::{NodeIdentity, Services, ServicesConfig};
 use flotilla_state::Founding;
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks, data_folder::DataFolder};
@@ -80,6 +80,8 @@ pub(crate) fn start(host: Host, folder: DataFolder, region: String, max_level: u
             peers: Peers::none(view),
             health: Publisher::new(Health::default()).1,
         };
+        // The node has lost every object that a test records.
+        parts.transfer.use_buckets(Arc::new(|_| Ok(Arc::new(MemoryBucket::default()))));
         let services = Services::new(&parts, ServicesConfig::default(), &mut registry);
         let admin = Admin::new(&parts, &services.audit, &mut registry);
         let http = HttpConfig { listen: vec!["127.0.0.1:0".parse()?], drain_delay_seconds: 0, ..HttpConfig::default() };

@@ -7,11 +7,14 @@ use std::{
 
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use flotilla_base::{ByteLen, Secret, text};
-use flotilla_state::BlobRecord;
 use flotilla_storage::Passphrase;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupError, order::EntryName};
+use super::{
+    BackupError,
+    contents::{BackupState, StateBlob},
+    order::EntryName,
+};
 
 /// Minimum length of a backup passphrase in characters, as the API requires.
 const MIN_PASSPHRASE_CHARS: usize = 12;
@@ -38,12 +41,15 @@ pub struct BackupArguments {
     /// Folder or bucket URL (s3://, az:// or gs://) for the backups of one cluster
     #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath, required = true)]
     pub(super) to: Option<OsString>,
-    /// Which blobs to back up: those that were pushed, all that the cluster holds, or none
+    /// Which blobs to back up: those that were pushed or have no upstream, all that the cluster holds, or none
     #[arg(long, value_enum, default_value = "pushed")]
     pub(super) blobs: BlobChoice,
     /// File with the passphrase that encrypts the cluster's keys
     #[arg(long, value_name = "FILE")]
     pub(super) passphrase_file: Option<PathBuf>,
+    /// Confirm that this backup's passphrase replaces all earlier ones, so that their last backups may be deleted too
+    #[arg(long)]
+    pub(super) replace_passphrase: bool,
     /// Keep this many backups, including this one; delete older ones, with the blobs that only they need
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
@@ -102,19 +108,20 @@ pub struct RestoreArguments {
     pub(super) zone: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum BlobChoice {
+    #[default]
     Pushed,
     All,
     None,
 }
 
 impl BlobChoice {
-    pub(super) fn includes(self, record: &BlobRecord) -> bool {
+    pub(super) fn includes(self, state: &BackupState, blob: &StateBlob) -> bool {
         match self {
-            Self::Pushed => record.is_referenced() && record.is_durable(),
-            Self::All => record.is_referenced(),
+            Self::Pushed => state.needs(blob),
+            Self::All => blob.record.is_referenced(),
             Self::None => false,
         }
     }

@@ -12,12 +12,15 @@
 //! - Nothing is overwritten, and no name is used twice.
 //! - A run confirms its turn after it has written into its folder, and before it writes its index. Every later run
 //!   therefore sees it, and takes a higher number. A late index cannot hide a newer one.
-//! - A run deletes only after its index is written and its turn confirmed again, and nothing of a later run.
+//! - A run deletes only after its index is written and its turn confirmed again, and nothing of a later run. One that
+//!   fails before it has sent its index deletes only files that have its own name.
 //! - A run relies only on copies that a listed backup needs, or that are newer than the last index. A deletion of any
 //!   other may be on its way.
 
 #[cfg(test)]
 mod fixture;
+#[cfg(test)]
+mod mishap_tests;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]
@@ -63,8 +66,6 @@ pub(super) struct BucketWriter {
     previous: Option<Run>,
     /// The ids of the copies that the backups need which stay because they are new enough. `None` if a list is lost.
     kept_copies: Option<Vec<u64>>,
-    /// The newest complete backup, which may stay although it is older, with the same for its copies.
-    spare: Option<(Run, Option<Vec<u64>>)>,
     /// The ids of the copies that the location had before this run.
     earlier_copies: Vec<u64>,
     /// The ids of the copies that this backup needs.
@@ -101,7 +102,6 @@ impl BucketWriter {
             earlier_files,
             object_paths,
             kept_copies: None,
-            spare: None,
             earlier_copies: Vec::new(),
             own_copies: RefCell::default(),
             dropped: 0,
@@ -143,20 +143,12 @@ impl BucketWriter {
     /// Returns the ids of the copies that any listed backup needs, sorted. Notes those of the backups that will stay.
     async fn read_copy_lists(&mut self) -> Result<Vec<u64>, BackupError> {
         let staying = self.keep.saturating_sub(1) as usize;
-        let complete = self.set.index.newest_complete().and_then(|position| self.set.backups()[position].run);
         let (mut ids, mut is_complete, mut kept) = (Vec::new(), true, None);
         for (age, run) in self.set.backups().iter().rev().filter_map(|backup| backup.run).enumerate() {
             if age == staying {
                 kept = Some(is_complete.then(|| ids.clone()));
             }
-            let name = run.file(COPY_LIST);
-            // A damaged list must not stop the backups. Until it is dropped, it only prevents deleting copies.
-            let read = keep_lists::read(&*self.bucket, &name).await;
-            let more =
-                read.inspect_err(|error| tracing::warn!(%error, "failed to read which copies a backup needs")).ok();
-            if Some(run) == complete && age >= staying {
-                self.spare = Some((run, more.clone()));
-            }
+            let more = self.read_copy_list(run).await;
             is_complete &= more.is_some();
             ids.extend(more.into_iter().flatten());
             ids.sort_unstable();
@@ -164,6 +156,12 @@ impl BucketWriter {
         }
         self.kept_copies = kept.unwrap_or_else(|| is_complete.then(|| ids.clone()));
         Ok(ids)
+    }
+
+    /// Returns `None` for a damaged list. That must not stop the backups, and only prevents deleting copies.
+    async fn read_copy_list(&self, run: Run) -> Option<Vec<u64>> {
+        let read = keep_lists::read(&*self.bucket, &run.file(COPY_LIST)).await;
+        read.inspect_err(|error| tracing::warn!(%error, "failed to read which copies a backup needs")).ok()
     }
 
     fn is_listed(&self, run: Run) -> bool {
@@ -192,10 +190,9 @@ impl BucketWriter {
 
     async fn delete_copies(&mut self) -> Result<(), BackupError> {
         let Some(mut needed) = self.kept_copies.take() else { return Ok(()) };
-        match self.spare.take().filter(|(run, _)| self.is_listed(*run)) {
-            Some((_, Some(mut more))) => needed.append(&mut more),
-            Some((_, None)) => return Ok(()),
-            None => {}
+        for spared in self.set.backups().iter().rev().skip(self.keep as usize).filter_map(|backup| backup.run) {
+            let Some(more) = self.read_copy_list(spared).await else { return Ok(()) };
+            needed.extend(more);
         }
         needed.append(self.own_copies.get_mut());
         needed.sort_unstable();
@@ -303,6 +300,18 @@ impl Writer for BucketWriter {
             .await
             .map_err(self.set.storage.failed("abort the uploads to", ""))?;
         Ok(self.dropped)
+    }
+
+    async fn abandon(&mut self, _: &BackupError) -> Result<(), BackupError> {
+        // An index whose write has failed may still arrive.
+        if self.is_listed(self.run) {
+            return Ok(());
+        }
+        for path in &self.object_paths {
+            let Some(storage) = Objects::storage(&self.set.storage, path)? else { continue };
+            delete(&storage, stream::iter([Ok(format!("{}{}", self.keep_list_prefix(), self.run))])).await?;
+        }
+        delete(&self.set.storage, stream::iter(["state", "keys", COPY_LIST].map(|file| Ok(self.run.file(file))))).await
     }
 }
 

@@ -94,5 +94,6 @@ async fn describe(set: &BackupSet, at: Option<EntryName>) -> Result<String, Back
         Err(_) => "unreadable".to_owned(),
     };
     let (name, time) = (EntryName::of(entry, set.backups()), entry.taken_at_ms.to_rfc3339());
-    Ok(format!("\n  {}  entry {name} of {time}, {images}", set.storage.location))
+    let first = set.backups().first().unwrap_or(entry).taken_at_ms.to_rfc3339();
+    Ok(format!("\n  {}  entry {name} of {time}, {images}, backups since {first}", set.storage.location))
 }

@@ -16,6 +16,7 @@ use super::{
     BackupError,
     encrypted::{BackupKeys, StoredForm},
     holdings::{Held, Holdings},
+    last_copies::{LastCopies, LastCopySearch},
     location::Location,
 };
 
@@ -27,6 +28,9 @@ pub(super) struct BackupState {
     at: Location,
     pub(super) file: File,
     keys: BackupKeys,
+    last_copies: LastCopies,
+    /// Number of last copies that may be absent, because the cluster did not have them either.
+    pub(super) lost_before: u64,
     pub(super) bucket: Option<BucketUse>,
 }
 
@@ -42,6 +46,8 @@ pub(super) struct StateSummary {
     pub(super) meta: Meta,
     pub(super) settings: Settings,
     pub(super) images: u64,
+    /// Number of needed blobs that only the cluster's keys open.
+    pub(super) encrypted: u64,
     pub(super) blobs: BlobCounts,
 }
 
@@ -57,6 +63,8 @@ pub(super) struct BlobCounts {
     pub(super) in_bucket_in_bytes: u64,
     /// Number of cached blobs that are not in the backup, but can be fetched from an upstream again.
     pub(super) upstream: u64,
+    /// Number of cached blobs without an upstream that the cluster did not have when the backup was made.
+    pub(super) lost_before: u64,
     /// Number of blobs that are not in the backup although they must be kept permanently, such as pushed ones.
     pub(super) missing: u64,
     /// A sample of the missing blobs. Maps each digest to the name of one repository that contains the blob.
@@ -77,19 +85,28 @@ impl BackupState {
     /// # Errors
     /// Fails if the file is damaged.
     pub(super) fn open(file: File, at: Location) -> Result<Self, BackupError> {
-        let state = Self { at, file, keys: BackupKeys::default(), bucket: None };
+        Self::read(file, at.clone()).map_err(|source| BackupError::State { at, source })
+    }
+
+    fn read(file: File, at: Location) -> Result<Self, SnapshotError> {
         let (mut keys, mut documents, mut bucket) = (BackupKeys::default(), Vec::new(), None);
-        for row in state.rows()? {
-            match row? {
-                BackupRow::Meta(meta) if !meta.encrypts() => break,
-                BackupRow::Settings(settings) => keys.settings = settings,
-                BackupRow::Key(record) => documents.push(*record),
-                BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
-                BackupRow::Bucket(record) => bucket = BucketUse::of(&record.document).cloned(),
-                _ => {}
+        let (mut rows, mut search) = (StateRows::over(&file)?, LastCopySearch::default());
+        while let Some(page) = rows.page()? {
+            for stored in page {
+                let row = BackupRow::read(stored.0, &stored.1, &stored.2)?;
+                search.note(&stored, &row);
+                match row {
+                    BackupRow::Settings(settings) => keys.settings = settings,
+                    BackupRow::Key(record) => documents.push(*record),
+                    BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
+                    BackupRow::Bucket(record) => bucket = BucketUse::of(&record.document).cloned(),
+                    _ => {}
+                }
             }
         }
-        Ok(Self { keys: BackupKeys { documents: documents.into_iter().collect(), ..keys }, bucket, ..state })
+        drop(rows);
+        keys.documents = documents.into_iter().collect();
+        Ok(Self { at, file, last_copies: search.finish(&keys.settings)?, keys, lost_before: 0, bucket })
     }
 
     /// Reads the rows from the beginning. The file is fully verified only once they have ended.
@@ -112,8 +129,17 @@ impl BackupState {
         Ok(self.rows()?.filter_map(move |row| row.map(blob).transpose()))
     }
 
-    fn blob(&self, digest: Digest, record: BlobRecord) -> Option<StateBlob> {
+    pub(super) fn blob(&self, digest: Digest, record: BlobRecord) -> Option<StateBlob> {
         Some(StateBlob { form: self.keys.form(&digest, &record)?, digest, record })
+    }
+
+    pub(super) fn is_last_copy(&self, blob: &StateBlob) -> bool {
+        !blob.record.is_durable() && self.last_copies.contains(&blob.digest)
+    }
+
+    /// Returns whether a restore that lacks the blob has lost it.
+    pub(super) fn needs(&self, blob: &StateBlob) -> bool {
+        blob.record.is_referenced() && (blob.record.is_durable() || self.is_last_copy(blob))
     }
 
     /// Returns the nonces of all objects in the state, for a keep list.
@@ -134,6 +160,7 @@ impl BackupState {
     pub(super) fn summarize(&self, holdings: Holdings<'_>) -> Result<StateSummary, BackupError> {
         let damaged = |what| self.state_error(SnapshotError::Damaged(what));
         let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, BlobCounts::default());
+        let mut encrypted = 0;
         for row in self.rows()? {
             match row? {
                 BackupRow::Meta(found) => meta = Some(found),
@@ -148,23 +175,29 @@ impl BackupState {
                 }
                 BackupRow::Blob(digest, record) => {
                     let Some(blob) = self.blob(digest, record) else { continue };
-                    blobs.count(&blob, holdings.find(&blob));
+                    encrypted += u64::from(self.needs(&blob) && blob.form.needs_cluster_keys);
+                    match holdings.find(&blob) {
+                        None if self.is_last_copy(&blob) && blobs.lost_before < self.lost_before => {
+                            blobs.lost_before += 1;
+                        }
+                        held => blobs.count(self, &blob, held),
+                    }
                 }
                 BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
                 BackupRow::Key(_) | BackupRow::KeyShares(..) | BackupRow::Bucket(_) | BackupRow::Other => {}
             }
         }
         match meta {
-            Some(meta) if meta.cluster.is_some() => Ok(StateSummary { meta, settings, images, blobs }),
+            Some(meta) if meta.cluster.is_some() => Ok(StateSummary { meta, settings, images, encrypted, blobs }),
             _ => Err(damaged("it has no cluster id")),
         }
     }
 }
 
 impl BlobCounts {
-    fn count(&mut self, blob: &StateBlob, held: Option<Held>) {
+    fn count(&mut self, state: &BackupState, blob: &StateBlob, held: Option<Held>) {
         let Some(Held::Copy(_, len) | Held::Object(_, len)) = held else {
-            return self.count_absent(&blob.digest, &blob.record);
+            return self.count_absent(state, blob);
         };
         self.held += 1;
         self.held_in_bytes = self.held_in_bytes.saturating_add(len);
@@ -174,36 +207,36 @@ impl BlobCounts {
         }
     }
 
-    fn count_absent(&mut self, digest: &Digest, record: &BlobRecord) {
+    fn count_absent(&mut self, state: &BackupState, blob: &StateBlob) {
         // A blob that is no longer referenced does not count as missing.
-        if !record.is_referenced() {
+        if !blob.record.is_referenced() {
             return;
         }
-        if !record.is_durable() {
+        if !state.needs(blob) {
             self.upstream += 1;
             return;
         }
         self.missing += 1;
         if self.missing_blobs.len() < MAX_LISTED_BLOBS {
-            self.missing_blobs.insert(digest.to_string(), String::new());
+            self.missing_blobs.insert(blob.digest.to_string(), String::new());
         }
     }
 
     /// Reclassifies a blob that was counted as present but turned out to be damaged.
-    pub(super) fn count_damaged(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
+    pub(super) fn count_damaged(&mut self, state: &BackupState, blob: &StateBlob, len: u64) {
         self.held = self.held.saturating_sub(1);
         self.held_in_bytes = self.held_in_bytes.saturating_sub(len);
-        self.count_absent(digest, record);
+        self.count_absent(state, blob);
     }
 
     /// Reclassifies a blob that was counted as `held` but lacks its keys.
-    pub(super) fn count_unusable(&mut self, blob: &StateBlob, held: &Held) {
+    pub(super) fn count_unusable(&mut self, state: &BackupState, blob: &StateBlob, held: &Held) {
         let (Held::Copy(_, len) | Held::Object(_, len)) = *held;
         if matches!(held, Held::Object(..)) {
             self.in_bucket = self.in_bucket.saturating_sub(1);
             self.in_bucket_in_bytes = self.in_bucket_in_bytes.saturating_sub(len);
         }
-        self.count_damaged(&blob.digest, &blob.record, len);
+        self.count_damaged(state, blob, len);
     }
 
     fn note_repository(&mut self, name: &Name, digest: &Digest) {

@@ -68,7 +68,7 @@ pub(super) async fn copy(
     let (counts, done, progress) = (RefCell::new(all.clone()), Cell::new(0u64), RefCell::new(progress));
     let to_copy = |blob: StateBlob| match backup.holdings().find(&blob)? {
         held if blob.form.needs_cluster_keys && !has_keys => {
-            counts.borrow_mut().count_unusable(&blob, &held);
+            counts.borrow_mut().count_unusable(&backup.state, &blob, &held);
             None
         }
         Held::Copy(copy, len) => Some(((blob, copy, len), len)),
@@ -90,7 +90,7 @@ pub(super) async fn copy(
                     StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. },
                 )
                 | BackupError::Io { .. },
-            ) => counts.borrow_mut().count_damaged(&blob.digest, &blob.record, len),
+            ) => counts.borrow_mut().count_damaged(&backup.state, &blob, len),
             Err(error) => return Err(error),
         }
         done.set(done.get().saturating_add(len));

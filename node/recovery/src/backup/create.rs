@@ -18,6 +18,7 @@ use flotilla_aws::{
 };
 use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_cli::{ByteProgress, CliError, Client, Progress, ProgressUpdate, facts};
+use flotilla_storage::Passphrase;
 use futures_util::stream;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -32,6 +33,7 @@ use super::{
     holdings::{Held, Holdings},
     index::{BackupEntry, Descent},
     location::Location,
+    passphrases,
     storage::Storage,
     turn::Turn,
     writer::Writer,
@@ -40,12 +42,17 @@ use super::{
 /// The length of a command's turn. The next backup waits this long after a command was killed.
 const TURN_LENGTH: Duration = Duration::from_secs(30);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a failed backup waits for a bucket to delete its files.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of missing blobs that are listed by digest.
 const MAX_LISTED_BLOBS: usize = 100;
 
+#[derive(Default)]
 pub(super) struct BackupOptions {
     pub(super) blobs: BlobChoice,
     pub(super) passphrase: Option<Secret>,
+    /// Whether the passphrases of all earlier backups stop counting.
+    pub(super) replaces_passphrase: bool,
     pub(super) keep: Option<u32>,
     /// The ids of the clusters from which this one was restored.
     pub(super) ancestors: Vec<String>,
@@ -67,6 +74,8 @@ pub(super) struct BackupReport {
     /// Number of blobs that were not copied because their images were deleted while the backup ran. They do not make
     /// the backup fail.
     blobs_gone: u64,
+    /// Number of cached blobs that have no upstream, and that the cluster does not have either.
+    blobs_lost_before: u64,
     /// Number of required blobs of which no reachable node has an intact copy.
     blobs_missing: u64,
     missing_blobs: Vec<String>,
@@ -76,6 +85,12 @@ pub(super) struct BackupReport {
     /// The reason why older backups could not be removed. The new one is unharmed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removal_error: Option<String>,
+    /// Set while the location's backups have different passphrases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) warning: Option<String>,
+    /// Whether the backup lacks the passphrase that the location had first, or that the operator confirmed.
+    #[serde(skip)]
+    pub(super) has_later_passphrase: bool,
     /// Whether the cluster now counts this backup in `status` and its metrics.
     is_recorded: bool,
     #[serde(skip)]
@@ -87,17 +102,18 @@ pub(super) struct BackupReport {
 }
 
 impl BackupReport {
-    /// Returns whether the backup restores every pushed image.
+    /// Returns whether the backup restores every image that no upstream can supply.
     pub(super) fn is_good(&self) -> bool {
         self.blobs_missing == 0 && self.blobs_without_keys == 0 && !self.omits_blobs && !self.may_lack_changes
     }
 
-    fn count(&mut self, blob: &StateBlob, outcome: FetchOutcome) {
+    fn count(&mut self, state: &BackupState, blob: &StateBlob, outcome: FetchOutcome) {
         match outcome {
             FetchOutcome::Copied(len) => {
                 self.blobs += 1;
                 self.blobs_in_bytes = self.blobs_in_bytes.saturating_add(len);
             }
+            FetchOutcome::Absent | FetchOutcome::Gone if state.is_last_copy(blob) => self.blobs_lost_before += 1,
             FetchOutcome::Gone => self.blobs_gone += 1,
             // A cached blob can be fetched from its upstream again, so it is not missing.
             FetchOutcome::Absent if !blob.record.is_durable() => {}
@@ -126,7 +142,9 @@ impl Report for BackupReport {
             ("blobs", Some(format!("{copied}; {} already present", self.blobs_held))),
             ("named", or_none(self.blobs_in_bucket, "blobs that the cluster keeps in this bucket")),
             ("gone", or_none(self.blobs_gone, "blobs of images that were deleted meanwhile")),
+            ("lost before", or_none(self.blobs_lost_before, "cached blobs that have no upstream and no copy")),
             ("removed", or_none(self.older_removed, "older backups")),
+            ("warning", self.warning.clone()),
         ]);
         facts + &missing
     }
@@ -194,17 +212,33 @@ pub(super) async fn create(
     match &to.location {
         Location::Bucket(_) => {
             let writer = BucketWriter::begin(to, &new, options.keep).await?;
-            Box::pin(write(writer, node, &new, options, turn, progress)).await
+            Box::pin(write_or_abandon(writer, node, &new, options, turn, progress)).await
         }
         Location::Folder(path) => {
             let writer = FolderWriter::begin(to, path, &new, options.keep).await?;
-            Box::pin(write(writer, node, &new, options, turn, progress)).await
+            Box::pin(write_or_abandon(writer, node, &new, options, turn, progress)).await
         }
     }
 }
 
-async fn write(
+async fn write_or_abandon(
     mut writer: impl Writer,
+    node: &Client,
+    new: &CreateBackupOutput,
+    options: &BackupOptions,
+    turn: Option<&Turn<'_>>,
+    progress: &mut Progress,
+) -> Result<BackupReport, BackupError> {
+    let written = write(&mut writer, node, new, options, turn, progress).await;
+    if let Err(error) = &written {
+        // The first error is the one to report, and the next backup that succeeds deletes the rest.
+        let _best_effort = timeout(ABANDON_TIMEOUT, writer.abandon(error)).await;
+    }
+    written
+}
+
+async fn write(
+    writer: &mut impl Writer,
     node: &Client,
     new: &CreateBackupOutput,
     options: &BackupOptions,
@@ -213,34 +247,41 @@ async fn write(
 ) -> Result<BackupReport, BackupError> {
     let mut entry = BackupEntry {
         log_index: new.log_index,
-        number: None,
-        cluster_epoch: None,
         // The cast is safe: `taken_at` counts seconds since 1970, so it is never negative.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
         blobs: options.blobs,
         has_keys: new.keys.is_some(),
-        is_incomplete: false,
-        run: None,
-        objects: None,
+        keys_hash: new.keys.as_ref().map(|keys| blake3::hash(&keys.0).to_string()),
+        is_incomplete: new.lacks_majority,
+        ..BackupEntry::default()
     };
+    if let Some(passphrase) = &options.passphrase {
+        entry.passphrase_number = passphrases::number_of(writer.set(), &Passphrase::of(passphrase.expose())).await?;
+    }
     let state = writer.receive_state(&mut entry, StateDownload { node, new, progress }).await?;
     let (copies, objects) = writer.holdings(&mut entry, &state).await?;
     let holdings = Holdings { copies: &copies, objects: objects.as_ref() };
-    let mut report = blobs(node, &mut writer, &entry, &state, holdings, progress).await?;
+    let mut report = blobs(node, writer, &entry, &state, holdings, progress).await?;
     report.may_lack_changes = new.lacks_majority;
-    entry.is_incomplete = turn.is_some() && !report.is_good();
+    (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if !options.ancestors.is_empty() {
         let descent = Descent { ancestors: options.ancestors.clone(), since_ms: entry.taken_at_ms };
         writer.set().index.descent.get_or_insert(descent);
     }
+    let index = &mut writer.set().index;
+    for earlier in &mut index.backups {
+        earlier.is_passphrase_replaced |= options.replaces_passphrase && earlier.passphrase() != entry.passphrase();
+    }
+    report.has_later_passphrase = index.passphrases().first().is_some_and(|first| entry.passphrase() != Some(*first));
     let confirm = async || match turn {
         Some(turn) => turn.confirm().await,
         None => Ok(()),
     };
     confirm().await?;
     writer.commit(entry).await?;
+    report.warning = passphrases::warning(writer.set());
     // If the turn was lost in between, the next run may not have seen this backup, and may have deleted it.
     confirm().await?;
     match writer.clean_up().await {
@@ -270,7 +311,7 @@ async fn blobs(
     };
     let included = || {
         let is_included =
-            |blob: &Result<StateBlob, _>| blob.as_ref().map_or(true, |it| entry.blobs.includes(&it.record));
+            |blob: &Result<StateBlob, _>| blob.as_ref().map_or(true, |it| entry.blobs.includes(state, it));
         state.blobs().map(|blobs| blobs.filter(is_included))
     };
     // This reads the entire state, which also verifies the download.
@@ -304,7 +345,7 @@ async fn blobs(
             let mut shown = shown.borrow_mut();
             (shown.done, shown.total) = (shown.done.saturating_sub(counted), shown.total.saturating_sub(blob.len()));
         }
-        report.borrow_mut().count(&blob, outcome);
+        report.borrow_mut().count(state, &blob, outcome);
         Ok(())
     };
     let lacking = |blob: StateBlob| {

@@ -2,6 +2,7 @@
 //! pulls every image from it.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
@@ -16,7 +17,7 @@ use serde::Serialize;
 
 use super::{
     BackupError, Report,
-    arguments::{BlobChoice, passphrase},
+    arguments::passphrase,
     check::Verdict,
     choice, create, images,
     images::ImageCounts,
@@ -44,6 +45,10 @@ pub(super) struct DrillReport {
     /// Number of those that are damaged.
     damaged_in_bucket: u64,
     images: ImageCounts,
+    /// The problem with which `flotilla restore` would end. Pulls alone miss the blobs of images that are withheld.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restore_problem: Option<String>,
+    missing_blobs: BTreeMap<String, String>,
 }
 
 /// The drill's temporary folder and node. The caller must call [`Scratch::stop_node`], whether the drill succeeds or
@@ -89,6 +94,7 @@ impl Report for DrillReport {
             None => format!("{last} s, and no image was served"),
         };
         let withheld = (images.withheld > 0).then(|| format!("{} are archived, blocked or denied", images.withheld));
+        let partial = || format!("{} cached images lack blobs, and have no upstream", images.without_upstream);
         let in_bucket = || format!("{} blobs read there, {} damaged", self.blobs_in_bucket, self.damaged_in_bucket);
         let facts = facts([
             ("RPO", Some(format!("{} s, the age of the backup (entry {})", self.rpo_seconds, self.log_index))),
@@ -100,16 +106,18 @@ impl Report for DrillReport {
                     images.whole, images.of_upstream
                 )),
             ),
+            ("partial", (images.without_upstream > 0).then(partial)),
             ("withheld", withheld),
             ("bucket", (self.blobs_in_bucket > 0).then(in_bucket)),
         ]);
         let incomplete = images.incomplete_images.iter().map(|(image, why)| format!("incomplete  {image}: {why}\n"));
-        incomplete.fold(facts, |text, line| text + &line)
+        let missing = self.missing_blobs.iter().map(|(digest, name)| format!("missing  {digest}  {name}\n"));
+        incomplete.chain(missing).fold(facts, |text, line| text + &line)
     }
 
     fn problem(&self) -> Option<String> {
         match (self.images.incomplete, self.damaged_in_bucket) {
-            (0, 0) => None,
+            (0, 0) => self.restore_problem.clone(),
             (0, damaged) => Some(format!("{damaged} blobs in the bucket are damaged")),
             (incomplete, _) => Some(format!("{incomplete} images could not be served")),
         }
@@ -133,12 +141,7 @@ pub(super) async fn drill(
         None => {
             let (node, to) =
                 (connect(client, options.data.as_deref())?, machine.open(Location::Folder(dir.join("backup")))?);
-            let mut backup_options = create::BackupOptions {
-                blobs: BlobChoice::Pushed,
-                passphrase: None,
-                keep: None,
-                ancestors: Vec::new(),
-            };
+            let mut backup_options = create::BackupOptions::default();
             // The cluster's keys leave the node only if encrypted blobs need them. The second backup reuses the blobs.
             let mut passphrase = None;
             if create::create(&node, &to, &backup_options, None, progress).await?.blobs_without_keys > 0 {
@@ -177,6 +180,8 @@ pub(super) async fn drill(
         blobs_in_bucket: restored.blobs.in_bucket,
         damaged_in_bucket,
         images,
+        restore_problem: restored.problem(),
+        missing_blobs: restored.blobs.missing_blobs,
     })
 }
 

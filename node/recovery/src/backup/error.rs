@@ -27,6 +27,8 @@ pub(crate) enum BackupError {
     Bucket { operation: &'static str, at: Location, source: BucketError },
     #[error("{0} is missing")]
     Missing(Location),
+    #[error("{0} is damaged")]
+    Damaged(Location),
     #[error("{0} was deleted meanwhile, probably with an older backup: run the command again")]
     Vanished(Location),
     #[error("the keep list {0} is missing, so a running cluster may delete blobs that the backup names")]
@@ -36,8 +38,8 @@ pub(crate) enum BackupError {
     #[error("{0} holds no backup")]
     NoBackup(Location),
     #[error(
-        "{at} holds the backups of several clusters. Name one of these locations, or give its entry to \
-         `restore --at`:{choices}"
+        "{at} holds the backups of several clusters, of which none has taken over everything from the others. Name \
+         one of these locations, or give its entry to `restore --at`:{choices}"
     )]
     Ambiguous { at: Location, choices: String },
     #[error("{at} cannot be read: if a newer flotilla wrote it, run that one")]
@@ -84,6 +86,8 @@ pub(crate) enum BackupError {
     NoKeys,
     #[error("cannot decrypt {0}: the passphrase is wrong, or the file is damaged")]
     Passphrase(Location),
+    #[error("the passphrase does not open this backup, but that of {time}: restore that one with `--at {entry}`")]
+    OtherPassphrase { entry: EntryName, time: String },
     #[error("{} holds no valid passphrase: it must have 12 to 1,024 characters", .0.display())]
     InvalidPassphrase(PathBuf),
     #[error(transparent)]
@@ -121,6 +125,11 @@ impl BackupError {
     pub(super) fn io(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { operation, path, source }
+    }
+
+    pub(super) fn is_disk_full(&self) -> bool {
+        let Self::Io { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 
     /// Returns the exit code, following the conventions of the other commands.

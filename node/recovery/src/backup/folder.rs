@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Invariant: every backup listed in `backup.json`, and every file below `blobs`, is complete and durable. A crash can
-//! leave only the temporary file `unfinished`, or unlisted files.
+//! leave only the temporary files `unfinished` and `unfinished-state`, or unlisted files.
 
 use std::{
     ffi::OsStr,
@@ -31,6 +31,7 @@ use super::{
     encrypted::{HashedFile, StoredForm},
     holdings::{Copies, CopyName, Holdings, Objects},
     index::{BackupEntry, INDEX},
+    location::Location,
     order::{self, EntryName},
     retention,
     set::BackupSet,
@@ -39,6 +40,7 @@ use super::{
 };
 
 const UNFINISHED: &str = "unfinished";
+const UNFINISHED_STATE: &str = "unfinished-state";
 /// Number of bytes after which a new file starts another write-back.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 
@@ -48,6 +50,8 @@ pub(super) struct FolderWriter {
     path: PathBuf,
     keep: Option<u32>,
     disk: Arc<dyn Disk>,
+    /// The new state. It gets its name after the blobs are copied, so that failed attempts do not pile up.
+    state: Option<NewFile>,
     _lock: File,
 }
 
@@ -93,16 +97,21 @@ impl FolderWriter {
             Err(TryLockError::Error(source)) => return Err(BackupError::io("lock", lock_path)(source)),
         }
         let set = BackupSet::for_writing(storage, new).await?;
-        Ok(Self { set, path: path.to_owned(), keep, disk: host.disk.clone(), _lock: lock })
+        let writer = Self { set, path: path.to_owned(), keep, disk: host.disk.clone(), state: None, _lock: lock };
+        // If the index is lost, the unlisted backups are all that is left.
+        if !writer.set.backups().is_empty() {
+            let _clean_up_reports_it = writer.remove_unlisted();
+        }
+        Ok(writer)
     }
 
-    /// Creates the temporary file `unfinished`, replacing any leftover one. The name is fixed, so only one `NewFile`
-    /// can be in use at a time. Only the file's owner can read it, because backups contain private images.
+    /// Creates the temporary file `name`, replacing any leftover one. Only the file's owner can read it, because
+    /// backups contain private images.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn new_file(&self) -> Result<NewFile, BackupError> {
-        let path = self.path.join(UNFINISHED);
+    pub(super) fn new_file(&self, name: &str) -> Result<NewFile, BackupError> {
+        let path = self.path.join(name);
         match self.disk.remove(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(BackupError::io("remove", path)(error));
@@ -118,7 +127,7 @@ impl FolderWriter {
     /// # Errors
     /// Fails on a disk error.
     fn new_blob(&self, form: &StoredForm) -> Result<NewFile, BackupError> {
-        let mut new = self.new_file()?;
+        let mut new = self.new_file(UNFINISHED)?;
         if form.is_encrypted() {
             let ciphertext = Arc::new(HashedFile::new(new.file.clone()));
             let encrypted = EncryptedFile::create(ciphertext.clone(), &form.recipients, Entropy::System);
@@ -128,13 +137,13 @@ impl FolderWriter {
         Ok(new)
     }
 
-    /// Stores the state in `file`, whose BLAKE3 hash is `hash`, and completes `backup` with its number and epoch. A
-    /// listed backup is replaced only by one with the same state, and never loses its keys.
+    /// Accepts the state in `file`, whose BLAKE3 hash is `hash`, and completes `backup` with its number and epoch. A
+    /// listed backup is replaced only by one with the same state that restores as much.
     ///
     /// # Errors
     /// Fails on a disk error, and as [`order::check_is_current`].
     pub(super) fn put_state(
-        &self,
+        &mut self,
         backup: &mut BackupEntry,
         file: NewFile,
         hash: blake3::Hash,
@@ -145,7 +154,7 @@ impl FolderWriter {
         let mut at_index = self.set.backups().iter().filter(|other| other.log_index == backup.log_index);
         let is_same = |other: &&BackupEntry| {
             let hash_of = |file| blake3::Hasher::new().update_reader(file).map(|hasher| hasher.finalize());
-            (backup.has_keys || !other.has_keys)
+            backup.can_replace(other)
                 && match File::open(self.path.join(other.state())).and_then(hash_of) {
                     Ok(found) => found == hash,
                     // The operator has deleted a damaged file, so that the next backup replaces it.
@@ -156,14 +165,24 @@ impl FolderWriter {
             Some(same) => same.number,
             None => self.set.index.next_number(backup.log_index),
         };
-        file.finish(&self.path.join(backup.state()))
+        self.state = Some(file);
+        Ok(())
     }
 
-    /// Writes a backup's encrypted keys.
+    fn open_new_state(&self) -> Result<BackupState, BackupError> {
+        let path = self.path.join(UNFINISHED_STATE);
+        BackupState::open(File::open(&path).map_err(BackupError::io("read", &path))?, Location::Folder(path))
+    }
+
+    /// Creates the backup's own folder, with its state and its encrypted `keys`.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn put_keys(&self, backup: &BackupEntry, keys: &[u8]) -> Result<(), BackupError> {
+    pub(super) fn put_folder(&mut self, backup: &BackupEntry, keys: Option<&[u8]>) -> Result<(), BackupError> {
+        if let Some(state) = self.state.take() {
+            state.finish(&self.path.join(backup.state()))?;
+        }
+        let Some(keys) = keys else { return Ok(()) };
         let path = self.path.join(backup.keys());
         write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
     }
@@ -197,10 +216,10 @@ impl Writer for FolderWriter {
         backup: &mut BackupEntry,
         download: StateDownload<'_>,
     ) -> Result<BackupState, BackupError> {
-        let (mut file, lacks_majority) = (self.new_file()?, download.new.lacks_majority);
+        let (mut file, lacks_majority) = (self.new_file(UNFINISHED_STATE)?, download.new.lacks_majority);
         let hash = download.run(|part| file.write(part)).await?;
         self.put_state(backup, file, hash, lacks_majority)?;
-        self.set.state(backup).await
+        self.open_new_state()
     }
 
     async fn holdings(
@@ -245,7 +264,7 @@ impl Writer for FolderWriter {
         _: Holdings<'_>,
         keys: Option<&[u8]>,
     ) -> Result<(), BackupError> {
-        keys.map_or(Ok(()), |keys| self.put_keys(backup, keys))
+        self.put_folder(backup, keys)
     }
 
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
@@ -266,8 +285,16 @@ impl Writer for FolderWriter {
             let path = self.path.join(backup.folder());
             fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
         }
-        retention::delete_unneeded_blobs(&self.set, &self.path).await?;
+        retention::delete_unneeded_blobs(&self.set, None, &self.path).await?;
         Ok(older.len() as u64)
+    }
+
+    /// Deletes the blobs of earlier attempts that this one no longer needed. They could keep the folder full for good.
+    async fn abandon(&mut self, error: &BackupError) -> Result<(), BackupError> {
+        if !error.is_disk_full() || self.set.backups().is_empty() {
+            return Ok(());
+        }
+        retention::delete_unneeded_blobs(&self.set, self.open_new_state().ok(), &self.path).await
     }
 }
 

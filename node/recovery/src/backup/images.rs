@@ -10,7 +10,7 @@ use flotilla_state::Tables;
 use flotilla_storage::BlobLookup;
 use serde::Serialize;
 
-use super::{BackupError, check::Verdict};
+use super::{BackupError, check::Verdict, last_copies::has_upstream};
 use crate::RunningNode;
 
 /// Number of repositories or images read from the state per page.
@@ -27,6 +27,8 @@ pub(super) struct ImageCounts {
     pub(super) whole: u64,
     /// Number of cached images with missing blobs. The first pull will fetch those blobs from the upstream.
     pub(super) of_upstream: u64,
+    /// Number of cached images with missing blobs that no upstream can supply.
+    pub(super) without_upstream: u64,
     /// Number of images that cannot be pulled because they are archived, blocked, or denied by a policy.
     pub(super) withheld: u64,
     /// Number of images that cannot be served: pushed images that lack blobs, and images whose pull failed.
@@ -41,6 +43,7 @@ pub(super) struct ImageCounts {
 enum ImageStatus {
     Complete,
     NeedsUpstream,
+    LacksUpstream,
     Withheld,
     Incomplete(String),
     /// The image was deleted during the drill.
@@ -103,6 +106,7 @@ impl ImageChecker<'_> {
                 images.served = Some((images.served.map_or(now, |(first, _)| first), now));
             }
             ImageStatus::NeedsUpstream => images.of_upstream += 1,
+            ImageStatus::LacksUpstream => images.without_upstream += 1,
             ImageStatus::Withheld => images.withheld += 1,
             ImageStatus::Incomplete(why) => {
                 images.incomplete += 1;
@@ -142,9 +146,13 @@ impl ImageChecker<'_> {
             if is_linked && self.node.blobs.locked_copy(&blob.digest).await.is_some() {
                 return Ok(ImageStatus::Withheld);
             }
+            let view = self.node.consensus.view().load();
+            let can_fetch = has_upstream(&view.rules, &view.documents, &view.settings, repository);
             return Ok(match image.provenance {
                 Provenance::Pushed => ImageStatus::Incomplete(format!("{} is missing", blob.digest)),
-                Provenance::Cached => ImageStatus::NeedsUpstream,
+                Provenance::Cached if can_fetch => ImageStatus::NeedsUpstream,
+                // The cluster may never have had the blob. If it had, the restore has reported it.
+                Provenance::Cached => ImageStatus::LacksUpstream,
             });
         }
         Ok(ImageStatus::Complete)

@@ -1,6 +1,6 @@
 //! `backup.json`, the list of one cluster's backups in one location.
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ const FIRST_FORMAT: u32 = 1;
 const NUMBERED_FORMAT: u32 = 2;
 /// The format of a bucket, whose backups have unique names and may name objects.
 const BUCKET_FORMAT: u32 = 3;
+/// Maximum number of passphrases for which backups are spared.
+const MAX_PASSPHRASES: usize = 8;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,7 +43,7 @@ pub(super) struct Descent {
 }
 
 /// One backup's entry in `backup.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BackupEntry {
     /// The index of the last log entry that the backup's state includes.
@@ -56,7 +58,19 @@ pub(super) struct BackupEntry {
     pub(super) state_in_bytes: u64,
     pub(super) blobs: BlobChoice,
     pub(super) has_keys: bool,
-    /// Whether the backup lacks pushed blobs or their keys. A command that writes to a folder does not record it.
+    /// The BLAKE3 hash of the file `keys`, which shows damage without the passphrase.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) keys_hash: Option<String>,
+    /// Backups with the same number have the same passphrase.
+    #[serde(default)]
+    pub(super) passphrase_number: u32,
+    /// Whether the operator has confirmed another passphrase since this backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_passphrase_replaced: bool,
+    /// Number of cached blobs without an upstream that the cluster itself did not have.
+    #[serde(default)]
+    pub(super) lost_before: u64,
+    /// Whether the backup is not good. Up to release 0.3.0, a command that wrote to a folder did not record it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_incomplete: bool,
     /// Set for a backup that was written to a bucket.
@@ -127,23 +141,51 @@ impl Index {
         at_index.map(|other| other.number().saturating_add(1)).max()
     }
 
-    /// Returns the position of the newest backup that lacks nothing.
-    pub(super) fn newest_complete(&self) -> Option<usize> {
-        self.backups.iter().rposition(|backup| !backup.is_incomplete)
+    /// Returns the numbers of the passphrases that the operator has not replaced, earliest first.
+    pub(super) fn passphrases(&self) -> Vec<u32> {
+        let all: BTreeSet<_> = self.backups.iter().filter_map(BackupEntry::passphrase).collect();
+        all.into_iter().take(MAX_PASSPHRASES).collect()
     }
 
-    /// Removes all but the newest `keep` backups from the list, and returns them. The newest complete one stays too, so
-    /// that a lasting fault cannot push it out.
+    /// Removes all but the newest `keep` backups from the list, and returns them.
+    ///
+    /// Only a backup that restores as much pushes out another. So the newest good one and the newest with blobs stay
+    /// too, both among all backups and among those of each passphrase.
     pub(super) fn drop_older(&mut self, keep: u32) -> Vec<BackupEntry> {
         let count = self.backups.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
-        let spared = self.newest_complete().filter(|position| *position < count);
-        let mut older: Vec<_> = self.backups.drain(..count).collect();
-        self.backups.splice(..0, spared.map(|position| older.remove(position)));
-        older
+        let mut kept = BTreeSet::from_iter(count..self.backups.len());
+        for passphrase in self.passphrases().into_iter().map(Some).chain([None]) {
+            let fits = |backup: &BackupEntry| passphrase.is_none() || backup.passphrase() == passphrase;
+            for is_useful in [BackupEntry::is_good, BackupEntry::has_blobs] {
+                kept.extend(self.backups.iter().rposition(|backup| fits(backup) && is_useful(backup)));
+            }
+        }
+        let mut is_dropped = (0..self.backups.len()).map(|position| !kept.contains(&position));
+        self.backups.extract_if(.., |_| is_dropped.next() == Some(true)).collect()
     }
 }
 
 impl BackupEntry {
+    pub(super) fn has_blobs(&self) -> bool {
+        self.blobs != BlobChoice::None
+    }
+
+    pub(super) fn is_good(&self) -> bool {
+        !self.is_incomplete && self.has_blobs()
+    }
+
+    /// Returns the number of the backup's passphrase, unless it has none or that was replaced.
+    pub(super) fn passphrase(&self) -> Option<u32> {
+        (self.has_keys && !self.is_passphrase_replaced).then_some(self.passphrase_number)
+    }
+
+    /// Returns whether this backup restores as much as `other`, which has the same state.
+    pub(super) fn can_replace(&self, other: &Self) -> bool {
+        (self.is_good() || !other.is_good())
+            && (self.has_blobs() || !other.has_blobs())
+            && (!other.has_keys || self.has_keys && self.passphrase() == other.passphrase())
+    }
+
     pub(super) fn number(&self) -> u32 {
         self.number.unwrap_or(1)
     }

@@ -4,6 +4,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeSet, HashMap},
+    time::Duration,
 };
 
 use flotilla_base::{ClusterId, Epoch};
@@ -13,6 +14,7 @@ use flotilla_state::{BackupRow, ObjectId};
 use flotilla_storage::BlobStore;
 use flotilla_transfer::keep_lists;
 use futures_util::stream;
+use tokio::time::timeout;
 
 use super::{
     BackupError,
@@ -23,14 +25,29 @@ use super::{
     set::BackupSet,
 };
 
-/// Writes the keep list of the restored `cluster`, so that no other cluster's sweep deletes its objects. Returns a
-/// warning if the backup's own list did not protect them until then.
+/// How long a restore tries to write its keep list.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tries to write the keep list of the restored `cluster`, so that no other cluster's sweep deletes its objects.
+/// Returns the reason if that fails, as it does with read-only credentials. The node writes the list at its start too.
 ///
 /// # Errors
-/// Fails if the list cannot be written, or if the backup has just been deleted.
+/// Fails if the backup's state cannot be read.
 pub(super) async fn adopt(backup: &OpenBackup<'_>, cluster: ClusterId) -> Result<Option<String>, BackupError> {
+    let Some(objects) = &backup.objects else { return Ok(None) };
+    let name = keep_lists::of_cluster(cluster, Epoch(1));
+    Ok(match timeout(ADOPT_TIMEOUT, objects.storage.write_list(&name, backup.state.object_nonces()?)).await {
+        Ok(written) => written.err().map(|error| error.chain()),
+        Err(_) => Some("the bucket did not accept it in time".to_owned()),
+    })
+}
+
+/// Returns a warning if the backup's own keep list has not protected its objects until now.
+///
+/// # Errors
+/// Fails if the backup has just been deleted.
+pub(super) async fn check_keep_list(backup: &OpenBackup<'_>) -> Result<Option<String>, BackupError> {
     let (Some(objects), Some(named)) = (&backup.objects, &backup.entry.objects) else { return Ok(None) };
-    objects.storage.write_list(&keep_lists::of_cluster(cluster, Epoch(1)), backup.state.object_nonces()?).await?;
     if objects.storage.read(&named.keep_list).await?.is_some() {
         return Ok(None);
     }

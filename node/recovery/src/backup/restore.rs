@@ -3,7 +3,7 @@
 //! The steps are:
 //! 1. Verify the backup's state, so that nothing is written if it is damaged.
 //! 2. Copy the blobs. This takes longest, and a second attempt reuses them. Objects that the backup names stay in their
-//!    bucket, and get the new cluster's keep list instead.
+//!    bucket, and get the new cluster's keep list if the bucket allows writes.
 //! 3. Write the keys, then the state.
 //! 4. Start the node without listeners or network, to prove that it starts.
 //! 5. Build the outboards of the encrypted blobs, which needs the keys in the state.
@@ -31,7 +31,9 @@ use super::{
     copy,
     holdings::{Copies, Holdings, Objects},
     index::BackupEntry,
-    objects,
+    lineage, objects,
+    order::EntryName,
+    passphrases,
     set::BackupSet,
 };
 use crate::root_keys;
@@ -124,6 +126,12 @@ pub(super) struct RestoreReport {
     bucket: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
+    /// The reason why the new cluster has no keep list yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_list_error: Option<String>,
+    /// The newest good backup, if the restored one is not good.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    good_entry: Option<String>,
     pub(super) seconds: f64,
 }
 
@@ -135,6 +143,12 @@ impl Report for RestoreReport {
             the backup has no keys, or no passphrase was given";
         let in_bucket =
             |url| format!("{} of the blobs stay in it, so the nodes need bucket.url = \"{url}\"", blobs.in_bucket);
+        let unprotected = |why| {
+            format!(
+                "not written ({why}). Start the node soon, with write access: until then, the old cluster may delete \
+                 the objects once it has dropped this backup"
+            )
+        };
         let facts = facts([
             ("from", Some(self.from.clone())),
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
@@ -149,6 +163,8 @@ impl Report for RestoreReport {
             ),
             ("blobs", Some(format!("{}, {}; {from_upstream}", blobs.held, ByteLen(blobs.held_in_bytes)))),
             ("bucket", self.bucket.as_ref().map(in_bucket)),
+            ("keep list", self.keep_list_error.as_ref().map(unprotected)),
+            ("last good", self.good_entry.as_ref().map(|entry| format!("entry {entry}, which `--at` selects"))),
             ("lost", self.credentials.as_ref().map(|_| lost.to_owned())),
             ("root's keys", self.credentials.clone()),
             (
@@ -164,7 +180,7 @@ impl Report for RestoreReport {
 
     fn problem(&self) -> Option<String> {
         let missing = self.blobs.missing;
-        let lack = (missing > 0).then(|| format!("{missing} blobs of pushed images were not in the backup"));
+        let lack = (missing > 0).then(|| format!("{missing} needed blobs were not in the backup, or lack their keys"));
         lack.or_else(|| self.warning.clone()).map(|problem| format!("restored, but {problem}"))
     }
 }
@@ -191,7 +207,8 @@ pub(super) async fn restore(
     let root = root_file.as_ref().map(|file| root_keys::load_or_generate(&host, file)).transpose()?;
     let credentials = root_file.filter(|_| keys.is_none()).map(|file| file.display().to_string());
     let cluster = cluster_id(data.record.node);
-    let warning = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
+    let keep_list_error = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
+    let mut warning = objects::check_keep_list(backup).await?;
     let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
@@ -217,12 +234,19 @@ pub(super) async fn restore(
     };
     refound(&host, data.path(), &state.file, &refounding)?;
     let consensus = start(&host, &data, target.max_level).await?;
-    let built = build_outboards(&host, &data, &consensus, &mut blobs, progress).await;
+    let built = build_outboards(&host, &data, &consensus, state, &mut blobs, progress).await;
+    if !target.is_drill
+        && lineage::is_partial(backup, passphrase.is_some(), &blobs)
+        && let Err(error) = lineage::forget(&consensus).await
+    {
+        warning = Some(format!("a later restore may prefer this cluster's backups to more complete ones: {error}"));
+    }
     consensus.stop().await;
     drop(consensus);
     built?;
     host.tasks.finish(TASKS_DEADLINE).await;
     data.finish_restore(&host)?;
+    let good = backup.set.backups().iter().rfind(|other| other.is_good()).filter(|_| !entry.is_good());
     Ok(RestoreReport {
         cluster_id: refounding.cluster.to_string(),
         from: backup.set.storage.location.to_string(),
@@ -236,6 +260,8 @@ pub(super) async fn restore(
         credentials,
         bucket: refounding.bucket,
         warning,
+        keep_list_error,
+        good_entry: good.map(|good| EntryName::of(good, backup.set.backups()).to_string()),
         seconds: seconds(host.clock.now().since(started)),
     })
 }
@@ -253,6 +279,7 @@ async fn build_outboards(
     host: &Host,
     data: &DataFolder,
     consensus: &Consensus,
+    state: &BackupState,
     counts: &mut BlobCounts,
     progress: &mut Progress,
 ) -> Result<(), BackupError> {
@@ -269,8 +296,9 @@ async fn build_outboards(
             store.ensure_outboard(&digest).await?;
             if store.take_damaged().digests.contains(&digest)
                 && let Ok(Some(record)) = view.tables().blob(&digest)
+                && let Some(blob) = state.blob(digest, record)
             {
-                counts.count_damaged(&digest, &record, record.size.unwrap_or_default().0);
+                counts.count_damaged(state, &blob, blob.len());
             }
         }
     }
@@ -295,13 +323,19 @@ pub(super) async fn decrypt_keys(
     passphrase: Option<&Passphrase>,
 ) -> Result<Option<ExportedKeys>, BackupError> {
     let Some(passphrase) = passphrase else { return Ok(None) };
-    if !entry.has_keys {
-        return Err(BackupError::NoKeys);
+    if entry.has_keys
+        && let Some(keys) = set.decrypt_keys(entry, passphrase).await?
+    {
+        return Ok(Some(keys));
     }
-    let at = set.storage.location.join(&entry.keys());
-    let wrapped = set.storage.read_small(&entry.keys()).await?.ok_or_else(|| BackupError::Missing(at.clone()))?;
-    let keys = passphrase.forms().find_map(|form| ExportedKeys::from_wrapped(&wrapped, form));
-    keys.map(Some).ok_or(BackupError::Passphrase(at))
+    Err(match passphrases::newest_opened(set, passphrase).await? {
+        Some(other) => BackupError::OtherPassphrase {
+            entry: EntryName::of(other, set.backups()),
+            time: other.taken_at_ms.to_rfc3339(),
+        },
+        None if entry.has_keys => BackupError::Passphrase(set.storage.location.join(&entry.keys())),
+        None => BackupError::NoKeys,
+    })
 }
 
 /// Creates the keyring of the restored cluster from the backup's `keys`. Without them it generates one, and also

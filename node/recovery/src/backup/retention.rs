@@ -4,17 +4,26 @@ use std::{fs, path::Path};
 
 use futures_util::TryStreamExt;
 
-use super::{BackupError, holdings::CopyName, set::BackupSet};
+use super::{BackupError, contents::BackupState, holdings::CopyName, set::BackupSet};
 
-/// Deletes the unneeded blobs of `set`, which is in the folder `root`.
-pub(super) async fn delete_unneeded_blobs(set: &BackupSet, root: &Path) -> Result<(), BackupError> {
+/// Deletes the unneeded blobs of `set`, which is in the folder `root`. Those of the `unfinished` backup stay.
+pub(super) async fn delete_unneeded_blobs(
+    set: &BackupSet,
+    unfinished: Option<BackupState>,
+    root: &Path,
+) -> Result<(), BackupError> {
     let mut needed = Vec::new();
-    for backup in set.backups() {
-        for blob in set.state(backup).await?.blobs()? {
+    let mut add = |state: BackupState| {
+        for blob in state.blobs()? {
             needed.push(blob.map(|blob| CopyName::new(&blob.digest, &blob.form, 0).id())?);
         }
         needed.sort_unstable();
         needed.dedup();
+        Ok::<_, BackupError>(())
+    };
+    unfinished.map(&mut add).transpose()?;
+    for backup in set.backups() {
+        add(set.state(backup).await?)?;
     }
     let mut copies = CopyName::list(set);
     while let Some((copy, _)) = copies.try_next().await? {

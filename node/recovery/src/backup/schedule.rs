@@ -167,6 +167,7 @@ async fn back_up(
             let options = BackupOptions {
                 blobs: BlobChoice::Pushed,
                 passphrase: new_passphrase(parts.config.passphrase_file.as_deref())?,
+                replaces_passphrase: false,
                 keep: Some(parts.config.keep),
                 ancestors: lineage.iter().flatten().filter(|id| **id != own).map(ToString::to_string).collect(),
             };
@@ -205,7 +206,13 @@ async fn record(
             let good = GoodBackup { taken_at: report.taken_at, destination: to.to_string() };
             let problem =
                 report.problem().map(|text| text.replace("give --passphrase-file", "set backup.passphrase_file"));
-            (report.is_good().then_some(good), problem, started.plus(setting.interval).max(now.plus(MIN_PAUSE)))
+            // Nobody watches a schedule, and the operator may not have the passphrase in this node's file.
+            let is_good = report.is_good() && !report.has_later_passphrase;
+            (
+                is_good.then_some(good),
+                problem.or(report.warning),
+                started.plus(setting.interval).max(now.plus(MIN_PAUSE)),
+            )
         }
         Err(error) => (None, Some(error.chain()), now.plus(RETRY.delay(planner.failures - 1).min(setting.interval))),
     };

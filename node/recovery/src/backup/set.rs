@@ -6,6 +6,7 @@
 use std::future::ready;
 
 use flotilla_aws::flotilla::CreateBackupOutput;
+use flotilla_storage::{ExportedKeys, Passphrase};
 use futures_util::TryStreamExt;
 
 use super::{
@@ -83,12 +84,49 @@ impl BackupSet {
         }
     }
 
+    /// Reads a backup's encrypted keys.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, cannot be read or is damaged.
+    pub(super) async fn keys(&self, backup: &BackupEntry) -> Result<Vec<u8>, BackupError> {
+        let keys = self.read_keys(backup).await?;
+        match &backup.keys_hash {
+            Some(hash) if *hash != blake3::hash(&keys).to_string() => {
+                Err(BackupError::Damaged(self.storage.location.join(&backup.keys())))
+            }
+            _ => Ok(keys),
+        }
+    }
+
+    /// Decrypts a backup's keys. Returns `None` if the passphrase is wrong.
+    ///
+    /// # Errors
+    /// As [`BackupSet::keys`], but keys that open are intact whatever the index says.
+    pub(super) async fn decrypt_keys(
+        &self,
+        backup: &BackupEntry,
+        passphrase: &Passphrase,
+    ) -> Result<Option<ExportedKeys>, BackupError> {
+        let wrapped = self.read_keys(backup).await?;
+        match passphrase.forms().find_map(|form| ExportedKeys::from_wrapped(&wrapped, form)) {
+            Some(keys) => Ok(Some(keys)),
+            None => self.keys(backup).await.map(|_| None),
+        }
+    }
+
+    async fn read_keys(&self, backup: &BackupEntry) -> Result<Vec<u8>, BackupError> {
+        let name = backup.keys();
+        self.storage.read_small(&name).await?.ok_or_else(|| BackupError::Missing(self.storage.location.join(&name)))
+    }
+
     /// Opens a backup's state.
     ///
     /// # Errors
     /// Fails if the file is missing, cannot be read or is damaged.
     pub(super) async fn state(&self, backup: &BackupEntry) -> Result<BackupState, BackupError> {
         let name = backup.state();
-        BackupState::open(self.storage.open_file(&name).await?, self.storage.location.join(&name))
+        let mut state = BackupState::open(self.storage.open_file(&name).await?, self.storage.location.join(&name))?;
+        state.lost_before = backup.lost_before;
+        Ok(state)
     }
 }

@@ -156,28 +156,23 @@ impl Fixture {
         let mut writer = self.begin(&cluster, None).await.unwrap();
         let mut entry = BackupEntry {
             log_index: state.applied.0,
-            number: None,
-            cluster_epoch: None,
             taken_at_ms: state.meta.time,
             state_in_bytes: state.len.0,
             blobs: BlobChoice::Pushed,
             has_keys,
-            is_incomplete: false,
-            run: None,
-            objects: None,
+            ..BackupEntry::default()
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];
         assert_eq!(state.file.read_at(0, &mut bytes).unwrap(), bytes.len());
         change(&mut entry);
-        let mut file = writer.new_file().unwrap();
+        let mut file = writer.new_file("new-state").unwrap();
         file.write(&bytes).unwrap();
         writer.put_state(&mut entry, file, blake3::hash(&bytes), lacks_majority)?;
         for (digest, bytes) in BLOBS {
             put(&writer, bytes, &self.blob(&digest.parse().unwrap()));
         }
-        if has_keys {
-            writer.put_keys(&entry, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
-        }
+        let keys = has_keys.then(|| self.keyring.export().wrap(&self.host, &passphrase()));
+        writer.put_folder(&entry, keys.as_deref()).unwrap();
         writer.commit(entry.clone()).await.unwrap();
         writer.clean_up().await.unwrap();
         Ok(entry)
@@ -229,7 +224,7 @@ impl Fixture {
 }
 
 fn put(writer: &FolderWriter, bytes: &[u8], path: &Path) {
-    let mut file = writer.new_file().unwrap();
+    let mut file = writer.new_file("new-blob").unwrap();
     file.write(bytes).unwrap();
     file.finish(path).unwrap();
 }
@@ -404,6 +399,19 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
         assert!(fixture.blob(&digest.parse().unwrap()).exists());
     }
     assert_eq!(fixture.set().await.backups().len(), 1);
+}
+
+#[tokio::test]
+async fn a_full_folder_loses_only_the_blobs_that_no_backup_needs() {
+    let fixture = Fixture::new().await;
+    fixture.back_up(false).await;
+    let mut writer = fixture.begin(&fixture.set().await.index.cluster_id, None).await.unwrap();
+    let left = fixture.blob(&Digest::Sha256([7; 32]));
+    put(&writer, b"x", &left);
+    writer.abandon(&BackupError::Truncated).await.unwrap();
+    assert!(left.exists(), "the next attempt may need the blob");
+    writer.abandon(&BackupError::io("write", "")(std::io::ErrorKind::StorageFull.into())).await.unwrap();
+    assert!(!left.exists() && fixture.verify().await.problem().is_none());
 }
 
 #[tokio::test]

@@ -10,13 +10,13 @@ use serde::Serialize;
 
 use super::{
     BackupError, Report,
-    arguments::BlobChoice,
     check::check,
     contents::{BlobCounts, StateSummary},
     encrypted,
     holdings::{Copies, CopyName, Held, Holdings, Objects},
     index::BackupEntry,
     order::EntryName,
+    passphrases,
     set::BackupSet,
     storage::Storage,
 };
@@ -32,6 +32,9 @@ pub(super) struct VerifyReport {
     /// The paths of the blob files that do not match their digest. Once they are deleted, the next backup copies those
     /// blobs again.
     damaged_blobs: Vec<String>,
+    /// Set while the backups have different passphrases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     #[serde(skip)]
     now: Timestamp,
 }
@@ -52,6 +55,8 @@ struct VerifiedBackup {
     damage: Option<String>,
     /// Whether the backup was made with blobs, that is, not with `--blobs none`.
     has_blobs: bool,
+    /// Number of blobs that are encrypted with keys that the backup lacks.
+    blobs_without_keys: u64,
     blobs: BlobCounts,
 }
 
@@ -76,6 +81,7 @@ impl Report for VerifyReport {
             text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
         text.extend(self.damaged_blobs.iter().map(|path| format!("damaged  {path}: remove it and make a backup\n")));
+        text.extend(self.warning.iter().map(|warning| format!("warning: {warning}\n")));
         text + &self.backups.last().map(|newest| newest.blobs.missing_text()).unwrap_or_default()
     }
 
@@ -83,8 +89,11 @@ impl Report for VerifyReport {
         let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count();
         let newest = self.backups.last().filter(|newest| newest.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
-            (0, 0) => None,
-            (0, missing) => Some(format!("{missing} blobs of pushed images are not in the newest backup")),
+            (0, 0) => newest
+                .map(|newest| newest.blobs_without_keys)
+                .filter(|locked| *locked > 0)
+                .map(|locked| format!("{locked} blobs are encrypted with keys that the newest backup lacks")),
+            (0, missing) => Some(format!("{missing} needed blobs are not in the newest backup")),
             (damaged, _) => Some(format!("{damaged} files are damaged")),
         }
     }
@@ -97,6 +106,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         blobs: 0,
         blobs_in_bytes: 0,
         damaged_blobs: Vec::new(),
+        warning: passphrases::warning(set),
         now: set.storage.machine.host.clock.now(),
     };
     let copies = Copies::list(set, |_| true).await?;
@@ -115,11 +125,11 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         }
         let (objects, files) = path.and_then(|path| named.get_mut(path)).map(|(it, files)| (&*it, files)).unzip();
         let holdings = Holdings { copies: &copies, objects };
-        let (images, blobs, damage) = match examine(set, entry, holdings, files).await {
-            Ok(contents) => (Some(contents.images), contents.blobs, None),
+        let (images, encrypted, blobs, damage) = match examine(set, entry, holdings, files).await {
+            Ok(contents) => (Some(contents.images), contents.encrypted, contents.blobs, None),
             // An outage says nothing about the backup.
             Err(error @ BackupError::Bucket { .. }) => return Err(error),
-            Err(error) => (None, BlobCounts::default(), Some(error.chain())),
+            Err(error) => (None, 0, BlobCounts::default(), Some(error.chain())),
         };
         report.backups.push(VerifiedBackup {
             entry: EntryName::of(entry, set.backups()).to_string(),
@@ -129,7 +139,8 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
             has_keys: entry.has_keys,
             images,
             damage,
-            has_blobs: entry.blobs != BlobChoice::None,
+            has_blobs: entry.has_blobs(),
+            blobs_without_keys: if entry.has_keys { 0 } else { encrypted },
             blobs,
         });
     }
@@ -152,7 +163,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
     Ok(report)
 }
 
-/// Reads a backup's state, checks that its other files exist, and adds the objects that it names to `files`.
+/// Reads a backup's state, checks its other files, and adds the objects that it names to `files`.
 async fn examine(
     set: &BackupSet,
     entry: &BackupEntry,
@@ -161,8 +172,8 @@ async fn examine(
 ) -> Result<StateSummary, BackupError> {
     let state = set.state(entry).await?;
     let summary = state.summarize(holdings)?;
-    if entry.has_keys && set.storage.read_small(&entry.keys()).await?.is_none() {
-        return Err(BackupError::Missing(set.storage.location.join(&entry.keys())));
+    if entry.has_keys {
+        set.keys(entry).await?;
     }
     let (Some(files), Some(objects), Some(named)) = (files, holdings.objects, &entry.objects) else {
         return Ok(summary);

@@ -55,4 +55,8 @@ pub(super) trait Writer {
     /// # Errors
     /// The backups that are still listed remain complete.
     async fn clean_up(&mut self) -> Result<u64, BackupError>;
+
+    /// Deletes what a backup that failed with `error` has written and the next attempt cannot use. It may follow any
+    /// other method.
+    async fn abandon(&mut self, error: &BackupError) -> Result<(), BackupError>;
 }

@@ -14,9 +14,7 @@ use super::test_server::Server;
 use crate::{
     RunningNode,
     backup::{
-        BackupError, Report,
-        arguments::BlobChoice,
-        choice,
+        BackupError, Report, choice,
         create::{BackupOptions, BackupReport, create_and_record},
         location::Location,
         restore::{self, OpenBackup, RestoreReport},
@@ -38,7 +36,7 @@ pub(super) struct Fixture {
 }
 
 pub(super) fn options(keep: u32) -> BackupOptions {
-    BackupOptions { blobs: BlobChoice::Pushed, passphrase: None, keep: Some(keep), ancestors: Vec::new() }
+    BackupOptions { keep: Some(keep), ..BackupOptions::default() }
 }
 
 pub(super) fn json(report: &impl Report) -> Value {

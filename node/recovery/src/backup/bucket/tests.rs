@@ -219,7 +219,7 @@ async fn a_restore_adopts_the_objects_in_the_bucket_that_it_reads() {
     // Retention drops the backup, and its keep list, after a restore has read it.
     let backup = OpenBackup::open(&set, set.find(None).unwrap(), &mut Progress::hidden()).await.unwrap();
     fixture.back_up(1).await;
-    let dropped = crate::backup::objects::adopt(&backup, Default::default()).await.unwrap_err();
+    let dropped = crate::backup::objects::check_keep_list(&backup).await.unwrap_err();
     assert!(matches!(dropped, BackupError::Vanished(_)), "{dropped}");
     fixture.server.memory.objects().retain(|name, _| !name.contains("keep/backup-"));
     let problem = fixture.restore(&fixture.set(URL).await.unwrap(), "bare").await.unwrap().problem().unwrap();

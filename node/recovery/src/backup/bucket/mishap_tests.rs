@@ -1,0 +1,214 @@
+//! Tests that failed backups and operators' mistakes cost nothing that a good backup has, in a bucket or a folder.
+
+use std::fs;
+
+use flotilla_aws::ecr::{CreatePullThroughCacheRule, CreatePullThroughCacheRuleInput};
+use flotilla_base::{ByteLen, Glob, Timestamp};
+use flotilla_cli::Progress;
+use flotilla_oci::Digest;
+use flotilla_registry::{
+    Prefix, Settings,
+    cache_rule::{CacheRuleOptions, Origin},
+    document::{BackupHistory, CacheRuleContent},
+};
+use flotilla_runtime::Host;
+use flotilla_state::{LinkBlob, MAX_LEVEL, ObjectChange, Op, PushBlob};
+use flotilla_storage::{Passphrase, data_folder::DataFolder};
+
+use super::{
+    fixture::{Fixture, URL, digest, json, options},
+    test_server::Server,
+};
+use crate::{
+    backup::{
+        BackupError, Report,
+        arguments::BlobChoice,
+        choice,
+        create::{self, BackupOptions},
+        drill,
+        restore::{self, OpenBackup},
+        tests::target,
+        turn::Turn,
+    },
+    test_node,
+};
+
+const KEPT: &str = "the passphrase that the operator keeps";
+/// A blob that no node has.
+const ABSENT: Digest = Digest::Sha256([7; 32]);
+
+/// Starts a node, and returns it with the path of a folder for its backups.
+async fn start() -> (Fixture, String) {
+    let fixture = Fixture::new(Server::default()).await;
+    let folder = fixture.dir.path().join("saved").display().to_string();
+    (fixture, folder)
+}
+
+fn with_passphrase(text: &str, keep: u32) -> BackupOptions {
+    BackupOptions { passphrase: Some(text.to_owned().into()), ..options(keep) }
+}
+
+async fn push_absent(fixture: &Fixture) {
+    fixture.propose(Op::PushBlob(Box::new(PushBlob { digest: ABSENT, ..fixture.push_op(0) }))).await;
+}
+
+#[tokio::test]
+async fn another_passphrase_or_none_pushes_out_no_backup_until_it_is_confirmed() {
+    let (fixture, folder) = start().await;
+    for (to, other) in [(URL, options(1)), (&folder, with_passphrase("the passphrase of another node", 1))] {
+        assert_eq!(fixture.back_up_with(to, &with_passphrase(KEPT, 1)).await.unwrap().warning, None);
+        for _ in 0..2 {
+            let report = fixture.back_up_with(to, &other).await.unwrap();
+            assert!(report.warning.is_some() && report.has_later_passphrase, "{report:?}");
+        }
+        let (set, kept) = (fixture.set(to).await.unwrap(), Passphrase::of(KEPT.as_bytes()));
+        let error = restore::decrypt_keys(&set, set.find(None).unwrap(), Some(&kept)).await.unwrap_err();
+        assert!(set.backups().len() == 2 && matches!(error, BackupError::OtherPassphrase { .. }), "{error}");
+
+        let report = fixture.back_up_with(to, &BackupOptions { replaces_passphrase: true, ..other }).await.unwrap();
+        assert!(report.warning.is_none() && !report.has_later_passphrase, "{report:?}");
+        assert_eq!(json(&report)["olderRemoved"], 2);
+    }
+    fs::write(format!("{folder}/{}", fixture.set(&folder).await.unwrap().backups()[0].keys()), "damaged").unwrap();
+    assert!(fixture.verify(&folder).await.1.is_some());
+}
+
+#[tokio::test]
+async fn a_backup_pushes_out_none_that_restores_more() {
+    let (fixture, folder) = start().await;
+    fixture.back_up_with(&folder, &options(1)).await.unwrap();
+    push_absent(&fixture).await;
+    for blobs in [BlobChoice::Pushed, BlobChoice::None, BlobChoice::None] {
+        fixture.back_up_with(&folder, &BackupOptions { blobs, ..options(1) }).await.unwrap();
+    }
+    let set = fixture.set(&folder).await.unwrap();
+    let kept = Vec::from_iter(set.backups().iter().map(|backup| (backup.is_good(), backup.has_blobs())));
+    assert_eq!(kept, [(true, true), (false, true), (false, false)]);
+}
+
+#[tokio::test]
+async fn failed_attempts_leave_no_states_and_no_keep_lists() {
+    let (fixture, folder) = start().await;
+    fs::create_dir(&folder).unwrap();
+    fs::write(format!("{folder}/blobs"), "a file is in the way").unwrap();
+    fixture.back_up_with(&folder, &options(1)).await.unwrap_err();
+    assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "only the lock may be added");
+
+    fixture.use_bucket([None, None]).await;
+    let (node, before) = (&fixture.client, fixture.server.names(""));
+    let lost = Turn { node, id: 1, length: std::time::Duration::from_secs(9) };
+    create::create(node, &fixture.storage(URL), &options(1), Some(&lost), &mut Progress::hidden()).await.unwrap_err();
+    assert_eq!(fixture.server.names(""), before);
+}
+
+#[tokio::test]
+async fn a_lost_object_costs_only_its_blob_and_fails_the_drill() {
+    let (fixture, folder) = start().await;
+    fixture.use_bucket([None, None]).await;
+    push_absent(&fixture).await;
+    let object = fixture.node.consensus.view().load().tables().blob(&digest(0)).unwrap().unwrap().object().copied();
+    fixture.propose(Op::ChangeObject(Box::new(ObjectChange { digest: ABSENT, expected: None, object }))).await;
+    let report = json(&fixture.back_up_with(&folder, &options(1)).await.unwrap());
+    assert!(report["blobs"] == 2 && report["missingBlobs"][0] == ABSENT.to_string(), "{report}");
+
+    // No pull asks for the blob, as with the layer of an archived image.
+    let (machine, mut scratch) = (fixture.storage(URL).machine, drill::Scratch::default());
+    let DrillLine { options, client } = clap::Parser::parse_from(["drill", "--from", &folder]);
+    let drilled =
+        drill::drill(&machine, &options, &client, MAX_LEVEL, test_node::start, &mut scratch, &mut Progress::hidden())
+            .await
+            .unwrap();
+    scratch.stop_node().await;
+    assert!(drilled.problem().is_some() && drilled.text().contains(&ABSENT.to_string()), "{drilled:?}");
+}
+
+#[derive(clap::Parser)]
+struct DrillLine {
+    #[command(flatten)]
+    options: flotilla_cli::DrillOptions,
+    #[command(flatten)]
+    client: flotilla_cli::ClientOptions,
+}
+
+#[tokio::test]
+async fn a_cached_blob_is_backed_up_once_it_has_no_upstream() {
+    let cached: Digest = "sha256:2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881".parse().unwrap();
+    for way in ["deleted", "filtered", "offline", "all offline"] {
+        let ((fixture, _), prefix) = (start().await, "quay".parse::<Prefix>().unwrap());
+        let rule = CreatePullThroughCacheRuleInput {
+            ecr_repository_prefix: "quay".into(),
+            upstream_registry_url: "quay.io".into(),
+            ..Default::default()
+        };
+        fixture.client.call::<CreatePullThroughCacheRule>(&rule).await.unwrap();
+        let mut writer = fixture.node.blobs.begin(&cached, ByteLen(1)).await.unwrap();
+        writer.write("x".into()).await.unwrap();
+        writer.publish().await.unwrap();
+        for digest in [cached, ABSENT] {
+            let origin = Some(Origin { rule: prefix.clone(), name: "a/b".parse().unwrap() });
+            let (repository, size) = ("quay/a/b".parse().unwrap(), ByteLen(1));
+            let link = LinkBlob { repository, expect_incarnation: None, origin, digest, size, copies: Vec::new() };
+            fixture.propose(Op::LinkBlob(link)).await;
+        }
+        assert_eq!(fixture.back_up(1).await["blobs"], 2);
+        let op = match way {
+            "deleted" => Op::DeleteCacheRule { prefix },
+            "filtered" => Op::PutCacheRuleOptions {
+                expect_version: fixture.node.consensus.view().load().rules.get(&prefix).unwrap().version,
+                prefix,
+                options: Box::new(CacheRuleOptions { deny: vec![Glob("a/b".into())], ..Default::default() }),
+                revalidate_after: None,
+            },
+            "offline" => {
+                let content = CacheRuleContent { offline: true, ..CacheRuleContent::defaults(prefix) };
+                Op::PutDocument { expect_revision: 0, document: Box::new(content.into()) }
+            }
+            _ => Op::PutAccountSetting { name: Settings::OFFLINE.into(), value: "ENABLED".into() },
+        };
+        fixture.propose(op).await;
+        let report = fixture.back_up(1).await;
+        assert!(report["blobs"] == 1 && report["blobsLostBefore"] == 1, "{way}: {report}");
+        assert_eq!(fixture.count_complete().await, 1, "{way}");
+        fixture.server.memory.objects().retain(|name, _| !name.contains(&cached.hex()));
+        assert!(fixture.verify(URL).await.1.is_some(), "{way}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_restore_that_took_everything_continues_the_old_cluster() {
+    let (fixture, _) = start().await;
+    let cluster = fixture.node.consensus.view().load().meta.cluster.unwrap().to_string();
+    let scheduled = format!("{URL}/{}", choice::subfolder(&cluster));
+    fixture.back_up_with("s3://images/manual", &options(1)).await.unwrap();
+    for _ in 0..2 {
+        fixture.back_up_with(&scheduled, &with_passphrase(KEPT, 2)).await.unwrap();
+    }
+    let kept = Passphrase::of(KEPT.as_bytes());
+    let continues = async |name: &str, from: &str, position: usize, passphrase| {
+        let set = fixture.set(from).await.unwrap();
+        let (host, data, progress) = (Host::system(), fixture.dir.path().join(name), &mut Progress::hidden());
+        let backup = OpenBackup::open(&set, &set.backups()[position], progress).await.unwrap();
+        restore::restore(&backup, Timestamp(0), passphrase, &target(&data), progress).await.unwrap();
+        let consensus = restore::start(&host, &DataFolder::acquire(&host, &data).unwrap(), MAX_LEVEL).await.unwrap();
+        let view = consensus.view().load();
+        consensus.stop().await;
+        !view.documents.only::<BackupHistory>().unwrap().lineage.is_empty()
+    };
+    assert!(continues("whole", URL, 1, Some(&kept)).await);
+    assert!(!continues("without-keys", URL, 1, None).await);
+    assert!(!continues("manual", "s3://images/manual", 0, None).await);
+    assert!(!continues("older", URL, 0, Some(&kept)).await);
+    fixture.server.memory.objects().retain(|name, _| !name.contains(&digest(0).hex()));
+    assert!(!continues("without-a-blob", URL, 1, Some(&kept)).await);
+}
+
+#[tokio::test]
+async fn a_restore_needs_no_write_access() {
+    let (fixture, _) = start().await;
+    fixture.use_bucket([None, None]).await;
+    fixture.back_up(1).await;
+    fixture.server.faults.lock().writes_left = Some(0);
+    let restored = fixture.restore(&fixture.set(URL).await.unwrap(), "new").await.unwrap();
+    assert_eq!((restored.blobs.in_bucket, restored.problem()), (2, None));
+    assert!(restored.text().contains("Start the node soon"), "{}", restored.text());
+}

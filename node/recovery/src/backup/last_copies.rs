@@ -1,0 +1,81 @@
+//! Finds the *last copies* in a backup's state: cached blobs that a repository can no longer fetch, because its cache
+//! rule is deleted, is offline or excludes it. Nodes never evict them, and a backup needs them like pushed blobs.
+
+use std::collections::{BTreeMap, HashSet};
+
+use bytes::Bytes;
+use flotilla_base::store::{PAGE_ROWS, Row, Rows, StoreError, Table};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{
+    Settings,
+    cache_rule::{CacheRule, CacheRules},
+    document::{CacheRuleContent, DocumentId, Documents},
+};
+use flotilla_state::{BackupRow, Tables};
+
+/// The tables of the cache rules, their options and the documents. Their numbers are part of the state's format.
+const RULE_TABLES: [Table; 3] = [Table(3), Table(22), Table(34)];
+
+#[derive(Default)]
+pub(super) struct LastCopies(HashSet<u64>);
+
+/// Collects the rows that decide. The links come after the blobs, but before the rules' options.
+#[derive(Default)]
+pub(super) struct LastCopySearch {
+    cached: HashSet<u64>,
+    links: BTreeMap<Name, Vec<u64>>,
+    rules: RuleRows,
+}
+
+#[derive(Default)]
+struct RuleRows(BTreeMap<(Table, Vec<u8>), Bytes>);
+
+/// Returns whether a pull can fetch a missing blob of the repository.
+pub(super) fn has_upstream(rules: &CacheRules, documents: &Documents, settings: &Settings, repository: &Name) -> bool {
+    let Some(origin) = rules.resolve(repository).origin else { return false };
+    !settings.is_offline() && documents.get::<CacheRuleContent>(origin.rule.as_str()).is_none_or(|rule| !rule.offline)
+}
+
+/// Shortens a digest to save memory. If two collide, one more blob is backed up.
+fn short(digest: &Digest) -> u64 {
+    blake3::hash(&digest.key()).as_bytes().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+impl LastCopies {
+    pub(super) fn contains(&self, digest: &Digest) -> bool {
+        self.0.contains(&short(digest))
+    }
+}
+
+impl LastCopySearch {
+    pub(super) fn note(&mut self, (table, key, bytes): &(Table, Bytes, Bytes), row: &BackupRow) {
+        match row {
+            BackupRow::Blob(digest, record) if !record.is_durable() => drop(self.cached.insert(short(digest))),
+            BackupRow::Link(name, digest) if self.cached.contains(&short(digest)) => {
+                self.links.entry(name.clone()).or_default().push(short(digest));
+            }
+            _ if RULE_TABLES.contains(table) => drop(self.rules.0.insert((*table, key.to_vec()), bytes.clone())),
+            _ => {}
+        }
+    }
+
+    pub(super) fn finish(mut self, settings: &Settings) -> Result<LastCopies, StoreError> {
+        let tables = Tables::of(&self.rules);
+        let rules = tables.rules()?;
+        let content = |rule: &CacheRule| tables.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()));
+        let documents = rules.iter().map(content).filter_map(Result::transpose).collect::<Result<Documents, _>>()?;
+        self.links.retain(|repository, _| !has_upstream(&rules, &documents, settings, repository));
+        Ok(LastCopies(self.links.into_values().flatten().collect()))
+    }
+}
+
+impl Rows for RuleRows {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.0.get(&(table, key.to_vec())).cloned())
+    }
+
+    fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
+        let rows = self.0.range((table, from.to_vec())..).take_while(|((other, _), _)| *other == table);
+        Ok(rows.take(limit.min(PAGE_ROWS)).map(|((_, key), row)| (key.clone().into(), row.clone())).collect())
+    }
+}

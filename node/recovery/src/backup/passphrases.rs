@@ -1,0 +1,50 @@
+//! Tells apart the passphrases of the backups in one location.
+//!
+//! Nobody knows which of them the operator still has, so retention spares a backup of each. The index only numbers
+//! them, because a fingerprint would help to guess them.
+
+use flotilla_storage::Passphrase;
+
+use super::{BackupError, index::BackupEntry, order::EntryName, set::BackupSet};
+
+/// Returns the newest backup that `passphrase` opens. Each attempt takes 0.2 s, so there is one for each number.
+///
+/// # Errors
+/// Fails if the location cannot be read.
+pub(super) async fn newest_opened<'a>(
+    set: &'a BackupSet,
+    passphrase: &Passphrase,
+) -> Result<Option<&'a BackupEntry>, BackupError> {
+    let mut untried = set.index.passphrases();
+    for backup in set.backups().iter().rev() {
+        let Some(number) = backup.passphrase().filter(|number| untried.contains(number)) else { continue };
+        match set.decrypt_keys(backup, passphrase).await {
+            Ok(Some(_)) => return Ok(Some(backup)),
+            Ok(None) => untried.retain(|other| *other != number),
+            Err(BackupError::Missing(_) | BackupError::Damaged(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the number of `passphrase`, which is a new one if it opens no backup.
+///
+/// # Errors
+/// As [`newest_opened`].
+pub(super) async fn number_of(set: &BackupSet, passphrase: &Passphrase) -> Result<u32, BackupError> {
+    let next = set.backups().iter().filter_map(BackupEntry::passphrase).max().map_or(0, |last| last.saturating_add(1));
+    Ok(newest_opened(set, passphrase).await?.map_or(next, |backup| backup.passphrase_number))
+}
+
+/// Returns a warning if an earlier backup has a passphrase that the newest one lacks.
+pub(super) fn warning(set: &BackupSet) -> Option<String> {
+    let newest = set.backups().last()?;
+    let other = set.backups().iter().rfind(|it| it.passphrase().is_some() && it.passphrase() != newest.passphrase())?;
+    Some(format!(
+        "the newest backup does not have the passphrase of entry {}. Use one passphrase everywhere, and then confirm \
+         it: `flotilla backup --to {} --passphrase-file FILE --replace-passphrase`",
+        EntryName::of(other, set.backups()),
+        set.storage.location
+    ))
+}
