@@ -31,6 +31,9 @@ pub enum BackupRow {
 }
 
 impl BackupRow {
+    /// The tables that decide whether a repository has an upstream.
+    pub const RULE_TABLES: [Table; 3] = [CACHE_RULES, RULE_OPTIONS, DOCUMENTS];
+
     /// Decodes one row of `table`.
     ///
     /// # Errors

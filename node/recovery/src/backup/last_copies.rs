@@ -13,9 +13,6 @@ use flotilla_registry::{
 };
 use flotilla_state::{BackupRow, Tables};
 
-/// The tables of the cache rules, their options and the documents. Their numbers are part of the state's format.
-const RULE_TABLES: [Table; 3] = [Table(3), Table(22), Table(34)];
-
 #[derive(Default)]
 pub(super) struct LastCopies(HashSet<u64>);
 
@@ -54,7 +51,9 @@ impl LastCopySearch {
             BackupRow::Link(name, digest) if self.cached.contains(&short(digest)) => {
                 self.links.entry(name.clone()).or_default().push(short(digest));
             }
-            _ if RULE_TABLES.contains(table) => drop(self.rules.0.insert((*table, key.to_vec()), bytes.clone())),
+            _ if BackupRow::RULE_TABLES.contains(table) => {
+                self.rules.0.insert((*table, key.to_vec()), bytes.clone());
+            }
             _ => {}
         }
     }
