@@ -310,7 +310,11 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
 
 #[test]
 fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 3).regions(&["home", "dr", "dr"]).start();
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).start();
+    let token = cluster.token(&json!({}));
+    let third = cluster.newcomer(&token).1.start();
+    cluster.adopt(third);
+    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
     wait_for("settled nodes", WAIT_TIMEOUT, || {
         let status = cluster.aws(2).flotilla("GetStatus", &json!({}));
         status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(1))

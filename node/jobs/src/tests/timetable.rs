@@ -98,21 +98,21 @@ async fn a_node_that_restarts_every_five_minutes_still_expires_images_and_collec
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_restarts_every_five_minutes_deletes_an_orphan_with_its_second_sweep() {
+async fn a_node_that_restarts_every_five_minutes_deletes_an_orphan_after_its_grace_period() {
     let mut fleet = Fleet::with_bucket_url(World::new(), RepairConfig::default(), Some("s3://test")).await;
     let blob = fleet.add_durable_blobs(N1, 1).await[0];
     fleet.pass_minutes(2).await;
     let own = fleet.view().tables().blob(&blob).unwrap().unwrap().object().unwrap().id;
     let orphan = ObjectId { nonce: 1, ..own }.name(&blob);
     fleet.bucket.objects().insert(orphan.clone(), Bytes::new());
-    let mut minutes = 0;
+    let (mut minutes, grace) = (0, 60 * fleet::OBJECT_GRACE_HOURS);
     while fleet.bucket.objects().contains_key(&orphan) {
-        assert!(minutes < 200, "the orphan is never deleted");
+        assert!(minutes < grace + 140, "the orphan is never deleted");
         fleet.pass_minutes(5).await;
         fleet.stop_and_start().await;
         minutes += 5;
     }
-    assert!(minutes >= 120, "two sweeps must be an hour apart, but the orphan went after {minutes} minutes");
+    assert!(minutes >= 60 + grace, "the orphan went after only {minutes} minutes");
     assert!(fleet.bucket.objects().contains_key(&own.name(&blob)));
 }
 
