@@ -87,14 +87,15 @@ impl Replicas {
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<StopReason>, RunError> {
         self.update_progress(|progress| progress.phase = RepairPhase::Counting);
         self.measure_spare_room().await?;
-        let (tiers, mut has_left_out) = (self.count().await?, false);
+        let mut walk = Walk::new();
+        let (tiers, mut has_left_out) = (self.count(&mut walk).await?, false);
         let copying_since = self.host.clock.now();
         self.update_progress(|progress| {
             progress.phase = RepairPhase::Copying;
             progress.copying_since = copying_since;
         });
         for tier in tiers {
-            let mut walk = Walk::new();
+            walk.rewind();
             while let Some(missing) = self.next_missing(&mut walk).await? {
                 let mut copies = plan(missing, tier);
                 has_left_out |= copies.extract_if(.., |copy| !self.admits_copy(copy)).count() > 0;
@@ -105,6 +106,9 @@ impl Replicas {
         }
         if self.epoch() != epoch {
             return Ok(Some(StopReason::RingChanged));
+        }
+        if let Some(error) = walk.unrecorded {
+            return Err(error);
         }
         if has_left_out {
             return Ok(Some(StopReason::DiskFull));
@@ -157,9 +161,9 @@ impl Replicas {
     }
 
     /// Counts the blobs that this node lacks. Returns the urgency levels (tiers) that have blobs to copy.
-    async fn count(&self) -> Result<Vec<Tier>, RunError> {
-        let (mut walk, mut tiers) = (Walk::new(), Vec::new());
-        while let Some(page) = self.next_missing(&mut walk).await? {
+    async fn count(&self, walk: &mut Walk) -> Result<Vec<Tier>, RunError> {
+        let mut tiers = Vec::new();
+        while let Some(page) = self.next_missing(walk).await? {
             let mut progress = (*self.progress().load()).clone();
             for missing in page {
                 match missing.action() {

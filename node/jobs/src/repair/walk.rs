@@ -43,11 +43,18 @@ struct Page {
 pub(crate) struct Walk {
     after: Option<Digest>,
     ended: bool,
+    /// The reason why placed blobs could not be recorded. The walk goes on without trying again, because copying needs
+    /// no majority.
+    pub(super) unrecorded: Option<RunError>,
 }
 
 impl Walk {
     pub(crate) fn new() -> Self {
-        Self { after: None, ended: false }
+        Self { after: None, ended: false, unrecorded: None }
+    }
+
+    pub(super) fn rewind(&mut self) {
+        (self.after, self.ended) = (None, false);
     }
 }
 
@@ -60,7 +67,9 @@ impl Replicas {
         let Some(Page { owned: mut lacked, to_place, bereft, .. }) = self.next_page(walk).await? else {
             return Ok(None);
         };
-        self.mark_placed(to_place).await?;
+        if walk.unrecorded.is_none() {
+            walk.unrecorded = self.mark_placed(to_place).await.err();
+        }
         self.give_second_copies(bereft).await?;
         self.find_holders(&mut lacked, false).await;
         Ok(Some(lacked))

@@ -201,3 +201,15 @@ async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
     assert_eq!(fleet.node(FAR[0]).blobs.usage().blobs, 8);
     assert!(!fleet.node(FAR[0]).waits_for_copies().await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_copies_its_blobs_although_it_can_record_nothing() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    fleet.world().fails_proposals.store(true, std::sync::atomic::Ordering::Relaxed);
+    let blobs = fleet.add_durable_blobs(N1, 20).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    fleet.node(N2).blobs.remove(&blobs[0]).await.unwrap();
+    fleet.node(N2).job.run_now();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(fleet.holders(&blobs[0]).await, [N1, N2, N3]);
+}

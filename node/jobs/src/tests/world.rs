@@ -12,7 +12,7 @@ use flotilla_base::{
 };
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
-    Encrypted, Member, NodeRecord, NodeState,
+    Encrypted, Member, NodeRecord, NodeState, Refusal,
     access::{AccessKey, PrincipalArn},
     cache_rule::CacheRule,
 };
@@ -35,6 +35,7 @@ pub(crate) struct World {
     /// The simulated time of the state and of every node's clock, in milliseconds.
     pub(crate) now: Arc<AtomicU64>,
     pub(super) is_cut_off: AtomicBool,
+    pub(super) fails_proposals: AtomicBool,
     /// An operation to run when a node next waits for a barrier.
     pub(super) at_next_barrier: Mutex<Option<Op>>,
 }
@@ -60,6 +61,7 @@ impl World {
             applied: Mutex::new(0),
             now: Arc::new(START.0.into()),
             is_cut_off: AtomicBool::new(false),
+            fails_proposals: AtomicBool::new(false),
             at_next_barrier: Mutex::new(None),
         };
         for op in [
@@ -120,8 +122,8 @@ impl World {
 
 impl Propose for World {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>> {
-        let reply = self.run(op).map(drop).map_err(ProposeError::Refused);
-        Box::pin(std::future::ready(reply))
+        let reply = if self.fails_proposals.load(Ordering::Relaxed) { Err(Refusal::Moved) } else { self.run(op) };
+        Box::pin(std::future::ready(reply.map(drop).map_err(ProposeError::Refused)))
     }
 }
 
