@@ -310,14 +310,23 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
 
 #[test]
 fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).start();
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]));
     let token = cluster.token(&json!({}));
-    let third = cluster.newcomer(&token).1.start();
+    let third = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
     cluster.adopt(third);
     wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
     wait_for("settled nodes", WAIT_TIMEOUT, || {
         let status = cluster.aws(2).flotilla("GetStatus", &json!({}));
         status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(1))
+    });
+    // The third node can never copy this layer.
+    let image = Image::oci(914, &[3 * MIB]);
+    push::image(&push::root(&cluster, 1), OWN, "v1", &image);
+    wait_for("the third node to know the image", WAIT_TIMEOUT, || {
+        cluster
+            .aws(2)
+            .try_ecr("DescribeImages", &json!({"repositoryName": OWN, "imageIds": [{"imageTag": "v1"}]}))
+            .is_ok()
     });
     [0, 2].into_iter().for_each(|node| cluster.kill(node));
     fs::remove_dir_all(cluster.node(2).folder().join("blobs")).unwrap();
