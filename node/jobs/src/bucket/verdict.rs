@@ -18,7 +18,7 @@ const MAX_CANDIDATES: usize = 100_000;
 /// The name under which the objects that no holder needs are reported.
 const GRACE_PERIOD: &str = "the grace period";
 
-/// What a sweep knows before it lists the objects.
+/// The lists and times that a sweep reads before it lists the objects.
 pub(super) struct Premises {
     pub lists: Holders,
     /// The nonces in this cluster's keep list.

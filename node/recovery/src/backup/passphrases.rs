@@ -1,6 +1,6 @@
 //! Tells apart the passphrases of the backups in one location.
 //!
-//! Nobody knows which of them the operator still has, so retention spares a backup of each. The index only numbers
+//! The operator may have lost any of the passphrases, so retention spares a backup of each. The index only numbers
 //! them, because a fingerprint would help to guess them.
 
 use flotilla_storage::Passphrase;

@@ -206,7 +206,7 @@ async fn record(
             let good = GoodBackup { taken_at: report.taken_at, destination: to.to_string() };
             let problem =
                 report.problem().map(|text| text.replace("give --passphrase-file", "set backup.passphrase_file"));
-            // Nobody watches a schedule, and the operator may not have the passphrase in this node's file.
+            // A schedule runs unattended, and the operator may not have the passphrase in this node's file.
             let is_good = report.is_good() && !report.has_later_passphrase;
             (
                 is_good.then_some(good),

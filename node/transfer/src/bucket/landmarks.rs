@@ -25,7 +25,7 @@ pub struct Landmarks {
     pub entry: String,
 }
 
-/// What one node finds of the [`Landmarks`].
+/// The result of one node's search for the [`Landmarks`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting {
     pub is_missing: [bool; 2],
