@@ -5,6 +5,7 @@ pub mod keep_lists;
 pub(crate) mod landmarks;
 pub(crate) mod needs;
 mod objects;
+pub(crate) mod presence;
 pub(crate) mod standing;
 mod strays;
 
@@ -73,7 +74,7 @@ pub(crate) struct BucketClient {
     /// Whether an object has ever seemed damaged. The cause may have been a wrong BLAKE3 root in the state.
     distrusts_roots: AtomicBool,
     has_doubts: Notify,
-    pub(crate) last_probe: Arc<LastProbe>,
+    last_probe: LastProbe,
     /// The name of the object that the bucket has last failed to deliver, until a check can read it.
     undelivered: Mutex<Option<String>>,
 }
@@ -132,6 +133,7 @@ impl Transfer {
             Err(error) => return Err(error),
         }
         self.core.bucket.undelivered.lock().take_if(|name| *name == failed);
+        self.core.blobs.reconsider_unevictable();
         Ok(())
     }
 
@@ -254,17 +256,16 @@ impl Core {
     async fn open_object_directly(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
         let (len, object) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
         let opened = self.read_object(digest, len, &object, from).await;
-        if let Err(error) = &opened {
-            tracing::warn!(%digest, error = flotilla_base::causes(error), "failed to read a blob from the bucket");
-            if matches!(error, TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_))) {
-                self.doubt_object(digest);
-            } else {
-                if matches!(error, TransferError::Bucket(_)) {
-                    *self.bucket.undelivered.lock() = Some(object.id.name(digest));
-                }
-                self.bucket.last_probe.wanted.notify_one();
-            }
+        opened.inspect_err(|error| self.note_failed_read(digest, &object, error))
+    }
+
+    fn note_failed_read(&self, digest: &Digest, object: &BucketObject, error: &TransferError) {
+        tracing::warn!(%digest, error = flotilla_base::causes(error), "failed to read a blob from the bucket");
+        match error {
+            TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_)) => self.doubt_object(digest),
+            TransferError::Bucket(_) => *self.bucket.undelivered.lock() = Some(object.id.name(digest)),
+            _ => {}
         }
-        opened
+        self.bucket.last_probe.note_failure();
     }
 }

@@ -42,6 +42,7 @@ pub use bucket::{
     BucketReport, HeldBack, keep_lists,
     landmarks::{Landmarks, Sighting},
     object_len,
+    presence::OBJECT_PATIENCE,
     standing::{BucketStanding, PROBE_PAUSE},
     verify_object,
 };

@@ -66,8 +66,12 @@ impl Evictable for WatchedPolicy {
         self.policy.expects_room()
     }
 
-    fn refresh(&self) -> Option<BoxFuture<'_, ()>> {
-        self.policy.refresh()
+    fn needs_confirmation(&self, digest: &Digest) -> bool {
+        self.policy.needs_confirmation(digest)
+    }
+
+    fn confirm<'a>(&'a self, digests: &'a [Digest]) -> BoxFuture<'a, Vec<bool>> {
+        self.policy.confirm(digests)
     }
 
     fn is_deciding(&self) -> bool {

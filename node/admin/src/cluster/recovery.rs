@@ -16,7 +16,7 @@ use flotilla_registry::document::Recovery;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
-use flotilla_transfer::{Transfer, uses_bucket};
+use flotilla_transfer::{BucketStanding, Transfer, uses_bucket};
 use tokio::time::sleep;
 
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
@@ -27,6 +27,9 @@ const PAGE_SIZE: usize = 1_000;
 /// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
 /// trips or more. If there are more blobs, the status is marked as incomplete.
 const MAX_SURVEYED_BLOBS: u64 = 100_000;
+/// Maximum number of objects that a survey looks for. They are a fair sample, because digests are random.
+const MAX_SAMPLED_OBJECTS: usize = 256;
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum pages of links that are read to find the repositories of the missing blobs.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
@@ -159,6 +162,14 @@ pub struct DisasterRecovery {
     pub(crate) reports: Arc<Reports>,
 }
 
+impl Survey {
+    fn add_under_replicated(&mut self, region: &str, len: ByteLen) {
+        let (blobs, bytes) = self.under_replicated.entry(region.to_owned()).or_default();
+        *blobs += 1;
+        bytes.0 = bytes.0.saturating_add(len.0);
+    }
+}
+
 impl DisasterRecovery {
     /// Returns the disaster recovery status. Asks the other nodes which blobs they have, which takes seconds if there
     /// are many.
@@ -271,7 +282,7 @@ impl DisasterRecovery {
         // This node has no report while it counts as lost.
         let answering = answering.map(|node| node.record.id).chain([self.node.node]);
         let mut survey = Survey { answering: answering.collect(), ..Survey::default() };
-        let mut after: Option<Digest> = None;
+        let (mut after, mut sample) = (None::<Digest>, BTreeMap::<Digest, Vec<(&str, ByteLen)>>::new());
         while survey.blobs < MAX_SURVEYED_BLOBS {
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             after = page.last().map(|(digest, _)| *digest);
@@ -297,16 +308,25 @@ impl DisasterRecovery {
                     }
                     if has_object && uses_bucket(&view.cluster.map, view.bucket(), region) {
                         *survey.left_to_bucket.entry((*region).to_owned()).or_default() += 1;
+                        if sample.len() < MAX_SAMPLED_OBJECTS {
+                            sample.entry(*digest).or_default().push((region, len.unwrap_or_default()));
+                        }
                     } else {
-                        let (blobs, bytes) = survey.under_replicated.entry((*region).to_owned()).or_default();
-                        *blobs += 1;
-                        bytes.0 = bytes.0.saturating_add(len.unwrap_or_default().0);
+                        survey.add_under_replicated(region, len.unwrap_or_default());
                     }
                 }
             }
             if page.len() < PAGE_SIZE {
                 survey.is_complete = true;
                 break;
+            }
+        }
+        // This node's own trouble with the bucket says nothing about another region.
+        if self.transfer.bucket_standing() == BucketStanding::Trusted {
+            let digests = Vec::from_iter(sample.keys().copied());
+            let present = self.transfer.are_objects_present(&digests, OBJECT_TIMEOUT).await;
+            for (reliers, _) in sample.into_values().zip(present).filter(|(_, is_present)| !is_present) {
+                reliers.into_iter().for_each(|(region, len)| survey.add_under_replicated(region, len));
             }
         }
         Ok(survey)

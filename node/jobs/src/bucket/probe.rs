@@ -26,9 +26,8 @@ impl BucketJob {
                 self.has_counted.notified().await;
             }
             let view = views.load();
-            let standing = self.judge(&view, number).await;
-            let is_trusted = standing == BucketStanding::Trusted;
-            let pause = if is_trusted { PROBE_INTERVAL.min(self.sweep_interval) } else { PROBE_PAUSE };
+            let is_well = self.judge(&view, number).await;
+            let pause = if is_well { PROBE_INTERVAL.min(self.sweep_interval) } else { PROBE_PAUSE };
             let wanted = async {
                 sleep(PROBE_PAUSE).await;
                 transfer.bucket_probe_wanted().await;
@@ -51,11 +50,12 @@ impl BucketJob {
         }
     }
 
-    /// Finds and publishes the bucket's standing. `number` distinguishes this process in its roster entry.
-    async fn judge(&self, view: &View, number: u64) -> BucketStanding {
+    /// Publishes the bucket's standing, and returns whether nothing is wrong. `number` distinguishes this process in
+    /// its roster entry.
+    async fn judge(&self, view: &View, number: u64) -> bool {
         let transfer = &self.replicas.transfer;
         let is_configured = view.bucket().is_some_and(|bucket| Some(&bucket.url) == self.url.as_ref());
-        let outcome = match is_configured || view.talks_to_bucket(self.replicas.node) {
+        let mut outcome = match is_configured || view.talks_to_bucket(self.replicas.node) {
             true => self.probe(view, number).await.map(|()| BucketStanding::Trusted),
             false => Ok(transfer.bucket_standing_elsewhere().await),
         };
@@ -65,13 +65,17 @@ impl BucketJob {
             Err(RunError::ObjectsMissing) => BucketStanding::Incomplete,
             Err(_) => BucketStanding::Unknown,
         };
-        transfer.set_bucket_standing(standing);
+        // One object that the bucket refuses is reported, but stops neither uploads nor the eviction of other blobs.
+        if outcome.is_ok() && view.talks_to_bucket(self.replicas.node) {
+            outcome = transfer.retry_failed_bucket_read().await.map(|()| standing).map_err(RunError::from);
+        }
         self.record(Activity::Probe, &outcome);
+        transfer.set_bucket_standing(standing);
         if standing == BucketStanding::Incomplete && self.is_sweeper(view) && self.group.barrier().await {
             // The next probe tries again.
             let _may_fail = self.record_missing_objects().await;
         }
-        standing
+        outcome.is_ok_and(|standing| standing == BucketStanding::Trusted)
     }
 
     async fn probe(&self, view: &View, number: u64) -> Result<(), RunError> {
@@ -97,7 +101,6 @@ impl BucketJob {
         if self.is_sweeper(view) {
             roster.complete(&*bucket, view).await?;
         }
-        transfer.retry_failed_bucket_read().await?;
         let lists = lists.into_iter().filter(|name| name.starts_with(keep_lists::CLUSTER_PREFIX)).collect();
         self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
         self.has_queued.notify_one();

@@ -6,8 +6,13 @@ use std::{collections::BTreeSet, sync::atomic::Ordering};
 use flotilla_base::{NodeId, causes};
 use flotilla_registry::NodeState;
 use flotilla_runtime::Throttle;
+use flotilla_transfer::OBJECT_PATIENCE;
 
-use crate::{RepairPhase, Replicas, repair::walk::Walk, run_error::RunError};
+use crate::{
+    RepairPhase, Replicas,
+    repair::{plan::MissingBlob, walk::Walk},
+    run_error::RunError,
+};
 
 impl Replicas {
     /// Finds damaged blobs on this node while a leaving node can still supply a good copy. Reads every blob that both
@@ -45,6 +50,23 @@ impl Replicas {
         self.verified_epoch.store(epoch, Ordering::Relaxed);
         self.update_progress(|progress| progress.phase = RepairPhase::Copying);
         Ok(true)
+    }
+
+    /// Marks those `lacked` blobs as durable that a leaving node has, and whose objects the bucket does not deliver.
+    pub(super) async fn require_leaving_copies(&self, lacked: &mut [MissingBlob]) {
+        let mut leaving = self.leaving_nodes();
+        let cached = Vec::from_iter(lacked.iter_mut().filter(|missing| missing.has_object && !missing.is_durable));
+        if cached.is_empty() || leaving.is_empty() {
+            return;
+        }
+        let asked = Vec::from_iter(cached.iter().map(|missing| (missing.digest, Some(missing.len))));
+        let holders = self.transfer.census(&mut leaving, &asked).await;
+        let held = Vec::from_iter(cached.into_iter().zip(holders).filter(|(_, holders)| !holders.is_empty()));
+        let digests = Vec::from_iter(held.iter().map(|(missing, _)| missing.digest));
+        let present = self.transfer.are_objects_present(&digests, OBJECT_PATIENCE).await;
+        for ((missing, _), is_present) in held.into_iter().zip(present) {
+            missing.is_durable = !is_present;
+        }
     }
 
     /// Returns the nodes that are giving up their blobs, because they are being drained or their weight was set to 0.

@@ -3,7 +3,7 @@
 
 use flotilla_oci::Digest;
 use flotilla_state::{BlobRecord, Op, View};
-use flotilla_transfer::keepers;
+use flotilla_transfer::{OBJECT_PATIENCE, keepers};
 
 use super::walk::{PAGE_SIZE, is_needed};
 use crate::{Replicas, run_error::RunError};
@@ -52,8 +52,16 @@ impl Replicas {
                 page.iter().filter(|(digest, record)| relies_on_other_regions(&view, region, digest, record));
             let doubtful = Vec::from_iter(doubtful.map(|(digest, record)| (*digest, record.size.unwrap_or_default())));
             drop(view);
-            for (digest, len) in &doubtful {
-                if self.transfer.holds(digest).await? && !self.transfer.hand_over(digest, *len).await {
+            let (mut held, mut lens) = (Vec::new(), Vec::new());
+            for (digest, len) in doubtful {
+                if self.transfer.holds(&digest).await? {
+                    held.push(digest);
+                    lens.push(len);
+                }
+            }
+            let objects = self.transfer.are_objects_present(&held, OBJECT_PATIENCE).await;
+            for ((digest, len), has_object) in held.iter().zip(&lens).zip(objects) {
+                if !has_object && !self.transfer.hand_over(digest, *len).await {
                     tracing::info!(%digest, "the drain waits: too few other nodes have an intact copy of a blob");
                     return Ok(false);
                 }
@@ -63,16 +71,12 @@ impl Replicas {
     }
 }
 
-/// Returns whether the blob is durable, and neither the bucket nor enough nodes of `region` keep it.
+/// Returns whether the blob is durable, and too few nodes of `region` must keep it.
 fn relies_on_other_regions(view: &View, region: &str, digest: &Digest, record: &BlobRecord) -> bool {
     let map = &view.cluster.map;
     let near_copies = || {
         let all = keepers(map, view.bucket(), digest, record).into_iter();
         all.filter(|keeper| map.region_of(*keeper) == Some(region)).count()
     };
-    is_needed(record)
-        && record.is_durable()
-        && !view.is_erased(digest)
-        && view.bucket().and(record.intact_object()).is_none()
-        && near_copies() < ENOUGH_NEAR_COPIES
+    is_needed(record) && record.is_durable() && !view.is_erased(digest) && near_copies() < ENOUGH_NEAR_COPIES
 }

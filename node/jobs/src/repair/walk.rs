@@ -98,11 +98,12 @@ impl Replicas {
         }
     }
 
-    /// Returns the blobs of the next page that this node must keep permanently but does not have. Does not ask which
-    /// other nodes have them, so `holders` is empty in each result.
+    /// Returns the blobs of the next page that this node must keep permanently but does not have, including those
+    /// whose last copy may be on a leaving node. `holders` is empty in each result.
     pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
-        let page = self.next_page(walk).await?;
-        Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
+        let Some(Page { mut owned, .. }) = self.next_page(walk).await? else { return Ok(None) };
+        self.require_leaving_copies(&mut owned).await;
+        Ok(Some(owned.into_iter().filter(|missing| missing.is_durable).collect()))
     }
 
     /// Reads the next page of blob records. Returns the digest and length of each blob that this node should have and

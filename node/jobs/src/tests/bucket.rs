@@ -1,6 +1,7 @@
 //! Tests the bucket as a holder of durable blobs.
 
 mod deletion;
+mod presence;
 mod probes;
 
 use std::{sync::Arc, time::Duration};

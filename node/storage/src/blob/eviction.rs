@@ -129,6 +129,11 @@ impl EvictionOutcome {
     pub fn blobs(&self) -> u64 {
         self.edge_copies.blobs + self.replicas.blobs
     }
+
+    /// Returns the totals in which the blob counts, and their label in the metrics.
+    fn amount_for(&mut self, rank: &Rank) -> (&mut BlobTotals, &'static str) {
+        if rank.is_replica { (&mut self.replicas, "replica") } else { (&mut self.edge_copies, "edge") }
+    }
 }
 
 impl BlobStore {
@@ -165,16 +170,32 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.count(&selection)).await
     }
 
-    /// Evicts cached blobs. Once begun, the eviction runs to completion even if the future is dropped.
+    /// Evicts cached blobs. Once begun, the eviction may go on even if the future is dropped.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub async fn evict(&self, eviction: EvictionRequest) -> Result<EvictionOutcome, StorageError> {
-        if let Some(refresh) = self.0.evictable.refresh() {
-            refresh.await;
+        let (inner, deadline, mut unconfirmed) = (self.0.clone(), Instant::now() + eviction.time_limit, Vec::new());
+        let run = move || inner.run_eviction(&eviction, &mut unconfirmed).map(|evicted| (evicted, unconfirmed));
+        let (mut evicted, unconfirmed) = self.0.host.blocking.run(run).await?;
+        for (at, batch) in unconfirmed.chunks(EVICTABLE_BATCH_SIZE).enumerate() {
+            let victims = batch.iter().map(|(rank, _)| (rank.digest, rank.class));
+            let freed = match at == 0 || Instant::now() < deadline {
+                true => self.evict_if_confirmed(victims.collect()).await,
+                false => BTreeMap::new(),
+            };
+            for (rank, len) in batch {
+                let (amount, copy) = evicted.amount_for(rank);
+                if let Some(bytes) = freed.get(&rank.digest) {
+                    self.0.metrics.evicted_early(copy, *bytes);
+                } else {
+                    *amount = BlobTotals { blobs: amount.blobs - 1, bytes: amount.bytes.saturating_sub(*len) };
+                    // Another eviction can take other blobs instead.
+                    evicted.end = EvictionEnd::OutOfTime;
+                }
+            }
         }
-        let inner = self.0.clone();
-        self.0.host.blocking.run(move || inner.run_eviction(&eviction)).await
+        Ok(evicted)
     }
 }
 
@@ -246,7 +267,12 @@ impl Inner {
         amount
     }
 
-    fn run_eviction(&self, eviction: &EvictionRequest) -> Result<EvictionOutcome, StorageError> {
+    /// Counts the victims that need a confirmation as evicted, but only adds them to `unconfirmed`.
+    fn run_eviction(
+        &self,
+        eviction: &EvictionRequest,
+        unconfirmed: &mut Vec<(Rank, u64)>,
+    ) -> Result<EvictionOutcome, StorageError> {
         // Wait until the startup scan has added all blobs on disk to the index. The scan holds this lock while it does
         // so.
         drop(self.eviction_lock());
@@ -295,9 +321,9 @@ impl Inner {
             };
             resume_after = Some(*last);
             for batch in candidates.chunks(EVICTABLE_BATCH_SIZE) {
-                self.evict_batch(batch, eviction.is_dry_run, &mut evicted);
+                self.evict_batch(batch, eviction.is_dry_run, &mut evicted, unconfirmed);
                 // Check the deadline only after a batch, so that every call makes progress.
-                if Instant::now() >= deadline && evicted.bytes() < need_bytes {
+                if (Instant::now() >= deadline || unconfirmed.len() >= MAX_CANDIDATES) && evicted.bytes() < need_bytes {
                     evicted.end = EvictionEnd::OutOfTime;
                     return Ok(evicted);
                 }
@@ -310,7 +336,13 @@ impl Inner {
     }
 
     /// Evicts the blobs of `batch` that may be evicted, and adds them to `evicted`.
-    fn evict_batch(&self, batch: &[(Rank, u64)], is_dry_run: bool, evicted: &mut EvictionOutcome) {
+    fn evict_batch(
+        &self,
+        batch: &[(Rank, u64)],
+        is_dry_run: bool,
+        evicted: &mut EvictionOutcome,
+        unconfirmed: &mut Vec<(Rank, u64)>,
+    ) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
         let is_evictable = self.may_be_evicted(&digests);
         // A fill may be evicting blobs at the same time, to make room for itself. The lock keeps this batch from
@@ -321,12 +353,14 @@ impl Inner {
                 self.lru().mark_unevictable(&rank.digest);
                 continue;
             }
-            let freed = if is_dry_run { Some(*len) } else { self.evict(&rank.digest, rank.class) };
-            let Some(bytes) = freed else { continue };
-            let (amount, copy) =
-                if rank.is_replica { (&mut evicted.replicas, "replica") } else { (&mut evicted.edge_copies, "edge") };
-            amount.add(bytes);
-            if !is_dry_run {
+            let (amount, copy) = evicted.amount_for(rank);
+            if is_dry_run {
+                amount.add(*len);
+            } else if self.evictable.needs_confirmation(&rank.digest) {
+                amount.add(*len);
+                unconfirmed.push((*rank, *len));
+            } else if let Some(bytes) = self.evict(&rank.digest, rank.class) {
+                amount.add(bytes);
                 self.metrics.evicted_early(copy, bytes);
             }
         }
@@ -387,6 +421,7 @@ impl Inner {
     }
 }
 
+pub(super) mod confirmation;
 pub(super) mod ghosts;
 pub(super) mod lru;
 pub(super) mod on_demand;

@@ -250,8 +250,8 @@ impl BlobStore {
             return Err(StorageError::Busy { digest: *digest });
         }
         self.0.wait_while_hidden(digest).await;
-        let (inner, digest) = (self.0.clone(), *digest);
-        self.0.host.blocking.run(move || inner.begin(digest, len.0)).await
+        let digest = *digest;
+        self.with_room(move |inner, unconfirmed| inner.begin(digest, len.0, unconfirmed)).await
     }
 
     /// Removes a complete blob, if it exists. The removal is durable on return.

@@ -24,7 +24,7 @@ use session::{SessionState, UploadSession};
 pub use session::{Upload, UploadReader};
 use tokio::time::Instant;
 
-use super::{BlobStore, StorageError, layout::io_error, store::Inner};
+use super::{BlobStore, StorageError, eviction::confirmation::Unconfirmed, layout::io_error, store::Inner};
 
 /// Maximum number of concurrent upload sessions. Each may hold an open file, 2 MiB of queued bytes, and its piece
 /// hashes.
@@ -145,7 +145,7 @@ impl Inner {
     fn create_upload(&self, id: UploadId, recipients: &[PublicKey]) -> Result<UploadSession, UploadError> {
         // If the store is full, try to free some space first. The upload's size is not known yet, so ask for just one
         // byte.
-        drop(self.make_room(None, 1, true)?);
+        drop(self.make_room(None, 1, true, &mut Unconfirmed::new())?);
         let path = self.layout.upload(id).encrypted(!recipients.is_empty()).data;
         let folder = self.layout.uploads();
         let file = self.create_data(&path, recipients).map_err(io_error("create", &path))?;

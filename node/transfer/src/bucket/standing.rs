@@ -1,6 +1,12 @@
 //! The result of this node's last probe of the bucket, on which the eviction of durable blobs depends.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
@@ -14,7 +20,7 @@ use crate::Transfer;
 
 /// The least time between two probes. A result counts as current for that long.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(2);
-/// How long an eviction waits for a new probe, before it goes by the last one.
+/// How long a question about the bucket waits for a new probe, before it goes by the last one.
 const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,18 +38,20 @@ pub enum BucketStanding {
 #[derive(Default)]
 pub(crate) struct LastProbe {
     result: watch::Sender<(BucketStanding, Option<Instant>)>,
-    pub(super) wanted: Notify,
+    wanted: Notify,
+    /// Whether a read has failed since the bucket was last found trustworthy. It may have prevented an eviction.
+    has_failed: AtomicBool,
 }
 
 impl LastProbe {
-    /// Returns whether the bucket is trusted. Also asks for another probe, so that they are frequent during evictions.
-    pub(crate) fn allows_eviction(&self) -> bool {
+    /// Asks for another probe.
+    pub(super) fn note_failure(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
         self.wanted.notify_one();
-        self.result.borrow().0 == BucketStanding::Trusted
     }
 
     /// Waits for a new probe if the bucket is trusted on the strength of an old one.
-    pub(crate) async fn refresh(&self) {
+    async fn refresh(&self) {
         let mut results = self.result.subscribe();
         let (standing, at) = *results.borrow();
         if standing == BucketStanding::Trusted && at.is_none_or(|at| at.elapsed() > PROBE_PAUSE) {
@@ -82,13 +90,16 @@ impl Transfer {
     }
 
     pub fn set_bucket_standing(&self, standing: BucketStanding) {
-        let (before, _) = self.core.bucket.last_probe.result.send_replace((standing, Some(Instant::now())));
-        if standing == BucketStanding::Trusted && before != standing {
+        let probe = &self.core.bucket.last_probe;
+        let (before, _) = probe.result.send_replace((standing, Some(Instant::now())));
+        if standing == BucketStanding::Trusted
+            && (probe.has_failed.swap(false, Ordering::Relaxed) || before != standing)
+        {
             self.core.blobs.reconsider_unevictable();
         }
     }
 
-    /// Waits until a failed read or an eviction calls for a probe. Cancel safe.
+    /// Waits until a failed read or a question about the bucket calls for a probe. Cancel safe.
     pub async fn bucket_probe_wanted(&self) {
         self.core.bucket.last_probe.wanted.notified().await;
     }

@@ -6,11 +6,11 @@ use std::{collections::BTreeMap, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::write_quorum::WRITE_QUORUM;
 use crate::{
-    Transfer,
+    BucketStanding, Transfer,
     cluster::protocol::{Have, Holding, MAX_HAVE_DIGESTS},
     uses_bucket,
 };
@@ -22,7 +22,7 @@ const ROUNDS: [(Round, Option<Duration>); 3] = [
     (Round::All, None),
 ];
 /// How long the search waits for a bucket that may be out of reach.
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of batches of [`MAX_HAVE_DIGESTS`] blobs that are searched at once.
 const CONCURRENT_BATCHES: usize = 4;
 
@@ -56,15 +56,14 @@ struct Found {
     nodes: usize,
     /// Whether this region reads a copy without the help of another.
     is_here: bool,
-    /// Whether the bucket has an intact object, which is safe even while it cannot be read.
+    /// Whether the bucket has just delivered a part of the blob.
     has_object: bool,
-    is_object_readable: bool,
 }
 
 impl Found {
     fn availability(self, quorum: usize) -> Availability {
         match self {
-            Self { nodes: 0, is_object_readable: false, .. } => Availability::Unreadable,
+            Self { nodes: 0, has_object: false, .. } => Availability::Unreadable,
             Self { nodes, has_object: false, .. } if nodes < quorum => Availability::Readable,
             Self { is_here: false, .. } => Availability::Redundant,
             Self { is_here: true, .. } => Availability::RedundantHere,
@@ -89,37 +88,53 @@ impl Transfer {
 
     async fn search(&self, digests: &[Digest], enough: Availability) -> Vec<Availability> {
         let quorum = if self.is_only_node() { 1 } else { WRITE_QUORUM };
-        let trusts_bucket = self.core.talks_to_bucket() && self.bucket_report().is_none_or(|it| it.error.is_none());
         let mut found = Vec::with_capacity(digests.len());
         for digest in digests {
-            let has_object = self.is_in_bucket(digest);
-            let is_object_readable = has_object && trusts_bucket;
-            let is_held = !is_object_readable && self.holds(digest).await.unwrap_or(false);
-            let is_here = is_held || is_object_readable;
-            found.push(Found { nodes: usize::from(is_held), is_here, has_object, is_object_readable });
+            let is_here = self.holds(digest).await.unwrap_or(false);
+            found.push(Found { nodes: usize::from(is_here), is_here, has_object: false });
         }
         let is_open = |found: &Found| found.availability(quorum) < enough;
-        self.ask_nodes(digests, &mut found, is_open).await;
-        // One object stands for all, because it is the way to the bucket that is in doubt.
-        let doubted = digests.iter().zip(&found).find(|(_, found)| found.has_object && is_open(found));
-        if let Some((digest, _)) = doubted
-            && self.can_read_object(digest).await
-        {
-            let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
-            let map = &view.cluster.map;
-            let is_here = self.core.talks_to_bucket() || uses_bucket(map, view.bucket(), cluster.region(map));
-            for found in found.iter_mut().filter(|found| found.has_object) {
-                (found.is_object_readable, found.is_here) = (true, found.is_here || is_here);
-            }
+        // A working bucket answers later than the nearest nodes, but sooner than all nodes.
+        let asks_bucket_early = self.core.talks_to_bucket()
+            && self.bucket_standing() == BucketStanding::Trusted
+            && digests.iter().any(|digest| self.is_in_bucket(digest));
+        if asks_bucket_early {
+            let mut near = found.clone();
+            self.ask_nodes(&ROUNDS[..1], digests, &mut near, is_open).await;
+            self.ask_bucket(digests, &mut near, is_open).await;
+            found.iter_mut().zip(near).filter(|(_, near)| !is_open(near)).for_each(|(found, near)| *found = near);
+        }
+        self.ask_nodes(&ROUNDS, digests, &mut found, is_open).await;
+        if !asks_bucket_early {
+            self.ask_bucket(digests, &mut found, is_open).await;
         }
         found.into_iter().map(|found| found.availability(quorum)).collect()
     }
 
-    /// Adds the other nodes' copies to `found`, until no blob `is_open` or all nodes have answered.
-    async fn ask_nodes(&self, digests: &[Digest], found: &mut [Found], is_open: impl Fn(&Found) -> bool) {
+    /// Adds the object of each blob that `is_open` to `found`, if the bucket delivers it.
+    async fn ask_bucket(&self, digests: &[Digest], found: &mut [Found], is_open: impl Fn(&Found) -> bool) {
+        let open = digests.iter().zip(found).filter(|(digest, found)| is_open(found) && self.is_in_bucket(digest));
+        let (digests, found): (Vec<Digest>, Vec<&mut Found>) = open.unzip();
+        let present = self.are_objects_present(&digests, BUCKET_TIMEOUT).await;
+        let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
+        let map = &view.cluster.map;
+        for (found, _) in found.into_iter().zip(present).filter(|(_, is_present)| *is_present) {
+            found.has_object = true;
+            found.is_here |= self.core.talks_to_bucket() || uses_bucket(map, view.bucket(), cluster.region(map));
+        }
+    }
+
+    /// Adds the other nodes' copies to `found`, until no blob `is_open` or the last round has ended.
+    async fn ask_nodes(
+        &self,
+        rounds: &[(Round, Option<Duration>)],
+        digests: &[Digest],
+        found: &mut [Found],
+        is_open: impl Fn(&Found) -> bool,
+    ) {
         let (cluster, mut answers) = (&self.core.cluster, FuturesUnordered::new());
         let mut asked = vec![vec![cluster.node]; digests.len()];
-        for (round, patience) in ROUNDS {
+        for &(round, patience) in rounds {
             let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
             for (at, (digest, asked)) in digests.iter().zip(&mut asked).enumerate() {
                 let Some(found) = found.get(at).filter(|found| is_open(found)) else { continue };
@@ -169,11 +184,5 @@ impl Transfer {
         let answer = self.core.cluster.peers.call::<Have>(node, &request).await;
         let held = indexes.into_iter().zip(answer.map(|answer| answer.head).unwrap_or_default());
         (node, held.filter(|(_, held)| matches!(held, Holding::Complete { .. })).map(|(at, _)| at).collect())
-    }
-
-    async fn can_read_object(&self, digest: &Digest) -> bool {
-        let Some((len, _)) = self.core.object_of(digest) else { return false };
-        let last_byte = Box::pin(self.core.open_object(digest, len.0.saturating_sub(1)));
-        matches!(timeout(BUCKET_TIMEOUT, last_byte).await, Ok(Ok(_)))
     }
 }

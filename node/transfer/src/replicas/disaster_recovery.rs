@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::{
     COPIES, StoreOutcome, Transfer, blob_key,
     cluster::{MAX_CANDIDATES, have::Holder, replica_requirement::is_recovery_region},
+    replicas::availability::BUCKET_TIMEOUT,
     uses_bucket,
 };
 
@@ -42,9 +43,11 @@ impl Transfer {
         }
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         let mut copy_jobs = Vec::new();
-        for ((digest, len), surveyed) in blobs.iter().zip(self.survey(&digests).await) {
+        let (surveyed, objects) =
+            tokio::join!(self.survey(&digests), self.are_objects_present(&digests, BUCKET_TIMEOUT));
+        for (((digest, len), surveyed), is_in_bucket) in blobs.iter().zip(surveyed).zip(objects) {
             let mut holders = surveyed.holders;
-            let (view, is_in_bucket) = (cluster.view.load(), self.is_in_bucket(digest));
+            let view = cluster.view.load();
             let lacks = |region: &&&str| !is_in_bucket || !uses_bucket(&nodes.map, view.bucket(), region);
             let regions: Vec<&&str> = regions.iter().filter(lacks).collect();
             let is_only_in_bucket = is_in_bucket && holders.is_empty() && !regions.is_empty();

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::blobs_in_use::BlobsInUse;
 use crate::{
-    Handovers,
+    BucketStanding, Handovers, OBJECT_PATIENCE,
     cluster::{
         COPIES, blob_key,
         replica_requirement::{is_kept_by_bucket, is_kept_elsewhere},
@@ -20,7 +20,7 @@ use crate::{
 /// Decides which blobs may be evicted from this node's disk.
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
-/// - A durable blob must have a verified object in a bucket that is trusted, or verified copies in other regions.
+/// - A durable blob must have an object that the bucket delivers at that moment, or verified copies in other regions.
 /// - For a cached blob, every repository that links it must still have an upstream.
 ///
 /// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
@@ -130,7 +130,8 @@ impl EvictionPolicy {
         if record.object().is_some() {
             // A node that has not caught up may not know yet that the object is damaged, or the bucket is off.
             let is_kept = is_current && self.node.is_some_and(|node| is_kept_by_bucket(view, node, digest, &record));
-            return Ok(is_kept && self.handovers.last_probe.get().is_some_and(|probe| probe.allows_eviction()));
+            let standing = self.handovers.transfer().map(|transfer| transfer.bucket_standing());
+            return Ok(is_kept && standing == Some(BucketStanding::Trusted));
         }
         if record.is_durable() {
             let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
@@ -181,8 +182,19 @@ impl Evictable for EvictionPolicy {
         digests.iter().map(|digest| in_use.as_ref().map_or(true, |in_use| in_use.contains(digest))).collect()
     }
 
-    fn refresh(&self) -> Option<BoxFuture<'_, ()>> {
-        Some(Box::pin(self.handovers.last_probe.get()?.refresh()))
+    fn needs_confirmation(&self, digest: &Digest) -> bool {
+        let view = self.view.load();
+        let has_object = || view.tables().blob(digest).map(|record| record.is_some_and(|it| it.object().is_some()));
+        view.bucket().is_some() && has_object().unwrap_or(true)
+    }
+
+    fn confirm<'a>(&'a self, digests: &'a [Digest]) -> BoxFuture<'a, Vec<bool>> {
+        Box::pin(async move {
+            match self.handovers.transfer().filter(|transfer| transfer.bucket_standing() == BucketStanding::Trusted) {
+                Some(transfer) => transfer.are_objects_present(digests, OBJECT_PATIENCE).await,
+                None => Vec::new(),
+            }
+        })
     }
 
     fn is_deciding(&self) -> bool {

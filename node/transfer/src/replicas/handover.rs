@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Transfer, bucket::standing::LastProbe, keepers};
+use crate::{Transfer, keepers};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
@@ -119,14 +119,14 @@ pub struct Handovers {
     work_available: Notify,
     confirmed: TtlCache<Digest, ()>,
     last_confirmed_at: Mutex<Option<Instant>>,
-    /// A probe of the bucket confirms the blobs that have an object.
-    pub(super) last_probe: OnceLock<Arc<LastProbe>>,
+    /// The blob store is opened before its transfers exist, and they own it.
+    transfer: OnceLock<Weak<Transfer>>,
 }
 
 impl Default for Handovers {
     fn default() -> Self {
-        let (pending, work_available, last_confirmed_at, last_probe) = Default::default();
-        Self { pending, work_available, confirmed: TtlCache::new(MAX_BLOBS), last_confirmed_at, last_probe }
+        let (pending, work_available, last_confirmed_at, transfer) = Default::default();
+        Self { pending, work_available, confirmed: TtlCache::new(MAX_BLOBS), last_confirmed_at, transfer }
     }
 }
 
@@ -143,6 +143,10 @@ impl Handovers {
         is_confirmed
     }
 
+    pub(super) fn transfer(&self) -> Option<Arc<Transfer>> {
+        self.transfer.get()?.upgrade()
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
         !self.pending.lock().is_empty()
     }
@@ -157,7 +161,7 @@ impl Transfer {
     /// Starts the task that makes the blobs in `handovers` safe to evict from this node. It does so by asking other
     /// nodes to verify their own copies. The task ends when the node stops.
     pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
-        let _already_set = handovers.last_probe.set(self.core.bucket.last_probe.clone());
+        let _already_set = handovers.transfer.set(Arc::downgrade(self));
         let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
         self.core.host.tasks.spawn("handovers", async move {
             let work = async {

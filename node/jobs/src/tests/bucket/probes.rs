@@ -15,7 +15,7 @@ impl Fleet {
     }
 
     /// Evicts all that the node may evict, and returns the number of blobs.
-    async fn evict_all(&self, node: NodeId) -> u64 {
+    pub(super) async fn evict_all(&self, node: NodeId) -> u64 {
         let (goal, time_limit) = (EvictionGoal::Everything, HOUR);
         let request =
             EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };

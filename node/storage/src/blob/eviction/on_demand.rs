@@ -16,11 +16,14 @@ use std::{collections::HashSet, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
-use flotilla_runtime::DiskUsage;
+use flotilla_runtime::{BoxFuture, DiskUsage};
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
-use super::lru::{LruClass, Shortfall, Victim};
+use super::{
+    confirmation::Unconfirmed,
+    lru::{LruClass, Shortfall, Victim},
+};
 use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Space, store::Inner};
 
 /// Maximum number of blobs that are examined or evicted to make room for one new blob. If that frees too little space,
@@ -40,8 +43,8 @@ const ROOM_PATIENCE: Duration = Duration::from_secs(30);
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides which blobs may be evicted. A blob qualifies only if it could be fetched again. The methods are called in
-/// the blocking pool.
+/// Decides which blobs may be evicted. A blob qualifies only if it could be fetched again. The methods that read
+/// the state are called in the blocking pool.
 pub trait Evictable: Send + Sync + 'static {
     /// Returns, for each digest in order, whether the blob may be evicted. If the result is shorter than `digests`, the
     /// remaining blobs are kept.
@@ -59,9 +62,15 @@ pub trait Evictable: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns a short wait that brings the answers up to date. Only a fill that needs room at once does without it.
-    fn refresh(&self) -> Option<flotilla_runtime::BoxFuture<'_, ()>> {
-        None
+    /// Returns whether an evictable blob must also pass [`Evictable::confirm`], right before it is evicted.
+    fn needs_confirmation(&self, _digest: &Digest) -> bool {
+        false
+    }
+
+    /// Looks at each blob's other copy, and returns whether it is there. If the result is shorter than `digests`, the
+    /// remaining blobs are kept.
+    fn confirm<'a>(&'a self, _digests: &'a [Digest]) -> BoxFuture<'a, Vec<bool>> {
+        Box::pin(async { Vec::new() })
     }
 
     /// Returns whether a background check is still running that may allow more blobs to be evicted. If the check finds
@@ -154,12 +163,13 @@ impl BlobStore {
 impl Inner {
     /// Evicts blobs until a new blob of `len` bytes fits. First checks that eviction can free enough space. If it
     /// cannot, nothing is evicted for the new blob. A store that is already over its size limit still shrinks to that
-    /// limit.
+    /// limit. A victim that needs a confirmation is only added to `unconfirmed`.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
         len: u64,
         is_repeat_request: bool,
+        unconfirmed: &mut Unconfirmed,
     ) -> Result<MakeRoomOutcome<'_>, StorageError> {
         let fits = |space: &Space, usage| {
             let existing_bytes = digest.and_then(|digest| space.idle_partials.get(digest)).copied().unwrap_or(0);
@@ -170,7 +180,7 @@ impl Inner {
             return Ok(MakeRoomOutcome { usage, refused: false, _eviction_lock: None });
         }
         let eviction_lock = Some(self.eviction_lock());
-        self.shrink();
+        self.shrink(unconfirmed);
         for round in 0..MAX_ROUNDS {
             let (need, stored_bytes) = {
                 let space = self.space();
@@ -189,12 +199,10 @@ impl Inner {
                 if fits(&self.space(), usage) {
                     break;
                 }
-                if let Some(bytes) = self.evict(&victim.digest, victim.class) {
-                    self.log_eviction(bytes);
-                    usage = self.disk_usage()?;
-                }
+                self.evict_or_note(&victim, unconfirmed);
+                usage = self.disk_usage()?;
             }
-            if fits(&self.space(), usage) {
+            if fits(&self.space(), usage) || !unconfirmed.is_empty() {
                 break;
             }
         }
@@ -203,7 +211,7 @@ impl Inner {
 
     /// Evicts blobs until the store is within `max_bytes`. Even frequently used blobs may be evicted. The store can be
     /// too large because the limit was lowered, or because a power loss brought evicted blobs back.
-    fn shrink(&self) {
+    fn shrink(&self, unconfirmed: &mut Unconfirmed) {
         let (over, stored_bytes) = {
             let space = self.space();
             (space.used_bytes().saturating_sub(self.config.max_bytes.0), space.complete_bytes)
@@ -213,9 +221,15 @@ impl Inner {
             if self.space().used_bytes() <= self.config.max_bytes.0 {
                 break;
             }
-            if let Some(bytes) = self.evict(&victim.digest, victim.class) {
-                self.log_eviction(bytes);
-            }
+            self.evict_or_note(&victim, unconfirmed);
+        }
+    }
+
+    fn evict_or_note(&self, victim: &Victim, unconfirmed: &mut Unconfirmed) {
+        if self.evictable.needs_confirmation(&victim.digest) {
+            unconfirmed.insert(victim.digest, victim.class);
+        } else if let Some(bytes) = self.evict(&victim.digest, victim.class) {
+            self.log_eviction(bytes);
         }
     }
 
@@ -435,7 +449,7 @@ impl Inner {
         }
     }
 
-    fn log_eviction(&self, bytes: u64) {
+    pub(super) fn log_eviction(&self, bytes: u64) {
         let mut evicted = self.eviction_log();
         evicted.blobs += 1;
         evicted.bytes = evicted.bytes.saturating_add(bytes);

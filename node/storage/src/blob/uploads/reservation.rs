@@ -8,6 +8,7 @@ use super::{
     super::{layout, store::Inner},
     UploadError,
 };
+use crate::blob::eviction::confirmation::Unconfirmed;
 
 /// Maximum space reserved ahead of the bytes received.
 const MAX_RESERVE_AHEAD_BYTES: u64 = 64 << 20;
@@ -35,6 +36,7 @@ impl Inner {
         room: &Mutex<UploadReservation>,
         received: u64,
         wanted: u64,
+        unconfirmed: &mut Unconfirmed,
     ) -> Result<(), UploadError> {
         let mut room = room.lock();
         let required = wanted.saturating_sub(room.reserved);
@@ -44,22 +46,24 @@ impl Inner {
             room.written = received.max(room.written);
         }
         let ahead = required.max(received.min(MAX_RESERVE_AHEAD_BYTES));
-        let granted = if self.try_reserve(ahead)? {
+        let granted = if self.try_reserve(ahead, unconfirmed)? {
             ahead
-        } else if ahead > required && self.try_reserve(required)? {
+        } else if ahead > required && self.try_reserve(required, unconfirmed)? {
             required
         } else {
-            self.warn_full();
+            if unconfirmed.is_empty() {
+                self.warn_full();
+            }
             return Err(UploadError::Full);
         };
         room.reserved = room.reserved.saturating_add(granted);
         Ok(())
     }
 
-    fn try_reserve(&self, len: u64) -> Result<bool, UploadError> {
+    fn try_reserve(&self, len: u64, unconfirmed: &mut Unconfirmed) -> Result<bool, UploadError> {
         // Passing `true` allows even frequently used cached blobs to be evicted. An upload matters more than they do,
         // because it has no other copy yet.
-        let room = self.make_room(None, len, true)?;
+        let room = self.make_room(None, len, true, unconfirmed)?;
         let mut space = self.space();
         space.free_bytes = room.usage.free_bytes;
         let fits = space.fits(&self.config, room.usage, len, 0);

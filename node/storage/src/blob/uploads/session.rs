@@ -311,8 +311,8 @@ impl Upload {
         }
         let (store, began) = (BlobStore(self.inner.clone()), Instant::now());
         loop {
-            let (inner, reservation) = (self.inner.clone(), reservation.clone());
-            match self.inner.host.blocking.run(move || inner.reserve_for_upload(&reservation, taken, wanted)).await {
+            let room = reservation.clone();
+            match store.with_room(move |inner, victims| inner.reserve_for_upload(&room, taken, wanted, victims)).await {
                 Ok(()) => return Ok(()),
                 Err(UploadError::Full) if store.wait_for_room(began).await => self.session.touch(),
                 Err(error) => {

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::{resume, writer::WriteGuard};
 use crate::blob::{
     PartialWriter, StorageError,
+    eviction::confirmation::Unconfirmed,
     integrity::pieces::{self, Hash, PieceVerifier},
     layout::{self, Paths, io_error},
     open_blob::OpenBlob,
@@ -71,13 +72,18 @@ impl Drop for EarlierBytes {
 
 impl Inner {
     /// Makes room for the blob, reserves its length, and opens its partial file.
-    pub(in crate::blob) fn begin(self: &Arc<Self>, digest: Digest, len: u64) -> Result<Begun, StorageError> {
+    pub(in crate::blob) fn begin(
+        self: &Arc<Self>,
+        digest: Digest,
+        len: u64,
+        unconfirmed: &mut Unconfirmed,
+    ) -> Result<Begun, StorageError> {
         {
             let _stripe = self.lock_stripe(&digest);
             self.check_absent(&digest)?;
         }
         let is_repeat_request = self.lru().is_repeat_request(&digest, self.lru_now_s());
-        let room = self.make_room(Some(&digest), len, is_repeat_request)?;
+        let room = self.make_room(Some(&digest), len, is_repeat_request, unconfirmed)?;
         let usage = room.usage;
         let stripe = self.lock_stripe(&digest);
         self.check_absent(&digest)?;
@@ -89,7 +95,9 @@ impl Inner {
             let existing_bytes = space.idle_partials.get(&digest).copied();
             if !space.fits(&self.config, usage, len, existing_bytes.unwrap_or(0)) {
                 drop(space);
-                self.record_no_room(&digest, len, room.refused);
+                if unconfirmed.is_empty() {
+                    self.record_no_room(&digest, len, room.refused);
+                }
                 return Err(StorageError::Full { digest });
             }
             space.reserved_bytes = space.reserved_bytes.saturating_add(len);

@@ -1,0 +1,69 @@
+//! Finds out whether recorded objects can be read now. A record only says that an object was there once, so an
+//! eviction, a drain or a push that is about to rely on one asks here first.
+
+use std::time::Duration;
+
+use flotilla_base::causes;
+use flotilla_oci::Digest;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::{object_len, objects::cut, standing::BucketStanding};
+use crate::{Transfer, TransferError, core::Core};
+
+/// Maximum number of objects that one caller looks for at once.
+const CONCURRENT_READS: usize = 16;
+/// How long work in the background waits for one object.
+pub const OBJECT_PATIENCE: Duration = Duration::from_secs(10);
+
+impl Transfer {
+    /// Returns, for each blob in order, whether the bucket delivers the end of its recorded object within `patience`.
+    /// A silent bucket costs that time only once. An object that is missing gets marked as damaged soon. Cancel safe.
+    pub async fn are_objects_present(&self, digests: &[Digest], patience: Duration) -> Vec<bool> {
+        let mut present = Vec::with_capacity(digests.len());
+        for batch in digests.chunks(CONCURRENT_READS) {
+            let reads = batch.iter().map(|digest| timeout(patience, Box::pin(self.core.is_object_present(digest))));
+            let answers = join_all(reads).await;
+            present.extend(answers.iter().map(|answer| *answer == Ok(true)));
+            if answers.iter().any(Result::is_err) {
+                let is_silent = !answers.contains(&Ok(true));
+                if is_silent && self.bucket_standing() == BucketStanding::Trusted {
+                    self.set_bucket_standing(BucketStanding::Unknown);
+                }
+                self.core.bucket.last_probe.note_failure();
+                if is_silent {
+                    break;
+                }
+            }
+        }
+        present.resize(digests.len(), false);
+        present
+    }
+}
+
+impl Core {
+    async fn is_object_present(&self, digest: &Digest) -> bool {
+        let recorded = self.object_of(digest).filter(|_| self.cluster.view.load().is_in_bucket(digest));
+        let Some((len, object)) = recorded else { return false };
+        if !self.talks_to_bucket() && !self.are_all_users_lost() {
+            let forwarded = self.forward_read(digest, len.0.saturating_sub(1)).await;
+            if let Err(error) = &forwarded {
+                tracing::debug!(%digest, error = causes(error), "no other node has found the object of a blob");
+                self.bucket.last_probe.note_failure();
+            }
+            return forwarded.is_ok();
+        }
+        // Unlike a listing, a read also fails for an archived object, or for lack of the bucket's own key.
+        let read = async {
+            let (bucket, stored_len) = (self.bucket()?, object_len(len, &object));
+            let mut content = bucket.get(&object.id.name(digest), stored_len.saturating_sub(1)).await?;
+            if content.len != stored_len {
+                return Err(TransferError::Mismatch(*digest));
+            }
+            // Reading to the end keeps the connection open.
+            while content.body.chunk().await.transpose().map_err(cut)?.is_some() {}
+            Ok(())
+        };
+        read.await.inspect_err(|error| self.note_failed_read(digest, &object, error)).is_ok()
+    }
+}
