@@ -67,6 +67,18 @@ pub enum Mistake {
     Server,
     Url,
     Passphrase,
+    NoSchedule,
+}
+
+/// The circumstances of a restore.
+#[derive(Clone, Copy, Debug)]
+pub struct Restore {
+    /// Whether the operator relies on a drill instead of `backup verify`.
+    pub drills: bool,
+    /// Whether a first restore lacks the passphrase, and its node runs until its schedule has begun.
+    pub botches: bool,
+    /// Whether the bucket asks the command to slow down.
+    pub is_throttled: bool,
 }
 
 impl Fault {
@@ -146,9 +158,11 @@ pub enum Step {
     RollBack {
         survivor: usize,
     },
-    Restore {
-        botches: bool,
-    },
+    Restore(Restore),
+    /// Deletes the objects of a few blobs that disks still have, as a wrong script would.
+    DeleteObjects,
+    /// Destroys the disks of nodes that a promotion has left behind.
+    Abandon(Nodes),
     AwaitReady,
     /// Checks what the nodes promise while the current faults last.
     Probe,

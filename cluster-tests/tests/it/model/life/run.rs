@@ -14,6 +14,7 @@ use cluster_tests::{
     clients::{Docker, find, required},
 };
 use flotilla_base::Timestamp;
+use rustix::process::Signal;
 
 use super::{
     ledger::{Counts, Promise},
@@ -119,7 +120,7 @@ fn live(world: &mut World<'_>, plan: &Plan, done: &mut Vec<String>) -> Result<()
         let lines_now = world.logs.iter().map(Vec::len).collect();
         let promise = match step {
             Step::Heal | Step::Audit | Step::AwaitReady | Step::LoseDisk(_) => Promise::ClusterHeals,
-            Step::Restore { .. } => Promise::GoodBackupRestores,
+            Step::Restore(_) => Promise::GoodBackupRestores,
             _ => Promise::ProcedureEnds,
         };
         perform(world, step, &lines_before, at + 1 == plan.steps.len()).map_err(|breach| (promise, breach))?;
@@ -159,7 +160,9 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
         }
         Step::Snapshot(nodes) => world.snapshot(nodes),
         Step::RollBack { survivor } => world.roll_back(*survivor)?,
-        Step::Restore { botches } => world.restore(*botches)?,
+        Step::Restore(how) => world.restore(*how)?,
+        Step::DeleteObjects => world.delete_objects(),
+        Step::Abandon(nodes) => nodes.iter().for_each(|node| world.destroy(*node, Signal::KILL)),
         Step::AwaitReady => {
             world.within(IN_THE_END, |world| world.running().into_iter().try_for_each(|node| world.is_ready(node)))?;
         }

@@ -2,7 +2,7 @@
 
 use std::{
     net::Ipv4Addr,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use cluster_tests::{Content, clients::ObjectServer, process};
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{
     gateway::Gateway,
     ledger::Promise,
-    plan::{Fault, Mistake, Nodes, Region},
+    plan::{Fault, Mistake, Nodes, Region, Restore, pick},
     timers::{IN_THE_END, PROMPTLY},
     world::World,
 };
@@ -24,6 +24,7 @@ use crate::model::{
 };
 
 const OTHER_BUCKET: &str = "other";
+const THROTTLING: Duration = Duration::from_secs(8);
 
 pub struct Storage {
     server: ObjectServer,
@@ -53,10 +54,14 @@ impl Storage {
         let gateway = if mistake == Some(Mistake::Server) { &self.other_gateway } else { &self.gateway };
         let path = if mistake == Some(Mistake::Url) { "regsitry" } else { "registry" };
         let passphrase = if mistake == Some(Mistake::Passphrase) { "other-passphrase" } else { "passphrase" };
-        process
+        let process = process
             .env("FLOTILLA_BUCKET_URL", &self.server.url(path))
             .env("FLOTILLA_BUCKET_ENDPOINT", &gateway.endpoint())
-            .env("FLOTILLA_BUCKET_CREDENTIALS_FILE", self.server.credentials_file().to_str().unwrap())
+            .env("FLOTILLA_BUCKET_CREDENTIALS_FILE", self.server.credentials_file().to_str().unwrap());
+        if mistake == Some(Mistake::NoSchedule) {
+            return process;
+        }
+        process
             .env("FLOTILLA_BACKUP_TO", &self.backups)
             .env("FLOTILLA_BACKUP_PASSPHRASE_FILE", site.path(passphrase).to_str().unwrap())
             .env("FLOTILLA_BACKUP_EVERY_SECONDS", "20")
@@ -69,7 +74,11 @@ impl Storage {
     }
 
     pub fn has_object(&self, blob: &Content) -> bool {
-        !self.server.list(&format!("registry/blobs/{}/", blob.digest().replace(':', "/"))).is_empty()
+        !self.objects(blob).is_empty()
+    }
+
+    fn objects(&self, blob: &Content) -> Vec<(String, u64)> {
+        self.server.list(&format!("registry/blobs/{}/", blob.digest().replace(':', "/")))
     }
 }
 
@@ -91,6 +100,17 @@ impl World<'_> {
         }
     }
 
+    pub fn delete_objects(&mut self) {
+        let (storage, files) = (self.storage.as_ref().unwrap(), Files::of(&self.site));
+        let pushed = self.clients.ledger.lock().select(|entry| !entry.is_cached);
+        let blobs = pushed.iter().flat_map(|entry| &entry.image.blobs);
+        let held = Vec::from_iter(blobs.filter(|blob| !files.holders(blob).is_empty()));
+        for (key, _) in (0..5).filter_map(|_| pick(&mut self.rng, &held)).flat_map(|blob| storage.objects(blob)) {
+            storage.server.delete(&key);
+            self.clients.count("objects deleted");
+        }
+    }
+
     pub fn is_bucket_failing(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, Fault::BucketDown | Fault::BucketDeleted))
     }
@@ -109,15 +129,18 @@ impl World<'_> {
         self.clients.ledger.lock().counts.add("times that encryption was turned on", is_on.into());
     }
 
-    /// Checks that `status` names each node whose settings do not lead to the cluster's bucket.
+    /// Checks that `status` warns of the current mistakes. A schedule's only node must be away.
     pub fn reports_mistakes(&self, asked: usize) -> Attempt {
+        let warnings = self.ask(asked, "status")?["warnings"].to_string();
         for fault in &self.faults {
-            let Fault::Misconfigured(nodes, Mistake::Server | Mistake::Url) = fault else { continue };
-            let warnings = self.ask(asked, "status")?["warnings"].to_string();
-            for name in nodes.iter().map(|node| self.name(*node)) {
-                let is_named = warnings.contains(&format!("'{name}' cannot use the bucket"));
-                ensure(is_named, || format!("{} does not warn of {name}: {warnings}", self.name(asked)))?;
-            }
+            let expected = match fault {
+                Fault::Misconfigured(nodes, Mistake::Server | Mistake::Url) => {
+                    format!("'{}' cannot use the bucket", self.name(nodes[0]))
+                }
+                Fault::Misconfigured(_, Mistake::NoSchedule) => "backup".to_owned(),
+                _ => continue,
+            };
+            ensure(warnings.contains(&expected), || format!("{} omits {fault:?}: {warnings}", self.name(asked)))?;
         }
         Ok(())
     }
@@ -147,13 +170,14 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Waits for a backup that is called good and verifies, destroys every disk, and restores it. With `botches`, a
-    /// first restore lacks the passphrase, and its node runs until its schedule has begun.
-    pub fn restore(&mut self, botches: bool) -> Attempt {
+    /// Waits for a backup that is called good and passes its test, destroys every disk, and restores it.
+    pub fn restore(&mut self, Restore { drills, botches, is_throttled }: Restore) -> Attempt {
         let (clients, members) = (self.clients.clone(), self.running());
         let _paused = clients.pushes.write();
         let first = *members.iter().find(|node| self.regions[**node] == Region::Home).unwrap();
         let (from, since) = (self.storage.as_ref().unwrap().backups.clone(), self.now_seconds() + 1);
+        let passphrase = format!("--passphrase-file {}", self.site.path("passphrase").display());
+        let test = if drills { format!("dr drill {passphrase} --from") } else { "backup verify".to_owned() };
         let place = self.within(IN_THE_END, |world| {
             let backups = world.ask(first, "status")?["backups"].take();
             if backups["failure"].to_string().contains("passphrase") {
@@ -162,7 +186,7 @@ impl World<'_> {
             }
             ensure(backups["lastGoodAt"].as_f64() > Some(since as f64), || format!("no good backup: {backups}"))?;
             let place = backups["lastGoodTo"].as_str().unwrap().to_owned();
-            world.run_on(first, &format!("backup verify {place}")).map(|_| place)
+            world.run_on(first, &format!("{test} {place}")).map(|_| place)
         })?;
         members.iter().for_each(|node| self.destroy(*node, Signal::KILL));
         self.correct_mistakes();
@@ -181,7 +205,8 @@ impl World<'_> {
             self.destroy(first, Signal::KILL);
             clients.ledger.lock().entries = promised;
         }
-        let with = format!("{into} --passphrase-file {}", self.site.path("passphrase").display());
+        let with = format!("{into} {passphrase}");
+        self.storage.iter().filter(|_| is_throttled).for_each(|storage| storage.gateway.throttle(THROTTLING));
         if let Err(refusal) = self.run_on(first, &format!("restore --from {from} {with}")) {
             // The command may ask which cluster is meant.
             ensure(refusal.contains("exit status: 2") && refusal.contains(&place), || refusal)?;

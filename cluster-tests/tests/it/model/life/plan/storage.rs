@@ -1,20 +1,28 @@
 //! The episodes of a cluster that has a bucket and scheduled backups.
 
-use super::{Chooser, Fault, Mistake, Nodes, Procedure, Region, Step, Timer};
+use super::{Chooser, Fault, Mistake, Nodes, Procedure, Region, Restore, Step, Timer};
 
 impl Chooser {
     pub(super) fn storage_episode(&mut self) {
-        match self.rng.below(5) {
+        match self.rng.below(10) {
             0 => self.bucket_fault(),
-            1 => self.mistake(),
-            2 => self.long_absence(),
-            3 => self.rollback(),
+            1 => self.steps.extend([Step::Outlast(Timer::Suspicion), Step::DeleteObjects, Step::Evict]),
+            2..=4 => self.mistake(),
+            5 => self.long_absence(),
+            6 => self.rollback(),
+            7 => self.two_promotions(),
             _ => {
                 self.steps.extend(self.rng.chance(0.7).then_some(Step::Encrypt));
                 self.outlast_sweeps();
-                self.steps.push(Step::Restore { botches: self.rng.chance(0.6) });
+                let botches = self.rng.chance(0.6);
+                self.restore(botches);
             }
         }
+    }
+
+    fn restore(&mut self, botches: bool) {
+        let (drills, is_throttled) = (self.rng.chance(0.5), self.rng.chance(0.4));
+        self.steps.push(Step::Restore(Restore { drills, botches, is_throttled }));
     }
 
     fn bucket_fault(&mut self) {
@@ -26,13 +34,18 @@ impl Chooser {
 
     /// Gives some nodes a wrong setting. With another passphrase they also take over the schedule.
     fn mistake(&mut self) {
-        let mistake = self.pick(&[Mistake::Server, Mistake::Url, Mistake::Passphrase]);
+        let mistake = self.pick(&[Mistake::Server, Mistake::Url, Mistake::Passphrase, Mistake::NoSchedule]);
         let node = self.member();
-        if mistake == Mistake::Passphrase {
-            let (fault, absence) = (Fault::Misconfigured(self.all_but(node), mistake), Fault::Kill(vec![node]));
+        let (fault, absence) = (Fault::Misconfigured(self.all_but(node), mistake), Fault::Kill(vec![node]));
+        if mistake == Mistake::NoSchedule {
+            self.steps.extend([Step::Begin(fault.clone()), Step::AwaitReady, Step::Outlast(Timer::Loss)]);
+            self.steps.extend([Step::Begin(absence.clone()), Step::Outlast(Timer::Loss), Step::ExpectWarning]);
+            self.steps.extend([Step::End(absence), Step::End(fault)]);
+        } else if mistake == Mistake::Passphrase {
             self.steps.extend([Step::Encrypt, Step::Begin(fault), Step::Begin(absence.clone())]);
             self.outlast_sweeps();
-            self.steps.extend([Step::End(absence), Step::Restore { botches: false }]);
+            self.steps.push(Step::End(absence));
+            self.restore(false);
         } else {
             let fault = Fault::Misconfigured(vec![node], mistake);
             self.steps.extend([Step::Begin(fault.clone()), Step::AwaitReady, Step::ExpectWarning]);
@@ -63,6 +76,22 @@ impl Chooser {
         ]);
         self.outlast_sweeps();
         self.promote_absent(survivor, Fault::Kill(vec![survivor]));
+    }
+
+    /// Promotes the recovery node. While that is away for weeks, a rival is promoted too, and then given up.
+    fn two_promotions(&mut self) {
+        let survivor = self.members_of(Region::Recovery)[0];
+        let others = self.all_but(survivor);
+        let rival = self.pick(&others);
+        let (loss, rivalry) = (Fault::Kill(others.clone()), Fault::Kill(self.all_but(rival)));
+        self.steps.push(Step::Disaster { survivors: vec![survivor], fault: loss.clone(), destroys: false });
+        self.steps.push(Step::Outlast(Timer::Suspicion));
+        self.perform(Procedure::Promote(vec![survivor]), None);
+        self.steps.extend([Step::Outlast(Timer::Loss), Step::Evict, Step::Begin(rivalry.clone())]);
+        self.steps.extend([Step::End(loss.clone()), Step::Outlast(Timer::Suspicion)]);
+        self.perform(Procedure::Promote(vec![rival]), None);
+        self.outlast_sweeps();
+        self.steps.extend([Step::Begin(loss.clone()), Step::Abandon(others), Step::End(rivalry), Step::End(loss)]);
     }
 
     fn promote_absent(&mut self, survivor: usize, absence: Fault) {
