@@ -66,6 +66,8 @@ pub struct BucketJob {
     state: Mutex<State>,
     /// The name of a node that reaches the cluster's bucket, while this node reaches another under the same URL.
     differs_from: watch::Sender<Option<String>>,
+    /// Whether this node cannot use the bucket while another in its region can. It then leaves its work to the others.
+    lacks_access: watch::Sender<bool>,
     has_counted: Notify,
     has_queued: Notify,
     /// For each blob whose upload has failed, the time of its next attempt and the number of failures.
@@ -83,6 +85,8 @@ struct State {
     keep_list: Option<(String, String)>,
     /// The oldest and the newest intact object at the last count.
     landmarks: Option<[(Digest, ObjectId); 2]>,
+    /// The grace periods that the last sweep could not write. Without them, a full bucket would never get room.
+    unsaved: Option<unneeded::Unneeded>,
 }
 
 impl State {
@@ -113,6 +117,7 @@ impl BucketJob {
             object_grace: Duration::from_secs(collection.object_grace_seconds),
             state: Mutex::default(),
             differs_from: watch::Sender::default(),
+            lacks_access: watch::Sender::default(),
             has_counted: Notify::new(),
             has_queued: Notify::new(),
             retries: TtlCache::new(MAX_QUEUED),
@@ -167,14 +172,15 @@ impl BucketJob {
     /// Another URL therefore turns the old bucket off, and then the new one on.
     async fn follow_configuration(&self) -> Option<()> {
         let (mut views, node) = (self.replicas.view.clone(), self.replicas.node);
-        let mut differs_from = self.differs_from.subscribe();
+        let (mut differs_from, mut lacks_access) = (self.differs_from.subscribe(), self.lacks_access.subscribe());
         loop {
             let (view, is_foreign) = (views.load(), differs_from.borrow_and_update().is_some());
+            let is_unfit = *lacks_access.borrow_and_update() || is_foreign;
             let first = |url| BucketUse { url, nodes: BTreeSet::new(), cutoff: view.meta.time };
             let wanted = view.bucket().cloned().or_else(|| self.url.clone().map(first)).map(|mut bucket| {
                 bucket.nodes.retain(|id| *id != node && view.cluster.admits(*id));
                 // Only the configuration turns the bucket off, so its last node never yields.
-                let yields = is_foreign && !bucket.nodes.is_empty();
+                let yields = is_unfit && !bucket.nodes.is_empty();
                 bucket.nodes.extend((self.url.as_ref() == Some(&bucket.url) && !yields).then_some(node));
                 bucket
             });
@@ -194,6 +200,7 @@ impl BucketJob {
                     biased;
                     changed = views.wait_until(has_changed) => drop(changed?),
                     _ = differs_from.changed() => {}
+                    _ = lacks_access.changed() => {}
                 },
                 Err(_) => wait_at_most(RETRY_INTERVAL, &mut views, has_changed).await?,
             }

@@ -57,7 +57,7 @@ impl BucketJob {
         let is_configured = view.bucket().is_some_and(|bucket| Some(&bucket.url) == self.url.as_ref());
         let mut outcome = match is_configured || view.talks_to_bucket(self.replicas.node) {
             true => self.probe(view, number).await.map(|()| BucketStanding::Trusted),
-            false => Ok(transfer.bucket_standing_elsewhere().await),
+            false => Ok(transfer.bucket_standing_elsewhere(false).await),
         };
         let standing = match &outcome {
             Ok(standing) => *standing,
@@ -65,6 +65,12 @@ impl BucketJob {
             Err(RunError::ObjectsMissing) => BucketStanding::Incomplete,
             Err(_) => BucketStanding::Unknown,
         };
+        // A single failure may be the start of an outage that the other nodes have yet to notice.
+        let fails_again = standing == BucketStanding::Unknown
+            && outcome.is_err()
+            && self.state.lock().errors.contains_key(&Activity::Probe);
+        let lacks_access = fails_again && transfer.bucket_standing_elsewhere(true).await == BucketStanding::Trusted;
+        self.lacks_access.send_if_modified(|known| std::mem::replace(known, lacks_access) != lacks_access);
         // One object that the bucket refuses is reported, but stops neither uploads nor the eviction of other blobs.
         if outcome.is_ok() && view.talks_to_bucket(self.replicas.node) {
             outcome = transfer.retry_failed_bucket_read().await.map(|()| standing).map_err(RunError::from);

@@ -34,7 +34,7 @@ impl BucketJob {
         let mut job = None;
         loop {
             if !self.is_sweeper(&self.replicas.view.load()) {
-                job = None;
+                (job, self.state.lock().unsaved) = (None, None);
                 self.record(Activity::Sweep, &Ok(()));
                 sleep(check_interval).await;
                 continue;
@@ -87,8 +87,10 @@ impl BucketJob {
             let nonces = doomed.iter().filter_map(|name| ObjectId::parse(name)).map(|(_, id)| id.nonce);
             unneeded.extend(nonces.filter_map(|nonce| premises.unneeded.get_key_value(&nonce)));
         }
-        if unneeded != premises.unneeded {
-            unneeded::write(&*bucket, view, &unneeded).await?;
+        if unneeded != premises.unneeded || self.state.lock().unsaved.is_some() {
+            let written = unneeded::write(&*bucket, view, &unneeded).await;
+            self.state.lock().unsaved = written.is_err().then_some(unneeded);
+            written?;
         }
         let mut inherited = inherited_objects(view).await?;
         inherited.extend(premises.inherited.difference(&released));
@@ -102,10 +104,14 @@ impl BucketJob {
 
     async fn read_premises(&self, view: &View, own: &str) -> Result<Premises, RunError> {
         let bucket = self.replicas.transfer.bucket()?;
+        let unsaved = self.state.lock().unsaved.clone();
         Ok(Premises {
             lists: Holders::from_keep_lists(&*bucket, own).await?,
             inherited: keep_lists::read(&*bucket, own).await?.into_iter().collect(),
-            unneeded: unneeded::read(&*bucket, view).await?,
+            unneeded: match unsaved {
+                Some(unsaved) => unsaved,
+                None => unneeded::read(&*bucket, view).await?,
+            },
             time: view.meta.time,
             grace: self.object_grace,
         })

@@ -72,11 +72,10 @@ impl Verdict {
         let (silent, lens) = (nodes.silent(), std::mem::take(&mut self.candidate_lens));
         for ((digest, id), len) in std::mem::take(&mut self.candidates).into_iter().zip(lens) {
             let needing = nodes.needing(&id);
-            // Silence does not restart a grace period, or a node that flaps would prevent all deletions.
-            if !needing.is_empty() {
-                self.unneeded.remove(&id.nonce);
-            } else if silent.is_empty() {
+            if needing.is_empty() && silent.is_empty() {
                 self.released.insert(id.nonce);
+            } else {
+                self.unneeded.remove(&id.nonce);
             }
             let holders = [&premises.lists.needing(&id)[..], &needing, &silent].concat();
             match self.unneeded.get(&id.nonce) {

@@ -174,7 +174,12 @@ impl Scrub {
             let page = view.tables().blobs_page(pass.after_object.as_ref(), size)?;
             for (digest, record) in &page {
                 if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
-                    match replicas.check_object(digest, Some(throttle)).await {
+                    let checked = replicas.check_object(digest, Some(throttle)).await;
+                    if checked.is_err() {
+                        // If this read fails too, `status` reports the object until it can be read again.
+                        replicas.transfer.are_objects_present(&[*digest], flotilla_transfer::OBJECT_PATIENCE).await;
+                    }
+                    match checked {
                         Ok(()) => failures = 0,
                         Err(error) if failures >= MAX_OBJECT_FAILURES => return Err(error),
                         Err(_) => (failures, pass.skipped) = (failures + 1, pass.skipped + 1),

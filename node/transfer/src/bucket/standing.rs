@@ -104,11 +104,13 @@ impl Transfer {
         self.core.bucket.last_probe.wanted.notified().await;
     }
 
-    /// Returns the bucket's standing for a node that does not talk to it.
-    pub async fn bucket_standing_elsewhere(&self) -> BucketStanding {
+    /// Returns the best standing of the bucket on the other nodes that talk to it, or on those in this region.
+    pub async fn bucket_standing_elsewhere(&self, in_region: bool) -> BucketStanding {
         let cluster = &self.core.cluster;
         let users = self.core.bucket_users(&cluster.view.load(), &Digest::Sha256([0; 32]));
-        for node in users.into_iter().filter(|node| *node != cluster.node) {
+        for node in
+            users.into_iter().filter(|node| *node != cluster.node && (!in_region || cluster.is_in_region(*node)))
+        {
             if cluster.peers.call::<TrustsBucket>(node, &()).await.is_ok_and(|answer| answer.head) {
                 return BucketStanding::Trusted;
             }

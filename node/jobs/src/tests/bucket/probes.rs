@@ -93,3 +93,18 @@ async fn no_node_evicts_a_copy_once_the_bucket_is_gone() {
     pause().await;
     assert_eq!(fleet.evict_all(N2).await, 4);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_access_leaves_its_uploads_and_reads_to_the_others() {
+    let mut fleet = Fleet::with_bucket(&[N2]).await;
+    fleet.wait_until("both nodes use the bucket", || fleet.users().len() == 2).await;
+    fleet.bucket = MemoryBucket::default();
+    fleet.bucket.fail_with(Some(BucketError::Denied("the key is unknown".into())));
+    fleet.node(N2).host.tasks.begin_drain();
+    fleet.restart(N2).await;
+    let blobs = fleet.add_durable_blobs(N2, 4).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    assert_eq!(fleet.read(N2, &blobs[0]).await, Ok(blobs[0]));
+    assert!(fleet.error(N2).contains("the key is unknown"));
+}
