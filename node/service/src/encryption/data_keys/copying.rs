@@ -112,7 +112,11 @@ impl DataKeys {
         blobs: &BlobStore,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let (Some(copying), Some(copies)) = (self.copying.get(), self.copies()) else { return Ok(()) };
-        let former = copies.former(&self.view.load().documents);
+        let mut former = copies.former(&self.view.load().documents);
+        // The only copy of a blob may be an object under a void key.
+        if self.view.load().bucket().is_some() {
+            copying.void.iter().flat_map(|key| &key.versions).for_each(|it| _ = former.remove(&it.public_key));
+        }
         if former.is_empty() {
             return Ok(());
         }
