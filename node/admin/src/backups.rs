@@ -6,6 +6,7 @@
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
 //! few exist at a time. A client may fail without a word, so a new export takes the place of the stalest one.
 
+mod bucket_faults;
 mod history;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -13,17 +14,19 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
-use flotilla_runtime::{BucketError, ByteStream, File, Host, Published};
+use flotilla_runtime::{ByteStream, File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::{Evictable, Keyring};
-use flotilla_transfer::{Blob, BlobRequest, EvictionPolicy, Reader, Transfer, TransferError, keep_lists};
+use flotilla_transfer::{Blob, BlobRequest, EvictionPolicy, Reader, Transfer, TransferError};
 use flotilla_upstream::Priority;
 use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
+
+use self::bucket_faults::BucketFaults;
 
 /// Maximum payload of one response. It is small because building the response holds three copies of the payload in
 /// memory.
@@ -32,6 +35,8 @@ const PART_BYTES: u64 = 2 << 20;
 const MAX_OPEN_EXPORTS: usize = 4;
 /// An export that has not been read for this long is deleted.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long an export waits for the end of another.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The suggested retry delay when the state changes too quickly to be exported. The value is a guess.
 const BUSY_RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -46,6 +51,7 @@ pub struct Backups {
     audit: Arc<Audit>,
     /// Tells which cached blobs have no upstream any more.
     eviction: EvictionPolicy,
+    bucket_faults: BucketFaults,
     /// Allows only one export to be written at a time.
     export_slot: Semaphore,
     exports: Mutex<BTreeMap<String, OpenExport>>,
@@ -81,7 +87,7 @@ pub enum BackupBlob<T> {
     Absent,
     /// The blob exists, but none of its copies could be read.
     Unreadable,
-    /// No repository references the blob any more.
+    /// No repository references the blob any more, and no copy is left.
     Gone,
 }
 
@@ -96,6 +102,7 @@ impl Backups {
             keyring: parts.keyring.clone(),
             audit: audit.clone(),
             eviction: EvictionPolicy::new(parts.view.clone()),
+            bucket_faults: BucketFaults::new(),
             export_slot: Semaphore::new(1),
             exports: Mutex::default(),
         })
@@ -112,7 +119,7 @@ impl Backups {
         passphrase: Option<Secret>,
     ) -> Result<NewBackup, ServiceError> {
         let not_now = |why: &str| ServiceError::NotNow(why.to_owned());
-        let slot = self.export_slot.try_acquire();
+        let slot = timeout(SLOT_TIMEOUT, self.export_slot.acquire()).await;
         let _slot = slot.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
         if self.exports.lock().len() >= MAX_OPEN_EXPORTS {
             self.close_stalest();
@@ -143,6 +150,7 @@ impl Backups {
         let id = format!("{:032x}", self.host.entropy.u128());
         self.exports.lock().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
         self.spawn_expiry(id.clone());
+        self.bucket_faults.note_new_backup();
         Ok(NewBackup { id, len, applied, meta, keys, lacks_majority })
     }
 
@@ -195,8 +203,8 @@ impl Backups {
     /// blob does not count as a use, so it does not delay the blob's eviction.
     ///
     /// # Errors
-    /// `Transfer` if the blob cannot be read at the moment. `Invalid` if it must be stored encrypted, and the caller
-    /// does not say that it `encrypts`.
+    /// `NotNow` or `Transfer` if the blob cannot be read at the moment. `Invalid` if it must be stored encrypted, and
+    /// the caller does not say that it `encrypts`.
     pub async fn open_blob(
         &self,
         _: Permit<'_>,
@@ -217,7 +225,8 @@ impl Backups {
             Ok(None) => {}
             Err(error) => return self.unreadable(digest, error).await,
         }
-        let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_referenced()) else {
+        // The backup's state may still need a blob whose images were deleted since.
+        let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| !record.condemned) else {
             return Ok(BackupBlob::Gone);
         };
         let wanted = BlobRequest {
@@ -228,11 +237,18 @@ impl Backups {
             is_for_agent: false,
         };
         match self.transfer.open(&wanted).await {
-            Ok(blob) => stored(blob),
+            Ok(blob) => {
+                if record.object().is_some() {
+                    self.bucket_faults.note_delivery();
+                }
+                stored(blob)
+            }
+            Err(TransferError::NotFound(_)) if !record.is_referenced() => Ok(BackupBlob::Gone),
             Err(TransferError::NotFound(_)) => {
                 // A backup excuses an absent cached blob, so a last copy on a silent node must not pass for one.
                 let is_last_copy = !record.is_durable() && self.eviction.evictable(&[*digest]) == [false];
-                let may_exist = is_last_copy && !self.transfer.is_missing_everywhere(digest).await;
+                let has_lost_node = self.view.load().cluster.missing().next().is_some();
+                let may_exist = is_last_copy && (has_lost_node || !self.transfer.is_missing_everywhere(digest).await);
                 Ok(if may_exist { BackupBlob::Unreadable } else { BackupBlob::Absent })
             }
             Err(error) => self.unreadable(digest, error).await,
@@ -244,12 +260,7 @@ impl Backups {
     async fn unreadable<T>(&self, digest: &Digest, error: TransferError) -> Result<BackupBlob<T>, ServiceError> {
         let concerns_all = match &error {
             TransferError::Busy | TransferError::Stopping => true,
-            TransferError::Bucket(BucketError::NotFound(_)) => false,
-            // A node that reads through another one learns of a lost object only from the state.
-            TransferError::Bucket(_) if !self.transfer.is_in_bucket(digest) => false,
-            // A single object is refused if the bucket has archived it, or cannot use its key.
-            TransferError::Bucket(BucketError::Denied(_)) => !self.can_read_bucket().await,
-            TransferError::Bucket(_) => true,
+            TransferError::Bucket(fault) => self.excuse_object(digest, fault).await.map(|()| false)?,
             error => error.is_disk_full(),
         };
         if concerns_all {
@@ -257,12 +268,6 @@ impl Backups {
         }
         tracing::warn!(%digest, error = causes(&error), "failed to read a blob for a backup");
         Ok(BackupBlob::Unreadable)
-    }
-
-    async fn can_read_bucket(&self) -> bool {
-        let (Ok(bucket), view) = (self.transfer.bucket(), self.view.load()) else { return false };
-        let name = keep_lists::of_cluster(view.meta.cluster.unwrap_or_default(), view.meta.cluster_epoch);
-        matches!(bucket.get(&name, 0).await, Ok(_) | Err(BucketError::NotFound(_)))
     }
 
     /// Deletes an export that was read to its end, or else the one that has been idle longest. Returns `false` if none

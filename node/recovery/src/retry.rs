@@ -42,7 +42,7 @@ struct Attempts {
 
 impl Attempts {
     /// Returns the pause before the next attempt, if there is to be one. A node throttles a backup while its own
-    /// bucket is busy, so that gets the same patience as the backup's bucket.
+    /// bucket fails, so that gets the same patience as the backup's bucket.
     fn pause_after(&mut self, error: &CliError, waited: Duration) -> Option<Duration> {
         let pause = RETRY.delay(self.failed + self.throttled);
         if !matches!(error, CliError::Call(CallError::Service { code, .. }) if code == ErrorCode::THROTTLING.0) {

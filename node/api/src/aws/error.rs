@@ -10,7 +10,6 @@ use flotilla_registry::{
 };
 use flotilla_service::{Caller, PushError, ServiceError};
 use flotilla_transfer::TransferError;
-use flotilla_upstream::is_bucket_busy;
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;
@@ -131,9 +130,6 @@ impl AwsError {
             E::SecretRequest(text) => Self::new(ErrorCode::UNABLE_TO_ACCESS_SECRET, text.clone()),
             E::Decrypt(_) => {
                 Self::new(ErrorCode::UNABLE_TO_DECRYPT_SECRET_VALUE, "The secret's value cannot be decrypted")
-            }
-            E::Transfer(TransferError::Bucket(cause)) if is_bucket_busy(cause) => {
-                Self::new(ErrorCode::THROTTLING, "The bucket that has this blob is busy")
             }
             E::Busy { .. } => Self::new(ErrorCode::THROTTLING, "Rate exceeded"),
             E::Limited { retry_after, .. } => {

@@ -127,6 +127,9 @@ fn explain(error: ServiceError) -> Failure {
         ServiceError::Transfer(TransferError::Bucket(fault)) => {
             AwsError::new(ErrorCode::SERVER, format!("the node cannot read a blob: {fault}")).into()
         }
+        ServiceError::NotNow(fault) => {
+            AwsError::new(ErrorCode::THROTTLING, format!("the node cannot read a blob yet: {fault}")).into()
+        }
         error => error.into(),
     }
 }

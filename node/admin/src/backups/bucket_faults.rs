@@ -1,0 +1,90 @@
+//! Decides whether a failed read from the bucket concerns one object or all. Error codes cannot tell: MinIO reports a
+//! rotten object with `SlowDownRead`, and S3 a disabled key with status 400. So the node tries other objects.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use flotilla_oci::Digest;
+use flotilla_runtime::{BucketError, TtlCache};
+use flotilla_service::ServiceError;
+use flotilla_transfer::{OBJECT_PATIENCE, TransferError, keep_lists};
+use flotilla_upstream::is_bucket_busy;
+use tokio::time::Instant;
+
+use super::Backups;
+
+/// How long an object must fail alone before a backup goes on without it.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The same if the bucket asks for a later attempt.
+const BUSY_PATIENCE: Duration = Duration::from_secs(120);
+/// How long a failing object is remembered, so that the next backup does not wait for it again.
+const MEMORY: Duration = Duration::from_hours(25);
+const MAX_FAILING: usize = 4_096;
+/// Number of other objects that are tried, and of the blobs among which they are chosen.
+const CONTROLS: usize = 3;
+const SEARCHED_BLOBS: usize = 1_000;
+
+pub(super) struct BucketFaults {
+    failing_alone_since: TtlCache<Digest, Instant>,
+    /// Whether the newest backup has got a blob of the bucket. Until then, an outage may as well be a wrong setting.
+    has_delivered: AtomicBool,
+}
+
+impl BucketFaults {
+    pub(super) fn new() -> Self {
+        Self { failing_alone_since: TtlCache::new(MAX_FAILING), has_delivered: AtomicBool::new(false) }
+    }
+
+    pub(super) fn note_new_backup(&self) {
+        self.has_delivered.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn note_delivery(&self) {
+        self.has_delivered.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Backups {
+    /// Succeeds if the backup should go on without the blob whose read has failed with `fault`.
+    ///
+    /// # Errors
+    /// `NotNow` if the backup should wait for the bucket. `Transfer` if it should give up after a few attempts.
+    pub(super) async fn excuse_object(&self, digest: &Digest, fault: &BucketError) -> Result<(), ServiceError> {
+        let (faults, is_busy) = (&self.bucket_faults, is_bucket_busy(fault));
+        // A node that reads through another one learns of a lost object only from the state.
+        if matches!(fault, BucketError::NotFound(_)) || !self.transfer.is_in_bucket(digest) {
+            return Ok(());
+        }
+        // S3 throttles by prefix, so the keep list says nothing about a busy bucket's blobs.
+        if self.can_read_other_object(digest).await? || !is_busy && self.can_read_keep_list().await {
+            let since = faults.failing_alone_since.get(digest).unwrap_or_else(Instant::now);
+            faults.failing_alone_since.put(*digest, since, MEMORY);
+            let patience = if is_busy { BUSY_PATIENCE } else { PATIENCE };
+            if matches!(fault, BucketError::Denied(_)) || since.elapsed() > patience {
+                return Ok(());
+            }
+        }
+        if is_busy || faults.has_delivered.load(Ordering::Relaxed) {
+            return Err(ServiceError::NotNow(fault.to_string()));
+        }
+        Err(ServiceError::Transfer(TransferError::Bucket(fault.clone())))
+    }
+
+    async fn can_read_other_object(&self, failed: &Digest) -> Result<bool, ServiceError> {
+        let page = self.view.load().tables().blobs_page(None, SEARCHED_BLOBS)?;
+        let others = page.iter().filter(|(digest, record)| digest != failed && record.intact_object().is_some());
+        let others = Vec::from_iter(others.map(|(digest, _)| *digest).take(CONTROLS));
+        Ok(self.transfer.are_objects_present(&others, OBJECT_PATIENCE).await.contains(&true))
+    }
+
+    async fn can_read_keep_list(&self) -> bool {
+        let view = self.view.load();
+        let Some(bucket) = self.transfer.bucket().ok().filter(|_| view.talks_to_bucket(self.node)) else {
+            return false;
+        };
+        let name = keep_lists::of_cluster(view.meta.cluster.unwrap_or_default(), view.meta.cluster_epoch);
+        matches!(bucket.get(&name, 0).await, Ok(_) | Err(BucketError::NotFound(_)))
+    }
+}
