@@ -27,6 +27,7 @@ mod location;
 mod objects;
 mod order;
 mod passphrases;
+mod rebuild;
 mod restore;
 mod retention;
 mod schedule;
@@ -99,7 +100,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
             passphrase: arguments::new_passphrase(arguments.passphrase_file.as_deref())?,
             replaces_passphrase: arguments.replace_passphrase,
             keep: arguments.keep,
-            ancestors: Vec::new(),
+            ancestry: None,
         };
         let made =
             with_progress(async |progress| create::create_and_record(&node, &to, &options, progress).await).await;

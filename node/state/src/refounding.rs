@@ -38,9 +38,19 @@ pub struct Refounding {
     pub bucket: Option<String>,
     /// The nonces of the objects that the bucket no longer has.
     pub missing_objects: BTreeSet<u64>,
+    /// The time of the backup's state.
+    pub taken_at: Timestamp,
 }
 
+/// The account setting with [`Refounding::taken_at`] in milliseconds. Only a restore sets it.
+const RESTORED_STATE_TIME: &str = "RESTORED_STATE_TIME";
+
 impl Refounding {
+    /// Returns the time of the backup from which a cluster was restored. Releases up to 0.3.0 did not record it.
+    pub fn recorded_time(settings: &Settings) -> Option<Timestamp> {
+        settings.account_settings.get(RESTORED_STATE_TIME)?.parse().ok().map(Timestamp)
+    }
+
     /// Converts one row of a backup for the new cluster that is being restored from it. Returns `None` if the new
     /// cluster does not keep the row.
     ///
@@ -119,7 +129,8 @@ impl Refounding {
             // These rows refer to nodes of the old cluster.
             META if key == KEY_PROMOTION || key == KEY_RESUMABLE => None,
             SETTINGS => {
-                let settings: Settings = decode_row(table, &row)?;
+                let mut settings: Settings = decode_row(table, &row)?;
+                settings.account_settings.insert(RESTORED_STATE_TIME.to_owned(), self.taken_at.0.to_string());
                 Some(encode_row(&Settings { home_region: self.node.region.clone(), ..settings }))
             }
             BLOBS => Some(encode_row(&self.blob(decode_row(table, &row)?))),

@@ -24,6 +24,7 @@ fn refounding() -> Refounding {
         cluster_key: None,
         bucket: None,
         missing_objects: [].into(),
+        taken_at: Default::default(),
     }
 }
 

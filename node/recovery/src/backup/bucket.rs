@@ -58,6 +58,8 @@ pub(super) struct BucketWriter {
     bucket: Arc<dyn Bucket>,
     run: Run,
     keep: u32,
+    /// The number of the first run whose files may be deleted. This index knows nothing about earlier backups.
+    deletes_from: u64,
     /// The files of earlier runs.
     earlier_files: Vec<String>,
     /// The paths below which this location may have keep lists.
@@ -84,8 +86,8 @@ impl BucketWriter {
         keep: Option<u32>,
     ) -> Result<Self, BackupError> {
         let bucket = storage.bucket()?.clone();
-        let earlier_files: Vec<_> = storage.list(RUNS).map_ok(|file| file.name).try_collect().await?;
-        let set = BackupSet::for_writing(storage, new).await?;
+        let mut earlier_files: Vec<_> = storage.list(RUNS).map_ok(|file| file.name).try_collect().await?;
+        let mut set = BackupSet::for_writing(storage, new).await?;
         let listed = set.backups().iter().filter_map(|backup| backup.run);
         let runs = earlier_files.iter().filter_map(|name| Some(Run::of_file(name)?.0)).chain(listed);
         let next = runs.map(|run| run.number).max().unwrap_or(0).saturating_add(1);
@@ -93,8 +95,19 @@ impl BucketWriter {
         let host = &storage.machine.host;
         let run = Run { number: next.max(host.clock.now().0), nonce: host.entropy.u64() as u32 };
         let object_paths = set.backups().iter().filter_map(|backup| Some(backup.objects.clone()?.path)).collect();
+        let previous = set.backups().last().and_then(|backup| backup.run);
+        if previous.is_none() {
+            set.index.first_run = Some(run.number);
+        }
+        let first_run = set.index.first_run.unwrap_or_default();
+        let is_foreign = |name: &mut String| Run::of_file(name).is_some_and(|(run, _)| run.number < first_run);
+        let has_foreign = earlier_files.extract_if(.., is_foreign).count() > 0;
+        // The operator deletes a damaged state, without which its backup restores nothing.
+        let files = BTreeSet::from_iter(&earlier_files);
+        set.index.backups.retain(|backup| files.contains(&backup.state()));
         Ok(Self {
-            previous: set.backups().last().and_then(|backup| backup.run),
+            previous,
+            deletes_from: if has_foreign { first_run } else { 0 },
             set,
             bucket,
             run,
@@ -178,7 +191,7 @@ impl BucketWriter {
         let is_unneeded = |name: &String| {
             let run = name.strip_prefix(&prefix).and_then(|run| run.parse::<Run>().ok());
             let is_listed = backups.iter().flat_map(|backup| &backup.objects).any(|named| named.keep_list == *name);
-            run.is_some_and(|run| run <= self.run) && !is_listed
+            run.is_some_and(|run| run <= self.run && run.number >= self.deletes_from) && !is_listed
         };
         for path in &self.object_paths {
             let Some(storage) = Objects::storage(&self.set.storage, path)? else { continue };
@@ -201,7 +214,8 @@ impl BucketWriter {
             return Ok(());
         }
         let unneeded = CopyName::list(&self.set).try_filter_map(|(copy, _)| {
-            std::future::ready(Ok((copy.run < self.run.number && !is_needed(&copy.id())).then(|| copy.file())))
+            let is_earlier = (self.deletes_from..self.run.number).contains(&copy.run);
+            std::future::ready(Ok((is_earlier && !is_needed(&copy.id())).then(|| copy.file())))
         });
         delete(&self.set.storage, unneeded).await
     }

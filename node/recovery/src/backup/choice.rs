@@ -21,6 +21,11 @@ pub(super) fn subfolder(cluster_id: &str) -> String {
     format!("{PREFIX}{cluster_id}")
 }
 
+/// Returns whether the set is in the subfolder that a schedule uses.
+pub(super) fn is_scheduled(set: &BackupSet) -> bool {
+    set.storage.location.absolute().trim_end_matches('/').ends_with(&subfolder(&set.index.cluster_id))
+}
+
 fn is_subfolder(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|id| id.len() == 16 && id.bytes().all(|c| c.is_ascii_hexdigit()))
 }
@@ -35,6 +40,9 @@ pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<B
     let mut sets = Vec::from_iter(BackupSet::read(storage).await?);
     for name in subfolders(storage).await? {
         sets.extend(BackupSet::read(&storage.machine.open(storage.location.join(&name))?).await?);
+    }
+    for position in (0..sets.len()).filter(|_| at.is_some()) {
+        sets.extend(sets[position].earlier().await?);
     }
     sets.retain(|set| !set.backups().is_empty());
     let none = match at {
@@ -58,9 +66,11 @@ pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<B
 fn continues(later: &BackupSet, earlier: &BackupSet) -> bool {
     let (Some(new), Some(old)) = (later.backups().last(), earlier.backups().last()) else { return false };
     if later.index.cluster_id == earlier.index.cluster_id {
-        return (new.cluster_epoch, new.taken_at_ms) > (old.cluster_epoch, old.taken_at_ms);
+        let restores_as_much = (new.is_good() || !old.is_good()) && (new.has_keys || !old.has_keys);
+        return (restores_as_much || !is_scheduled(earlier))
+            && (new.cluster_epoch, new.taken_at_ms) > (old.cluster_epoch, old.taken_at_ms);
     }
-    // An ancestor that has made backups since the restore is still running, and may be the real cluster.
+    // An ancestor's backup that is newer than the restored one may have images that the restored cluster lacks.
     let descent = later.index.descent.as_ref();
     descent.is_some_and(|it| it.ancestors.contains(&earlier.index.cluster_id) && old.taken_at_ms <= it.since_ms)
 }

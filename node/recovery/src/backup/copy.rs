@@ -66,6 +66,7 @@ pub(super) async fn copy(
     let total_bytes = all.held_in_bytes.saturating_sub(all.in_bucket_in_bytes);
     let text = format!("{} blobs, {}", all.held - all.in_bucket, ByteLen(total_bytes));
     let (counts, done, progress) = (RefCell::new(all.clone()), Cell::new(0u64), RefCell::new(progress));
+    let refused = Cell::new(0);
     let to_copy = |blob: StateBlob| match backup.holdings().find(&blob)? {
         held if blob.form.needs_cluster_keys && !has_keys => {
             counts.borrow_mut().count_unusable(&backup.state, &blob, &held);
@@ -76,14 +77,20 @@ pub(super) async fn copy(
     };
     let blobs = backup.state.blobs()?.filter_map(|blob| blob.map(to_copy).transpose());
     let copy = async |(blob, copy, len): (StateBlob, CopyName, u64)| {
-        let stored = match storage.read(&copy.file()).await? {
-            Some(content) if blob.form.is_encrypted() => put_encrypted(&store, &blob.digest, content).await,
-            Some(content) => put(&store, &blob.digest, content).await,
-            None => Err(StorageError::Mismatch { digest: blob.digest }.into()),
+        let read = async {
+            match storage.read(&copy.file()).await? {
+                Some(content) if blob.form.is_encrypted() => put_encrypted(&store, &blob.digest, content).await,
+                Some(content) => put(&store, &blob.digest, content).await,
+                None => Err(StorageError::Mismatch { digest: blob.digest }.into()),
+            }
         };
-        match stored {
+        match backup.set.unless_unreadable(backup.entry, read.await).await {
+            Ok(None) => {
+                refused.set(refused.get() + 1);
+                counts.borrow_mut().count_damaged(&backup.state, &blob, len);
+            }
             // An earlier attempt may already have copied the blob.
-            Ok(()) | Err(BackupError::Blobs(StorageError::AlreadyComplete { .. })) => {}
+            Ok(Some(())) | Err(BackupError::Blobs(StorageError::AlreadyComplete { .. })) => {}
             // The backup's file is damaged, or cannot be read at some offset.
             Err(
                 BackupError::Blobs(
@@ -99,6 +106,9 @@ pub(super) async fn copy(
         Ok(())
     };
     storage.for_each(stream::iter(blobs), copy).await?;
+    if refused.get() > 0 && refused.get() == all.held {
+        return Err(BackupError::NoBlobDelivered(storage.location.clone()));
+    }
     Ok(counts.into_inner())
 }
 

@@ -32,6 +32,7 @@ use super::{
     folder::FolderWriter,
     holdings::{Held, Holdings},
     index::{BackupEntry, Descent},
+    lineage::Ancestry,
     location::Location,
     passphrases,
     storage::Storage,
@@ -54,8 +55,7 @@ pub(super) struct BackupOptions {
     /// Whether the passphrases of all earlier backups stop counting.
     pub(super) replaces_passphrase: bool,
     pub(super) keep: Option<u32>,
-    /// The ids of the clusters from which this one was restored.
-    pub(super) ancestors: Vec<String>,
+    pub(super) ancestry: Option<Ancestry>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -72,7 +72,7 @@ pub(super) struct BackupReport {
     /// Number of blobs that the backup names in the cluster's bucket.
     blobs_in_bucket: u64,
     /// Number of blobs that were not copied because their images were deleted while the backup ran. They do not make
-    /// the backup fail.
+    /// the command fail, but the backup is not good.
     blobs_gone: u64,
     /// Number of cached blobs that have no upstream, and that the cluster does not have either.
     blobs_lost_before: u64,
@@ -114,7 +114,10 @@ impl BackupReport {
                 self.blobs_in_bytes = self.blobs_in_bytes.saturating_add(len);
             }
             FetchOutcome::Absent | FetchOutcome::Gone if state.is_last_copy(blob) => self.blobs_lost_before += 1,
-            FetchOutcome::Gone => self.blobs_gone += 1,
+            FetchOutcome::Gone => {
+                self.blobs_gone += 1;
+                self.omits_blobs |= state.needs(blob);
+            }
             // A cached blob can be fetched from its upstream again, so it is not missing.
             FetchOutcome::Absent if !blob.record.is_durable() => {}
             FetchOutcome::Absent | FetchOutcome::Unreadable => {
@@ -256,8 +259,9 @@ async fn write(
         is_incomplete: new.lacks_majority,
         ..BackupEntry::default()
     };
-    if let Some(passphrase) = &options.passphrase {
-        entry.passphrase_number = passphrases::number_of(writer.set(), &Passphrase::of(passphrase.expose())).await?;
+    let passphrase = options.passphrase.as_ref().map(|passphrase| Passphrase::of(passphrase.expose()));
+    if let Some(passphrase) = &passphrase {
+        entry.passphrase_number = passphrases::number_of(writer.set(), passphrase).await?;
     }
     let state = writer.receive_state(&mut entry, StateDownload { node, new, progress }).await?;
     let (copies, objects) = writer.holdings(&mut entry, &state).await?;
@@ -266,22 +270,25 @@ async fn write(
     report.may_lack_changes = new.lacks_majority;
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
-    if !options.ancestors.is_empty() {
-        let descent = Descent { ancestors: options.ancestors.clone(), since_ms: entry.taken_at_ms };
-        writer.set().index.descent.get_or_insert(descent);
+    if let Some(ancestry) = &options.ancestry {
+        let since_ms = ancestry.taken_at.unwrap_or(entry.taken_at_ms);
+        writer.set().index.descent.get_or_insert(Descent { ancestors: ancestry.clusters.clone(), since_ms });
+        report.warning = passphrases::compare_with_ancestor(writer.set(), ancestry, passphrase.as_ref()).await;
     }
     let index = &mut writer.set().index;
+    index.is_passphrase_confirmed |= options.replaces_passphrase;
     for earlier in &mut index.backups {
         earlier.is_passphrase_replaced |= options.replaces_passphrase && earlier.passphrase() != entry.passphrase();
     }
-    report.has_later_passphrase = index.passphrases().first().is_some_and(|first| entry.passphrase() != Some(*first));
+    report.has_later_passphrase =
+        report.warning.is_some() || index.passphrases().first().is_some_and(|first| entry.passphrase() != Some(*first));
     let confirm = async || match turn {
         Some(turn) => turn.confirm().await,
         None => Ok(()),
     };
     confirm().await?;
     writer.commit(entry).await?;
-    report.warning = passphrases::warning(writer.set());
+    report.warning = report.warning.take().or(passphrases::warning(writer.set()));
     // If the turn was lost in between, the next run may not have seen this backup, and may have deleted it.
     confirm().await?;
     match writer.clean_up().await {

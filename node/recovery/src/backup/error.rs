@@ -25,6 +25,8 @@ pub(crate) enum BackupError {
     Settings(String),
     #[error("cannot {operation} {at}")]
     Bucket { operation: &'static str, at: Location, source: BucketError },
+    #[error("the bucket delivers none of the blobs in {0}: check its permissions, its key and its storage class")]
+    NoBlobDelivered(Location),
     #[error("{0} is missing")]
     Missing(Location),
     #[error("{0} is damaged")]
@@ -38,11 +40,11 @@ pub(crate) enum BackupError {
     #[error("{0} holds no backup")]
     NoBackup(Location),
     #[error(
-        "{at} holds the backups of several clusters, of which none has taken over everything from the others. Name \
+        "{at} holds the backups of several clusters or commands, and none has everything of the others. Name \
          one of these locations, or give its entry to `restore --at`:{choices}"
     )]
     Ambiguous { at: Location, choices: String },
-    #[error("{at} cannot be read: if a newer flotilla wrote it, run that one")]
+    #[error("{at} cannot be read: if a newer flotilla wrote it, run that one. If it is damaged, move it away")]
     Index { at: Location, source: serde_json::Error },
     #[error("{at} is of format {found}, and this program knows {known}: run a newer flotilla")]
     Format { at: Location, found: u32, known: u32 },

@@ -65,14 +65,13 @@ pub(super) struct NewFile {
     len: u64,
 }
 
-/// Returns whether `folder` holds a backup: its name is a log index, and it contains only files that a backup writes.
+/// Returns the backup in `folder`, if its name is a log index and it contains only files that a backup writes.
 /// The check is strict because the operator may keep other folders beside the backups, and those must not be deleted.
-fn is_backup_folder(folder: &Path) -> bool {
-    let is_entry =
-        |name: &str| name.bytes().take_while(u8::is_ascii_digit).count() >= 12 && name.parse::<EntryName>().is_ok();
+pub(super) fn entry_of_folder(folder: &Path) -> Option<EntryName> {
+    let name = folder.file_name().and_then(OsStr::to_str)?;
+    let entry = name.parse().ok().filter(|_| name.bytes().take_while(u8::is_ascii_digit).count() >= 12)?;
     let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
-    folder.file_name().and_then(OsStr::to_str).is_some_and(is_entry)
-        && fs::read_dir(folder).is_ok_and(|mut files| files.all(|file| file.is_ok_and(is_known)))
+    fs::read_dir(folder).ok()?.all(|file| file.is_ok_and(is_known)).then_some(entry)
 }
 
 impl FolderWriter {
@@ -98,10 +97,7 @@ impl FolderWriter {
         }
         let set = BackupSet::for_writing(storage, new).await?;
         let writer = Self { set, path: path.to_owned(), keep, disk: host.disk.clone(), state: None, _lock: lock };
-        // If the index is lost, the unlisted backups are all that is left.
-        if !writer.set.backups().is_empty() {
-            let _clean_up_reports_it = writer.remove_unlisted();
-        }
+        let _clean_up_reports_it = writer.remove_unlisted();
         Ok(writer)
     }
 
@@ -193,7 +189,7 @@ impl FolderWriter {
         for entry in fs::read_dir(root).map_err(BackupError::io("list", root))? {
             let path = entry.map_err(BackupError::io("list", root))?.path();
             let is_listed = self.set.backups().iter().any(|backup| root.join(backup.folder()) == path);
-            if !is_listed && is_backup_folder(&path) {
+            if !is_listed && entry_of_folder(&path).is_some() {
                 fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
             }
         }
@@ -270,6 +266,8 @@ impl Writer for FolderWriter {
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
         let backups = &mut self.set.index.backups;
         backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
+        // The operator deletes a damaged state, without which its backup restores nothing.
+        backups.retain(|other| !matches!(self.path.join(other.state()).try_exists(), Ok(false)));
         backups.push(backup);
         self.write_index()
     }

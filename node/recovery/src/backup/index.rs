@@ -29,6 +29,12 @@ pub(super) struct Index {
     /// Set only by the schedule of a restored cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) descent: Option<Descent>,
+    /// Whether the passphrase need not be compared with that of the clusters in `descent` any more.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_passphrase_confirmed: bool,
+    /// The number of the run that began this index in a bucket. Earlier runs belong to an index that was deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) first_run: Option<u64>,
     /// The backups, oldest first.
     pub(super) backups: Vec<BackupEntry>,
 }
@@ -38,7 +44,7 @@ pub(super) struct Index {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Descent {
     pub(super) ancestors: Vec<String>,
-    /// The time of the restored cluster's first backup in this location.
+    /// The time of the restored backup. If that is unknown, it is that of the new cluster's first backup here.
     pub(super) since_ms: Timestamp,
 }
 
@@ -101,7 +107,15 @@ pub(super) struct Run {
 impl Index {
     pub(super) fn new(cluster_id: &str, account_id: &str) -> Self {
         let (cluster_id, account_id) = (cluster_id.to_owned(), account_id.to_owned());
-        Self { format: FIRST_FORMAT, cluster_id, account_id, descent: None, backups: Vec::new() }
+        Self {
+            format: FIRST_FORMAT,
+            cluster_id,
+            account_id,
+            descent: None,
+            is_passphrase_confirmed: false,
+            first_run: None,
+            backups: Vec::new(),
+        }
     }
 
     /// Decodes the file `at`.

@@ -13,8 +13,8 @@ use super::{BackupError, index::BackupEntry, set::BackupSet};
 /// The value of `--at`: a log index, and after a hyphen the number of one of several backups at that index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryName {
-    log_index: u64,
-    number: Option<u32>,
+    pub(super) log_index: u64,
+    pub(super) number: Option<u32>,
 }
 
 impl FromStr for EntryName {

@@ -5,7 +5,7 @@
 
 use flotilla_storage::Passphrase;
 
-use super::{BackupError, index::BackupEntry, order::EntryName, set::BackupSet};
+use super::{BackupError, index::BackupEntry, lineage::Ancestry, order::EntryName, set::BackupSet};
 
 /// Returns the newest backup that `passphrase` opens. Each attempt takes 0.2 s, so there is one for each number.
 ///
@@ -34,17 +34,47 @@ pub(super) async fn newest_opened<'a>(
 /// As [`newest_opened`].
 pub(super) async fn number_of(set: &BackupSet, passphrase: &Passphrase) -> Result<u32, BackupError> {
     let next = set.backups().iter().filter_map(BackupEntry::passphrase).max().map_or(0, |last| last.saturating_add(1));
-    Ok(newest_opened(set, passphrase).await?.map_or(next, |backup| backup.passphrase_number))
+    if let Some(opened) = newest_opened(set, passphrase).await? {
+        return Ok(opened.passphrase_number);
+    }
+    // No passphrase opens backups whose keys are lost, so they must not make this one count as another.
+    let mut unusable = set.index.passphrases();
+    for backup in set.backups() {
+        let Some(at) = unusable.iter().position(|number| Some(*number) == backup.passphrase()) else { continue };
+        if !matches!(set.keys(backup).await, Err(BackupError::Missing(_) | BackupError::Damaged(_))) {
+            unusable.remove(at);
+        }
+    }
+    Ok(unusable.first().copied().unwrap_or(next))
+}
+
+/// Returns a warning if a restored cluster lacks the passphrase of the one that it continues.
+pub(super) async fn compare_with_ancestor(
+    set: &mut BackupSet,
+    ancestry: &Ancestry,
+    passphrase: Option<&Passphrase>,
+) -> Option<String> {
+    if set.index.is_passphrase_confirmed {
+        return None;
+    }
+    let earlier = ancestry.last_set().await.filter(|earlier| !earlier.index.passphrases().is_empty())?;
+    if let Some(passphrase) = passphrase {
+        set.index.is_passphrase_confirmed = newest_opened(&earlier, passphrase).await.ok()?.is_some();
+    }
+    (!set.index.is_passphrase_confirmed).then(|| advice(set, &earlier.storage.location.to_string()))
 }
 
 /// Returns a warning if an earlier backup has a passphrase that the newest one lacks.
 pub(super) fn warning(set: &BackupSet) -> Option<String> {
     let newest = set.backups().last()?;
     let other = set.backups().iter().rfind(|it| it.passphrase().is_some() && it.passphrase() != newest.passphrase())?;
-    Some(format!(
-        "the newest backup does not have the passphrase of entry {}. Use one passphrase everywhere, and then confirm \
+    Some(advice(set, &format!("entry {}", EntryName::of(other, set.backups()))))
+}
+
+fn advice(set: &BackupSet, earlier: &str) -> String {
+    format!(
+        "the newest backup does not have the passphrase of {earlier}. Use one passphrase everywhere, and then confirm \
          it: `flotilla backup --to {} --passphrase-file FILE --replace-passphrase`",
-        EntryName::of(other, set.backups()),
         set.storage.location
-    ))
+    )
 }

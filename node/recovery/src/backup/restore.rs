@@ -219,6 +219,7 @@ pub(super) async fn restore(
     let refounding = Refounding {
         bucket: backup.objects.as_ref().map(|objects| objects.storage.location.to_string()),
         missing_objects: objects::missing(backup)?,
+        taken_at: entry.taken_at_ms,
         cluster,
         node: NodeRecord {
             id: data.record.node,

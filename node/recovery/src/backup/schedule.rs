@@ -26,6 +26,7 @@ use super::{
     arguments::{BlobChoice, new_passphrase},
     choice,
     create::{self, BackupOptions, BackupReport},
+    lineage::Ancestry,
     location::Location,
     storage::Machine,
     turn::Turn,
@@ -96,7 +97,9 @@ async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
             let _best_effort = timeout(STOP_TIMEOUT, parts.backups.change_history(release)).await;
             return;
         };
-        planner.failures = if outcome.is_ok() { 0 } else { planner.failures.saturating_add(1) };
+        // Another node may have the right passphrase, but would lack the same blobs.
+        let is_fit = outcome.as_ref().is_ok_and(|(made, _)| made.blobs_without_keys == 0 && !made.has_later_passphrase);
+        planner.failures = if is_fit { 0 } else { planner.failures.saturating_add(1) };
         record(&parts, &planner, &setting, started, outcome).await;
     }
 }
@@ -162,17 +165,17 @@ async fn back_up(
         let work = Box::pin(async {
             let view = parts.consensus.view().load();
             let own = view.meta.cluster.unwrap_or_default();
-            let lineage = view.documents.only::<BackupHistory>().map(|history| history.lineage.clone());
+            let machine =
+                Machine { host: parts.host.clone(), buckets: parts.buckets.clone(), scratch: parts.data.clone() };
+            let ancestry = Ancestry::of(&view, machine.open(setting.to.clone())?);
             drop(view);
             let options = BackupOptions {
                 blobs: BlobChoice::Pushed,
                 passphrase: new_passphrase(parts.config.passphrase_file.as_deref())?,
                 replaces_passphrase: false,
                 keep: Some(parts.config.keep),
-                ancestors: lineage.iter().flatten().filter(|id| **id != own).map(ToString::to_string).collect(),
+                ancestry,
             };
-            let machine =
-                Machine { host: parts.host.clone(), buckets: parts.buckets.clone(), scratch: parts.data.clone() };
             let to = machine.open(setting.to.join(&choice::subfolder(&own.to_string())))?;
             let node = Client::by_socket(&parts.data.join("admin.sock"), "us-east-1".to_owned());
             let turn = Turn { node: &node, id: turn_id, length: setting.turn_length() };

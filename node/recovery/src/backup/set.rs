@@ -14,6 +14,7 @@ use super::{
     contents::BackupState,
     index::{BackupEntry, INDEX, Index, RUNS, Run},
     order::{self, EntryName},
+    rebuild,
     storage::Storage,
 };
 
@@ -26,11 +27,45 @@ pub(super) struct BackupSet {
 }
 
 impl BackupSet {
-    /// Reads the index. Returns `None` if the location has none.
+    /// Reads the index. Returns `None` if the location has no backups.
     ///
     /// # Errors
     /// Fails if the index cannot be read or parsed, or has a newer format than this program knows.
     pub(super) async fn read(storage: &Storage) -> Result<Option<Self>, BackupError> {
+        match Self::read_before(storage, u64::MAX).await? {
+            None => Box::pin(rebuild::without_index(storage)).await,
+            set => Ok(set),
+        }
+    }
+
+    /// Reads the backups that were deleted from a bucket before this index began, if they have been brought back.
+    pub(super) async fn earlier(&self) -> Result<Option<Self>, BackupError> {
+        let Some(first_run) = self.index.first_run else { return Ok(None) };
+        Self::read_before(&self.storage, first_run).await
+    }
+
+    /// Returns whether retention has dropped one of `backups` since this set was read.
+    pub(super) async fn has_dropped(&self, backups: &[BackupEntry]) -> Result<bool, BackupError> {
+        let Some(now) = Self::read(&self.storage).await? else { return Ok(false) };
+        Ok(backups.iter().any(|backup| now.backups().iter().all(|other| other.folder() != backup.folder())))
+    }
+
+    /// Returns the result of reading one blob, or `None` if the bucket fails for that blob but delivers `backup`.
+    pub(super) async fn unless_unreadable<T>(
+        &self,
+        backup: &BackupEntry,
+        read: Result<T, BackupError>,
+    ) -> Result<Option<T>, BackupError> {
+        match read {
+            Err(error @ BackupError::Bucket { .. }) if self.storage.read(&backup.state()).await.is_ok() => {
+                tracing::warn!(error = error.chain(), "the bucket works, but does not deliver a blob");
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    async fn read_before(storage: &Storage, end: u64) -> Result<Option<Self>, BackupError> {
         let mut name = INDEX.to_owned();
         for _ in 0..=MAX_ATTEMPTS {
             if let Some(bytes) = storage.read_small(&name).await? {
@@ -41,7 +76,7 @@ impl BackupSet {
             }
             let newest = storage.list(RUNS).try_fold(None, |newest, file| {
                 let run = Run::of_file(&file.name).filter(|(_, file)| *file == INDEX).map(|(run, _)| run);
-                ready(Ok(run.max(newest)))
+                ready(Ok(run.filter(|run| run.number < end).max(newest)))
             });
             let Some(newest) = newest.await? else { return Ok(None) };
             name = newest.file(INDEX);

@@ -32,6 +32,8 @@ pub(super) struct VerifyReport {
     /// The paths of the blob files that do not match their digest. Once they are deleted, the next backup copies those
     /// blobs again.
     damaged_blobs: Vec<String>,
+    /// The paths of the blob files that the bucket does not deliver. They may be intact, as archived ones are.
+    unreadable_blobs: Vec<String>,
     /// Set while the backups have different passphrases.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
@@ -81,6 +83,7 @@ impl Report for VerifyReport {
             text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
         text.extend(self.damaged_blobs.iter().map(|path| format!("damaged  {path}: remove it and make a backup\n")));
+        text.extend(self.unreadable_blobs.iter().map(|path| format!("unreadable  {path}\n")));
         text.extend(self.warning.iter().map(|warning| format!("warning: {warning}\n")));
         text + &self.backups.last().map(|newest| newest.blobs.missing_text()).unwrap_or_default()
     }
@@ -89,6 +92,9 @@ impl Report for VerifyReport {
         let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count();
         let newest = self.backups.last().filter(|newest| newest.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
+            (0, _) if !self.unreadable_blobs.is_empty() => {
+                Some(format!("the bucket does not deliver {} files", self.unreadable_blobs.len()))
+            }
             (0, 0) => newest
                 .map(|newest| newest.blobs_without_keys)
                 .filter(|locked| *locked > 0)
@@ -106,6 +112,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         blobs: 0,
         blobs_in_bytes: 0,
         damaged_blobs: Vec::new(),
+        unreadable_blobs: Vec::new(),
         warning: passphrases::warning(set),
         now: set.storage.machine.host.clock.now(),
     };
@@ -129,6 +136,12 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
             Ok(contents) => (Some(contents.images), contents.encrypted, contents.blobs, None),
             // An outage says nothing about the backup.
             Err(error @ BackupError::Bucket { .. }) => return Err(error),
+            Err(_) if set.has_dropped(std::slice::from_ref(entry)).await? => match set.find(None)?.folder() {
+                newest if newest == entry.folder() => {
+                    return Err(BackupError::Vanished(set.storage.location.join(&newest)));
+                }
+                _ => continue,
+            },
             Err(error) => (None, 0, BlobCounts::default(), Some(error.chain())),
         };
         report.backups.push(VerifiedBackup {
@@ -147,7 +160,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
     let object_bytes = named.values().flat_map(|(_, files)| files.values()).map(|file| file.len);
     let total = object_bytes.fold(copies.bytes(), u64::saturating_add);
     let shown = ByteProgress { label: "blobs".into(), total, ..ByteProgress::default() };
-    let checker = Checker { report: RefCell::new(report), shown: RefCell::new((shown, progress)) };
+    let checker = Checker { set, report: RefCell::new(report), shown: RefCell::new((shown, progress)) };
     let of_copy = |(copy, len): (CopyName, u64)| FileToCheck {
         name: copy.file(),
         digest: copy.digest,
@@ -200,6 +213,7 @@ struct FileToCheck {
 
 /// The state that the checks of several files share.
 struct Checker<'a> {
+    set: &'a BackupSet,
     report: RefCell<VerifyReport>,
     shown: RefCell<(ByteProgress, &'a mut Progress)>,
 }
@@ -226,8 +240,18 @@ impl Checker<'_> {
             progress.print(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
         };
         let at = storage.location.join(&file.name);
-        let content = storage.read(&file.name).await?.ok_or_else(|| BackupError::Vanished(at.clone()))?;
-        let is_intact = check(content, &file.digest, file.is_encrypted, on_read).await?;
+        let read = async {
+            let content = storage.read(&file.name).await?.ok_or_else(|| BackupError::Vanished(at.clone()))?;
+            check(content, &file.digest, file.is_encrypted, on_read).await
+        };
+        let is_intact = match self.set.unless_unreadable(self.set.find(None)?, read.await).await {
+            Err(BackupError::Vanished(_)) if self.set.has_dropped(self.set.backups()).await? => return Ok(()),
+            Ok(None) => {
+                self.report.borrow_mut().unreadable_blobs.push(at.to_string());
+                return Ok(());
+            }
+            checked => checked? == Some(true),
+        };
         let len = if file.is_encrypted { encrypted::blob_len(file.len) } else { file.len };
         let mut report = self.report.borrow_mut();
         report.blobs += 1;

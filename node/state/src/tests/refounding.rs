@@ -45,7 +45,15 @@ fn refounding(root_key: Option<AccessKey>) -> Refounding {
     let mut node = node(9);
     node.region = "eu-west-1".into();
     let cluster_key = root_key.as_ref().map(|_| key(0, KeyManager::Cluster));
-    Refounding { cluster: ClusterId(8), node, root_key, cluster_key, bucket: None, missing_objects: [].into() }
+    Refounding {
+        cluster: ClusterId(8),
+        node,
+        root_key,
+        cluster_key,
+        bucket: None,
+        missing_objects: [].into(),
+        taken_at: Default::default(),
+    }
 }
 
 /// Copies the state table by table and applies the refounding, as the `consensus` crate does.

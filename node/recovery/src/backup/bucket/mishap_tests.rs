@@ -12,7 +12,7 @@ use flotilla_registry::{
     document::{BackupHistory, CacheRuleContent},
 };
 use flotilla_runtime::Host;
-use flotilla_state::{LinkBlob, MAX_LEVEL, ObjectChange, Op, PushBlob};
+use flotilla_state::{LinkBlob, MAX_LEVEL, ObjectChange, Op, PushBlob, Refounding};
 use flotilla_storage::{Passphrase, data_folder::DataFolder};
 
 use super::{
@@ -26,6 +26,7 @@ use crate::{
         choice,
         create::{self, BackupOptions},
         drill,
+        lineage::Ancestry,
         restore::{self, OpenBackup},
         tests::target,
         turn::Turn,
@@ -192,6 +193,7 @@ async fn only_a_restore_that_took_everything_continues_the_old_cluster() {
         let consensus = restore::start(&host, &DataFolder::acquire(&host, &data).unwrap(), MAX_LEVEL).await.unwrap();
         let view = consensus.view().load();
         consensus.stop().await;
+        assert_eq!(Refounding::recorded_time(&view.settings), Some(backup.entry.taken_at_ms));
         !view.documents.only::<BackupHistory>().unwrap().lineage.is_empty()
     };
     assert!(continues("whole", URL, 1, Some(&kept)).await);
@@ -211,4 +213,79 @@ async fn a_restore_needs_no_write_access() {
     let restored = fixture.restore(&fixture.set(URL).await.unwrap(), "new").await.unwrap();
     assert_eq!((restored.blobs.in_bucket, restored.problem()), (2, None));
     assert!(restored.text().contains("Start the node soon"), "{}", restored.text());
+}
+
+fn cluster_of(fixture: &Fixture) -> String {
+    fixture.node.consensus.view().load().meta.cluster.unwrap().to_string()
+}
+
+fn scheduled(fixture: &Fixture) -> String {
+    format!("{URL}/{}", choice::subfolder(&cluster_of(fixture)))
+}
+
+#[tokio::test]
+async fn a_restored_cluster_hides_neither_newer_backups_nor_another_passphrase() {
+    let (old, _) = start().await;
+    let new = Fixture::new(old.server.clone()).await;
+    let newest = old.back_up_with(&scheduled(&old), &with_passphrase(KEPT, 1)).await.unwrap().taken_at;
+    let taken_at = Some(Timestamp(newest.0 - 1));
+    let ancestry = Some(Ancestry { clusters: vec![cluster_of(&old)], taken_at, storage: old.storage(URL) });
+    let other = || with_passphrase("the passphrase of the new machine", 1);
+    let (to, schedule) = (scheduled(&new), BackupOptions { ancestry, ..other() });
+    assert!(new.back_up_with(&to, &schedule).await.unwrap().has_later_passphrase);
+    assert!(matches!(old.set(URL).await, Err(BackupError::Ambiguous { .. })));
+    new.back_up_with(&to, &BackupOptions { replaces_passphrase: true, ..other() }).await.unwrap();
+    assert_eq!(new.back_up_with(&to, &schedule).await.unwrap().warning, None);
+}
+
+#[tokio::test]
+async fn a_backup_without_blobs_does_not_hide_the_scheduled_ones() {
+    let (fixture, _) = start().await;
+    fixture.back_up_with(&scheduled(&fixture), &options(1)).await.unwrap();
+    fixture.propose(Op::Tick).await;
+    fixture.back_up_with(URL, &BackupOptions { blobs: BlobChoice::None, ..options(1) }).await.unwrap();
+    assert!(matches!(fixture.set(URL).await, Err(BackupError::Ambiguous { .. })));
+}
+
+#[tokio::test]
+async fn a_deleted_file_of_a_folder_costs_at_most_its_own_backup() {
+    let (fixture, folder) = start().await;
+    let back_up = async |keep| {
+        let report = fixture.back_up_with(&folder, &with_passphrase(KEPT, keep)).await.unwrap();
+        assert_eq!((report.problem(), &report.warning, fixture.verify(&folder).await.1), (None, &None, None));
+        fixture.set(&folder).await.unwrap().backups().to_vec()
+    };
+    fs::remove_file(format!("{folder}/{}", back_up(1).await[0].keys())).unwrap();
+    fs::remove_file(format!("{folder}/{}", back_up(1).await[0].state())).unwrap();
+    assert_eq!(back_up(9).await.len(), 1);
+    fs::remove_file(format!("{folder}/backup.json")).unwrap();
+    assert_eq!(fixture.restore(&fixture.set(&folder).await.unwrap(), "new").await.unwrap().blobs.held, 2);
+    assert_eq!(back_up(9).await.len(), 2);
+}
+
+#[tokio::test]
+async fn backups_that_return_to_a_bucket_stay_and_can_be_restored() {
+    let (fixture, _) = start().await;
+    let entry = fixture.back_up(1).await["logIndex"].to_string().parse().ok();
+    let deleted = std::mem::take(&mut *fixture.server.memory.objects());
+    fixture.delete(0).await;
+    fixture.back_up(1).await;
+    fixture.server.memory.objects().extend(deleted);
+    fixture.back_up(1).await;
+    let set = choice::choose(&fixture.storage(URL), entry).await.unwrap();
+    assert_eq!(fixture.restore(&set, "new").await.unwrap().problem(), None);
+}
+
+#[tokio::test]
+async fn a_copy_that_the_bucket_refuses_costs_only_its_blob() {
+    let (fixture, _) = start().await;
+    fixture.back_up(1).await;
+    let (set, memory) = (fixture.set(URL).await.unwrap(), &fixture.server.memory);
+    memory.deny_reads(Some("saved/copies/"));
+    assert!(matches!(fixture.restore(&set, "new").await, Err(BackupError::NoBlobDelivered(_))));
+    let copy = memory.objects().keys().find(|name| name.contains(&digest(0).hex())).cloned();
+    memory.deny_reads(copy.as_deref());
+    let restored = fixture.restore(&set, "new").await.unwrap();
+    assert_eq!((restored.blobs.held, restored.blobs.missing), (1, 1));
+    assert_eq!(fixture.verify(URL).await.1.unwrap(), "the bucket does not deliver 1 files");
 }

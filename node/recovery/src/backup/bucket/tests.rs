@@ -14,6 +14,7 @@ use super::{
     fixture::{Fixture, URL, digest, json, options},
     test_server::Server,
 };
+use crate::backup::lineage::Ancestry;
 use crate::backup::{
     BackupError, Report,
     arguments::BlobChoice,
@@ -256,7 +257,6 @@ async fn a_location_means_the_cluster_that_continues_the_others_or_none() {
     let old = start().await;
     let new = Fixture::new(old.server.clone()).await;
     let id = |fixture: &Fixture| fixture.node.consensus.view().load().meta.cluster.unwrap().to_string();
-    let restored = BackupOptions { ancestors: vec![id(&old)], ..options(2) };
     for parent in [URL.to_owned(), old.dir.path().join("saved").display().to_string()] {
         let place = |fixture: &Fixture| format!("{parent}/{}", choice::subfolder(&id(fixture)));
         let chosen = async || old.set(&parent).await.map(|set| set.storage.location.to_string());
@@ -271,6 +271,8 @@ async fn a_location_means_the_cluster_that_continues_the_others_or_none() {
         assert!(choices.contains(&place(&old)) && choices.contains(&place(&new)), "{choices}");
 
         tick(&new).await;
+        let ancestry = Ancestry { clusters: vec![id(&old)], taken_at: None, storage: old.storage(&parent) };
+        let restored = BackupOptions { ancestry: Some(ancestry), ..options(2) };
         new.back_up_with(&place(&new), &restored).await.unwrap();
         assert_eq!(chosen().await.unwrap(), place(&new));
         tick(&old).await;

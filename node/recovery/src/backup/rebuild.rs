@@ -1,0 +1,54 @@
+//! Lists the backups of a folder whose index is lost. They could otherwise not be restored, and the next backup would
+//! delete them as the remains of failed attempts.
+
+use std::{fs, io};
+
+use super::{
+    BackupError,
+    folder::entry_of_folder,
+    holdings::{Copies, Holdings},
+    index::{BackupEntry, Index},
+    location::Location,
+    order,
+    set::BackupSet,
+    storage::Storage,
+};
+
+/// Returns the backups whose states are intact, or `None` if there are none.
+///
+/// # Errors
+/// Fails if the folder or a state cannot be read.
+pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>, BackupError> {
+    let Location::Folder(root) = &storage.location else { return Ok(None) };
+    let files = match fs::read_dir(root).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        files => files.map_err(BackupError::io("list", root))?,
+    };
+    let names = Vec::from_iter(files.iter().filter_map(|file| entry_of_folder(&file.path())));
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let (mut set, mut backups) = (BackupSet { storage: storage.clone(), index: Index::new("", "") }, Vec::new());
+    let copies = Copies::list(&set, |_| true).await?;
+    for name in names {
+        let entry = BackupEntry { log_index: name.log_index, number: name.number, ..BackupEntry::default() };
+        let holdings = Holdings { copies: &copies, objects: None };
+        let summary = match set.state(&entry).await.and_then(|state| state.summarize(holdings)) {
+            Err(BackupError::Missing(_) | BackupError::State { .. }) => continue,
+            summary => summary?,
+        };
+        set.index = Index::new(&summary.meta.cluster.unwrap_or_default().to_string(), &summary.settings.account_id);
+        let has_keys = root.join(entry.keys()).exists();
+        backups.push(BackupEntry {
+            taken_at_ms: summary.meta.time,
+            state_in_bytes: fs::metadata(root.join(entry.state())).map_or(0, |file| file.len()),
+            has_keys,
+            is_incomplete: summary.blobs.missing > 0 || summary.encrypted > 0 && !has_keys,
+            ..entry
+        });
+    }
+    backups.sort_by_key(BackupEntry::number);
+    set.index.backups = backups;
+    set.index.backups = order::in_order(&set).await;
+    Ok(Some(set).filter(|set| !set.backups().is_empty()))
+}
