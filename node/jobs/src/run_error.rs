@@ -23,6 +23,8 @@ pub(crate) enum RunError {
     OtherBucketUrl { own: String, used: String },
     #[error("it reaches another bucket than node '{0}' under the same URL; check its endpoint and its credentials")]
     ForeignBucket(String),
+    #[error("it finds none of the cluster's objects, and node '{0}' has yet to confirm their loss; check its endpoint")]
+    UnconfirmedLoss(String),
     #[error("the bucket has lost objects, so the disks keep their copies until all objects have been checked")]
     ObjectsMissing,
 }

@@ -61,10 +61,13 @@ impl BucketJob {
         };
         let standing = match &outcome {
             Ok(standing) => *standing,
-            Err(RunError::ForeignBucket(_)) => BucketStanding::Foreign,
+            Err(RunError::ForeignBucket(_) | RunError::UnconfirmedLoss(_)) => BucketStanding::Foreign,
             Err(RunError::ObjectsMissing) => BucketStanding::Incomplete,
             Err(_) => BucketStanding::Unknown,
         };
+        if standing == BucketStanding::Foreign {
+            self.update(|state| state.keep_list = None);
+        }
         // A single failure may be the start of an outage that the other nodes have yet to notice.
         let fails_again = standing == BucketStanding::Unknown
             && outcome.is_err()
@@ -98,7 +101,6 @@ impl BucketJob {
         let differs_from = self.compare(view, &landmarks, sighting).await?;
         self.differs_from.send_if_modified(|known| std::mem::replace(known, differs_from.clone()) != differs_from);
         if let Some(other) = differs_from {
-            self.update(|state| state.keep_list = None);
             return Err(RunError::ForeignBucket(other));
         }
         if !lists.remove(&own) {
@@ -115,6 +117,10 @@ impl BucketJob {
 
     /// Returns the name of a node that reaches the cluster's bucket, if this node reaches another. An earlier result
     /// stands while no node answers.
+    ///
+    /// # Errors
+    /// Fails if this node finds neither object, and another cannot look. A wrong endpoint would otherwise become the
+    /// cluster's bucket, as soon as it had received the first new objects.
     async fn compare(&self, view: &View, landmarks: &Landmarks, own: Sighting) -> Result<Option<String>, RunError> {
         let (transfer, node) = (&self.replicas.transfer, self.replicas.node);
         let earlier = self.differs_from.borrow().clone();
@@ -124,23 +130,30 @@ impl BucketJob {
         let mut others = Vec::from_iter(view.bucket().map(|bucket| bucket.nodes.clone()).unwrap_or_default());
         others.retain(|other| *other != node && view.cluster.admits(*other) && (!is_whole || is_senior(*other)));
         others.sort_by_key(|other| rank(*other));
-        let mut is_confirmed = others.is_empty();
+        let (mut is_confirmed, mut silent) = (others.is_empty(), None);
+        let name = |id| view.cluster.get(id).map(|known| known.record.name.clone());
         for other in others {
-            let Some(theirs) = transfer.find_landmarks_on(other, landmarks).await else { continue };
+            let Some(theirs) = transfer.find_landmarks_on(other, landmarks).await else {
+                silent = name(other);
+                continue;
+            };
             let must_yield = match own.is_missing.cmp(&theirs.is_missing) {
                 Ordering::Equal => own.number != theirs.number && is_senior(other),
                 order => order.is_gt(),
             };
             // The bucket may have changed between the two looks.
             if must_yield && transfer.find_landmarks(landmarks).await? == own {
-                return Ok(view.cluster.get(other).map(|known| known.record.name.clone()));
+                return Ok(name(other));
             }
             is_confirmed |= !must_yield;
             if is_confirmed && is_whole {
                 break;
             }
         }
-        Ok(earlier.filter(|_| !is_confirmed))
+        match (earlier.filter(|_| !is_confirmed), silent) {
+            (None, Some(silent)) if own.is_missing == [true; 2] => Err(RunError::UnconfirmedLoss(silent)),
+            (differs_from, _) => Ok(differs_from),
+        }
     }
 
     /// Marks the missing objects as damaged, and chooses other landmarks.

@@ -49,8 +49,10 @@ impl Replicas {
             return Ok(());
         };
         let is_damaged = !verify_object(&*self.transfer.bucket()?, digest, len, &object, throttle).await?;
+        let is_right_bucket =
+            matches!(self.transfer.bucket_standing(), BucketStanding::Trusted | BucketStanding::Incomplete);
         if is_damaged != object.is_damaged
-            && self.transfer.bucket_standing() != BucketStanding::Foreign
+            && is_right_bucket
             && self.change_object(digest, Some(&object), Some(BucketObject { is_damaged, ..object })).await?
             && is_damaged
         {

@@ -108,3 +108,21 @@ async fn a_node_without_access_leaves_its_uploads_and_reads_to_the_others() {
     assert_eq!(fleet.read(N2, &blobs[0]).await, Ok(blobs[0]));
     assert!(fleet.error(N2).contains("the key is unknown"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_server_does_not_take_over_during_an_outage_of_the_bucket() {
+    for wrong in [N1, N2] {
+        let mut fleet = Fleet::with_bucket(&[N2]).await;
+        let mut blobs = fleet.add_durable_blobs(N1, 2).await;
+        fleet.until_uploaded(&blobs).await;
+        let real = std::mem::take(&mut fleet.bucket);
+        real.fail_with(Some(BucketError::Unavailable("down".into())));
+        fleet.node(wrong).host.tasks.begin_drain();
+        fleet.restart(wrong).await;
+        blobs.extend(fleet.add_durable_blobs(wrong, 1).await);
+        sleep(Duration::from_secs(300)).await;
+        real.fail_with(None);
+        fleet.until_uploaded(&blobs).await;
+        assert!(blobs.iter().all(|blob| real.objects().contains_key(&fleet.object_name(blob))));
+    }
+}
