@@ -19,8 +19,8 @@ use super::Backups;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The same if the bucket asks for a later attempt.
 const BUSY_PATIENCE: Duration = Duration::from_secs(120);
-/// How long a failing object is remembered, so that the next backup does not wait for it again.
-const MEMORY: Duration = Duration::from_hours(25);
+/// The longest gap between two failures that count as one fault.
+const MEMORY: Duration = Duration::from_secs(45);
 const MAX_FAILING: usize = 4_096;
 /// Number of other objects that are tried, and of the blobs among which they are chosen.
 const CONTROLS: usize = 3;

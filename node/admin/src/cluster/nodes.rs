@@ -95,8 +95,14 @@ impl Nodes {
     /// - `Refused(NodeTransition)` if the node is neither active nor already draining.
     /// - `Refused(LastNode)` if no other node would be left to store blobs.
     /// - `Refused(RingBusy)`, below level 17, if blobs are still being moved for too many earlier node changes.
+    /// - `NotNow` if no other node would be left that is known to reach the bucket.
     pub async fn drain(&self, permit: Permit<'_>, node: &str) -> Result<(NodeView, Vec<String>), ServiceError> {
-        let node = self.find(node).await?.id();
+        let (node, view) = (self.find(node).await?.id(), self.view.load());
+        let staying = || view.cluster.active(None).map(ClusterNode::id).filter(|other| *other != node);
+        if view.talks_to_bucket(node) && staying().count() > 0 && !staying().any(|other| view.talks_to_bucket(other)) {
+            let why = "no other active node uses the bucket: give bucket.url to another first, or turn the bucket off";
+            return Err(ServiceError::NotNow(why.to_owned()));
+        }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Draining }).await?;
         Ok((self.node_view(node)?, self.departure_warnings(node)))
     }

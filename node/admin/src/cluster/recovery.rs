@@ -16,7 +16,7 @@ use flotilla_registry::document::Recovery;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
-use flotilla_transfer::{BucketStanding, Transfer, uses_bucket};
+use flotilla_transfer::{Transfer, uses_bucket};
 use tokio::time::sleep;
 
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
@@ -27,9 +27,9 @@ const PAGE_SIZE: usize = 1_000;
 /// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
 /// trips or more. If there are more blobs, the status is marked as incomplete.
 const MAX_SURVEYED_BLOBS: u64 = 100_000;
-/// Maximum number of objects that a survey looks for. They are a fair sample, because digests are random.
-const MAX_SAMPLED_OBJECTS: usize = 256;
-const OBJECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of objects that a region reads for the status. They are a fair sample, because digests are random.
+const MAX_SAMPLED_OBJECTS: usize = 64;
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum pages of links that are read to find the repositories of the missing blobs.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
@@ -191,7 +191,7 @@ impl DisasterRecovery {
         );
         // A region is measured against the nodes that the operator gave it, however long they have been silent.
         nodes.extend(self.reports.nodes.missing());
-        let survey = self.survey_durable_blobs(&view, &nodes).await?;
+        let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref()).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
         let health = self.health.load();
@@ -269,7 +269,12 @@ impl DisasterRecovery {
         })
     }
 
-    async fn survey_durable_blobs(&self, view: &View, nodes: &[NodeView]) -> Result<Survey, StoreError> {
+    async fn survey_durable_blobs(
+        &self,
+        view: &View,
+        nodes: &[NodeView],
+        bucket: Option<&BucketOverview>,
+    ) -> Result<Survey, StoreError> {
         let regions: BTreeMap<NodeId, &str> =
             nodes.iter().map(|node| (node.record.id, node.record.region.as_str())).collect();
         let mut wanted: BTreeMap<&str, usize> = BTreeMap::new();
@@ -282,7 +287,7 @@ impl DisasterRecovery {
         // This node has no report while it counts as lost.
         let answering = answering.map(|node| node.record.id).chain([self.node.node]);
         let mut survey = Survey { answering: answering.collect(), ..Survey::default() };
-        let (mut after, mut sample) = (None::<Digest>, BTreeMap::<Digest, Vec<(&str, ByteLen)>>::new());
+        let (mut after, mut samples) = (None::<Digest>, BTreeMap::<&str, Vec<_>>::new());
         while survey.blobs < MAX_SURVEYED_BLOBS {
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             after = page.last().map(|(digest, _)| *digest);
@@ -308,8 +313,9 @@ impl DisasterRecovery {
                     }
                     if has_object && uses_bucket(&view.cluster.map, view.bucket(), region) {
                         *survey.left_to_bucket.entry((*region).to_owned()).or_default() += 1;
+                        let sample = samples.entry(region).or_default();
                         if sample.len() < MAX_SAMPLED_OBJECTS {
-                            sample.entry(*digest).or_default().push((region, len.unwrap_or_default()));
+                            sample.push((*digest, len.unwrap_or_default()));
                         }
                     } else {
                         survey.add_under_replicated(region, len.unwrap_or_default());
@@ -321,12 +327,18 @@ impl DisasterRecovery {
                 break;
             }
         }
-        // This node's own trouble with the bucket says nothing about another region.
-        if self.transfer.bucket_standing() == BucketStanding::Trusted {
-            let digests = Vec::from_iter(sample.keys().copied());
-            let present = self.transfer.are_objects_present(&digests, OBJECT_TIMEOUT).await;
-            for (reliers, _) in sample.into_values().zip(present).filter(|(_, is_present)| !is_present) {
-                reliers.into_iter().for_each(|(region, len)| survey.add_under_replicated(region, len));
+        // Each region reads for itself, because its rights and its route to the bucket may differ.
+        for (region, sample) in samples {
+            let working = bucket.map_or(&[][..], |bucket| &bucket.working);
+            let reader = working
+                .iter()
+                .filter(|node| regions.get(node) == Some(&region))
+                .max_by_key(|node| **node == self.node.node);
+            let Some(reader) = reader else { continue };
+            let (digests, lens): (Vec<_>, Vec<_>) = sample.into_iter().unzip();
+            let present = self.transfer.are_objects_present_for(*reader, &digests, OBJECT_TIMEOUT).await;
+            for (len, _) in lens.into_iter().zip(present).filter(|(_, is_present)| !is_present) {
+                survey.add_under_replicated(region, len);
             }
         }
         Ok(survey)

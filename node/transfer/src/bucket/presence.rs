@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use flotilla_base::causes;
+use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::{object_len, objects::cut, standing::BucketStanding};
+use super::{forward::ReadObject, object_len, objects::cut, standing::BucketStanding};
 use crate::{Transfer, TransferError, core::Core};
 
 /// Maximum number of objects that one caller looks for at once.
@@ -37,6 +37,26 @@ impl Transfer {
             }
         }
         present.resize(digests.len(), false);
+        present
+    }
+
+    /// Like [`Transfer::are_objects_present`], with the access and the keys that `node` has. After the first batch with
+    /// a failure, the other blobs get no answer.
+    pub async fn are_objects_present_for(&self, node: NodeId, digests: &[Digest], patience: Duration) -> Vec<bool> {
+        if node == self.core.cluster.node {
+            return self.are_objects_present(digests, patience).await;
+        }
+        let read = async |digest: &Digest| {
+            let request = (*digest, self.core.object_of(digest).map_or(0, |(len, _)| len.0.saturating_sub(1)));
+            matches!(timeout(patience, self.core.cluster.peers.call::<ReadObject>(node, &request)).await, Ok(Ok(_)))
+        };
+        let mut present = Vec::new();
+        for batch in digests.chunks(CONCURRENT_READS) {
+            present.extend(join_all(batch.iter().map(read)).await);
+            if present.contains(&false) {
+                break;
+            }
+        }
         present
     }
 }
