@@ -38,7 +38,12 @@ fn is_subfolder(name: &str) -> bool {
 /// guide then, because it may be that of a new cluster that was started empty by mistake.
 pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<BackupSet, BackupError> {
     let mut sets = Vec::from_iter(BackupSet::read(storage).await?);
-    for name in subfolders(storage).await? {
+    let names = match sets.first().and_then(|set| Some((set, set.backups().last()?))) {
+        // A listing fails on another program's object whose name has an empty part.
+        Some((set, newest)) => set.unless_unreadable(newest, async || subfolders(storage).await).await?,
+        None => Some(subfolders(storage).await?),
+    };
+    for name in names.unwrap_or_default() {
         sets.extend(BackupSet::read(&storage.machine.open(storage.location.join(&name))?).await?);
     }
     for position in (0..sets.len()).filter(|_| at.is_some()) {

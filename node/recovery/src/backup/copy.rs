@@ -77,14 +77,12 @@ pub(super) async fn copy(
     };
     let blobs = backup.state.blobs()?.filter_map(|blob| blob.map(to_copy).transpose());
     let copy = async |(blob, copy, len): (StateBlob, CopyName, u64)| {
-        let read = async {
-            match storage.read(&copy.file()).await? {
-                Some(content) if blob.form.is_encrypted() => put_encrypted(&store, &blob.digest, content).await,
-                Some(content) => put(&store, &blob.digest, content).await,
-                None => Err(StorageError::Mismatch { digest: blob.digest }.into()),
-            }
+        let read = async || match storage.read(&copy.file()).await? {
+            Some(content) if blob.form.is_encrypted() => put_encrypted(&store, &blob.digest, content).await,
+            Some(content) => put(&store, &blob.digest, content).await,
+            None => Err(StorageError::Mismatch { digest: blob.digest }.into()),
         };
-        match backup.set.unless_unreadable(backup.entry, read.await).await {
+        match backup.set.unless_unreadable(backup.entry, read).await {
             Ok(None) => {
                 refused.set(refused.get() + 1);
                 counts.borrow_mut().count_damaged(&backup.state, &blob, len);

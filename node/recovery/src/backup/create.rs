@@ -271,9 +271,12 @@ async fn write(
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {
-        let since_ms = ancestry.taken_at.unwrap_or(entry.taken_at_ms);
-        writer.set().index.descent.get_or_insert(Descent { ancestors: ancestry.clusters.clone(), since_ms });
         report.warning = passphrases::compare_with_ancestor(writer.set(), ancestry, passphrase.as_ref()).await;
+        // Only a good backup may take the place of the old cluster's.
+        if report.is_good() && report.warning.is_none() {
+            let since_ms = ancestry.taken_at.unwrap_or(entry.taken_at_ms);
+            writer.set().index.descent.get_or_insert(Descent { ancestors: vec![ancestry.cluster.clone()], since_ms });
+        }
     }
     let index = &mut writer.set().index;
     index.is_passphrase_confirmed |= options.replaces_passphrase;
@@ -347,7 +350,13 @@ async fn blobs(
             let fraction = Some((shown.done, total_bytes));
             progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
         };
-        let outcome = writer.put_blob(Download::new(node, &blob.digest), &blob, on_progress).await?;
+        let outcome = match writer.put_blob(Download::new(node, &blob.digest), &blob, on_progress).await? {
+            // An earlier backup has the last copy under other keys, so this one must not push it out.
+            FetchOutcome::Absent if state.needs(&blob) && holdings.copies.has_any_of(&blob.digest) => {
+                FetchOutcome::Unreadable
+            }
+            outcome => outcome,
+        };
         if !outcome.is_copied() {
             let mut shown = shown.borrow_mut();
             (shown.done, shown.total) = (shown.done.saturating_sub(counted), shown.total.saturating_sub(blob.len()));

@@ -6,8 +6,8 @@ use flotilla_state::{BucketObject, OBJECT_FOLDER, ObjectId};
 use futures_util::{Stream, TryStreamExt};
 
 use super::{
-    BackupError, contents::StateBlob, encrypted::StoredForm, index::BackupEntry, location::Location, set::BackupSet,
-    storage::Storage,
+    BackupError, contents::StateBlob, encrypted::StoredForm, index::BackupEntry, last_copies::short,
+    location::Location, set::BackupSet, storage::Storage,
 };
 
 /// The folders of the copies, in the layouts of a folder and of a bucket.
@@ -86,10 +86,11 @@ impl CopyName {
         }
     }
 
-    /// Returns a number that stands for the blob and its keys.
+    /// Returns a number that stands for the blob and its keys. Its upper half stands for the blob alone.
     fn key(&self) -> u128 {
         let hash = blake3::Hasher::new().update(&self.digest.key()).update(self.tag.as_bytes()).finalize();
-        hash.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
+        let with_keys = hash.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes) as u64);
+        u128::from(short(&self.digest)) << 64 | u128::from(with_keys)
     }
 
     /// Returns eight bytes that stand for the file, so that the list of a million needed copies fits into 8 MiB. If two
@@ -115,6 +116,11 @@ impl Copies {
     /// Returns the total length of the files.
     pub(super) fn bytes(&self) -> u64 {
         self.0.iter().map(|copy| copy.file_len).fold(0, u64::saturating_add)
+    }
+
+    /// Returns whether there is a copy of the blob, under whatever keys.
+    pub(super) fn has_any_of(&self, digest: &Digest) -> bool {
+        self.0.binary_search_by_key(&u128::from(short(digest)), |copy| copy.key >> 64).is_ok()
     }
 
     /// Returns the newest copy of a blob that has the right length.

@@ -35,6 +35,9 @@ pub(super) struct Index {
     /// The number of the run that began this index in a bucket. Earlier runs belong to an index that was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) first_run: Option<u64>,
+    /// Whether the index was lost, so that it is unknown which backups share a passphrase.
+    #[serde(skip)]
+    pub(super) is_rebuilt: bool,
     /// The backups, oldest first.
     pub(super) backups: Vec<BackupEntry>,
 }
@@ -44,7 +47,7 @@ pub(super) struct Index {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Descent {
     pub(super) ancestors: Vec<String>,
-    /// The time of the restored backup. If that is unknown, it is that of the new cluster's first backup here.
+    /// The time up to which it has all that their backups have. Release 0.3.0 wrote that of its own first backup.
     pub(super) since_ms: Timestamp,
 }
 
@@ -114,6 +117,7 @@ impl Index {
             descent: None,
             is_passphrase_confirmed: false,
             first_run: None,
+            is_rebuilt: false,
             backups: Vec::new(),
         }
     }

@@ -34,7 +34,7 @@ pub(super) fn has_upstream(rules: &CacheRules, documents: &Documents, settings: 
 }
 
 /// Shortens a digest to save memory. If two collide, one more blob is backed up.
-fn short(digest: &Digest) -> u64 {
+pub(super) fn short(digest: &Digest) -> u64 {
     blake3::hash(&digest.key()).as_bytes().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 

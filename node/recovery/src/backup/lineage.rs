@@ -4,54 +4,40 @@
 //! correct, and the new cluster's backups would hide what only the old ones have.
 
 use flotilla_base::Timestamp;
-use flotilla_consensus::{Consensus, ProposeError};
-use flotilla_registry::{
-    access::PrincipalArn,
-    document::{BackupHistory, DocumentId},
-};
-use flotilla_state::{Op, Refounding, View};
+use flotilla_registry::document::BackupHistory;
+use flotilla_state::{Refounding, View};
 
 use super::{choice, contents::BlobCounts, restore::OpenBackup, set::BackupSet, storage::Storage};
 
-/// The clusters that a restored one continues.
+/// The cluster from whose backup this one was restored.
 pub(super) struct Ancestry {
-    /// Their ids, oldest first.
-    pub(super) clusters: Vec<String>,
-    /// The time of the restored backup.
+    pub(super) cluster: String,
+    /// The result of [`covered_time`].
     pub(super) taken_at: Option<Timestamp>,
-    /// The value of `backup.to`, which may have their subfolders.
+    /// The value of `backup.to`, which may have that cluster's subfolder.
     pub(super) storage: Storage,
 }
 
 impl Ancestry {
     pub(super) fn of(view: &View, storage: Storage) -> Option<Self> {
-        let lineage = view.documents.only::<BackupHistory>()?.lineage.iter();
-        let clusters = Vec::from_iter(lineage.filter(|id| Some(**id) != view.meta.cluster).map(ToString::to_string));
-        (!clusters.is_empty()).then(|| Self { clusters, taken_at: Refounding::recorded_time(&view.settings), storage })
+        let lineage = &view.documents.only::<BackupHistory>()?.lineage;
+        let cluster = lineage.iter().rfind(|id| Some(**id) != view.meta.cluster)?.to_string();
+        Some(Self { cluster, taken_at: Refounding::recorded_time(&view.settings), storage })
     }
 
-    /// Returns the scheduled backups of the last ancestor, if they can be read.
-    pub(super) async fn last_set(&self) -> Option<BackupSet> {
-        let location = self.storage.location.join(&choice::subfolder(self.clusters.last()?));
+    /// Returns the scheduled backups of the ancestor, if they can be read.
+    pub(super) async fn backups(&self) -> Option<BackupSet> {
+        let location = self.storage.location.join(&choice::subfolder(&self.cluster));
         BackupSet::read(&self.storage.machine.open(location).ok()?).await.ok()?
     }
 }
 
-/// Returns whether a restore may have left blobs, keys or a newer backup behind.
-pub(super) fn is_partial(backup: &OpenBackup<'_>, has_keys: bool, blobs: &BlobCounts) -> bool {
+/// Returns the time up to which the restore has all that the old cluster's backups have. It is zero if the restore may
+/// have left blobs or keys behind.
+pub(super) fn covered_time(backup: &OpenBackup<'_>, has_keys: bool, blobs: &BlobCounts) -> Timestamp {
     let all = backup.set.backups();
     let is_newest = all.last().is_some_and(|newest| newest.folder() == backup.entry.folder());
-    // A command's backup may be older than those that the schedule has made elsewhere.
-    !choice::is_scheduled(backup.set)
-        || !is_newest
-        || blobs.missing > 0
-        || !has_keys && all.iter().any(|other| other.has_keys)
-}
-
-/// Makes the restored cluster forget its ancestors, so that its backups count as those of an unrelated one.
-pub(super) async fn forget(consensus: &Consensus) -> Result<(), ProposeError> {
-    let view = consensus.view().load();
-    let Some(record) = view.documents.record(&DocumentId::of::<BackupHistory>("")) else { return Ok(()) };
-    let op = Op::PutDocument { expect_revision: record.revision, document: Box::new(BackupHistory::default().into()) };
-    consensus.propose(&PrincipalArn::system(), None, op).await.map(drop)
+    let lacks_keys = !has_keys && all.iter().any(|other| other.has_keys);
+    let is_whole = choice::is_scheduled(backup.set) && is_newest && blobs.missing == 0 && !lacks_keys;
+    if is_whole { backup.entry.taken_at_ms } else { Timestamp(0) }
 }

@@ -3,6 +3,7 @@
 //! The operator may have lost any of the passphrases, so retention spares a backup of each. The index only numbers
 //! them, because a fingerprint would help to guess them.
 
+use flotilla_base::Timestamp;
 use flotilla_storage::Passphrase;
 
 use super::{BackupError, index::BackupEntry, lineage::Ancestry, order::EntryName, set::BackupSet};
@@ -20,6 +21,7 @@ pub(super) async fn newest_opened<'a>(
         let Some(number) = backup.passphrase().filter(|number| untried.contains(number)) else { continue };
         match set.decrypt_keys(backup, passphrase).await {
             Ok(Some(_)) => return Ok(Some(backup)),
+            Ok(None) if set.index.is_rebuilt => {}
             Ok(None) => untried.retain(|other| *other != number),
             Err(BackupError::Missing(_) | BackupError::Damaged(_)) => {}
             Err(error) => return Err(error),
@@ -32,7 +34,10 @@ pub(super) async fn newest_opened<'a>(
 ///
 /// # Errors
 /// As [`newest_opened`].
-pub(super) async fn number_of(set: &BackupSet, passphrase: &Passphrase) -> Result<u32, BackupError> {
+pub(super) async fn number_of(set: &mut BackupSet, passphrase: &Passphrase) -> Result<u32, BackupError> {
+    if std::mem::take(&mut set.index.is_rebuilt) {
+        renumber(set, passphrase).await;
+    }
     let next = set.backups().iter().filter_map(BackupEntry::passphrase).max().map_or(0, |last| last.saturating_add(1));
     if let Some(opened) = newest_opened(set, passphrase).await? {
         return Ok(opened.passphrase_number);
@@ -48,16 +53,26 @@ pub(super) async fn number_of(set: &BackupSet, passphrase: &Passphrase) -> Resul
     Ok(unusable.first().copied().unwrap_or(next))
 }
 
+/// Divides the backups into those that `passphrase` opens and the others. The oldest one's group gets the first number.
+async fn renumber(set: &mut BackupSet, passphrase: &Passphrase) {
+    let mut opens_oldest = None;
+    for at in 0..set.backups().len() {
+        let Ok(opens) = set.decrypt_keys(&set.backups()[at], passphrase).await.map(|it| it.is_some()) else { continue };
+        set.index.backups[at].passphrase_number = u32::from(opens != *opens_oldest.get_or_insert(opens));
+    }
+}
+
 /// Returns a warning if a restored cluster lacks the passphrase of the one that it continues.
 pub(super) async fn compare_with_ancestor(
     set: &mut BackupSet,
     ancestry: &Ancestry,
     passphrase: Option<&Passphrase>,
 ) -> Option<String> {
-    if set.index.is_passphrase_confirmed {
+    let may_have_no_keys = passphrase.is_none() && ancestry.taken_at == Some(Timestamp(0));
+    if set.index.is_passphrase_confirmed || may_have_no_keys {
         return None;
     }
-    let earlier = ancestry.last_set().await.filter(|earlier| !earlier.index.passphrases().is_empty())?;
+    let earlier = ancestry.backups().await.filter(|earlier| !earlier.index.passphrases().is_empty())?;
     if let Some(passphrase) = passphrase {
         set.index.is_passphrase_confirmed = newest_opened(&earlier, passphrase).await.ok()?.is_some();
     }

@@ -48,7 +48,7 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
         });
     }
     backups.sort_by_key(BackupEntry::number);
-    set.index.backups = backups;
+    (set.index.backups, set.index.is_rebuilt) = (backups, true);
     set.index.backups = order::in_order(&set).await;
     Ok(Some(set).filter(|set| !set.backups().is_empty()))
 }

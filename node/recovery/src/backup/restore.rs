@@ -208,7 +208,7 @@ pub(super) async fn restore(
     let credentials = root_file.filter(|_| keys.is_none()).map(|file| file.display().to_string());
     let cluster = cluster_id(data.record.node);
     let keep_list_error = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
-    let mut warning = objects::check_keep_list(backup).await?;
+    let warning = objects::check_keep_list(backup).await?;
     let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
@@ -219,7 +219,7 @@ pub(super) async fn restore(
     let refounding = Refounding {
         bucket: backup.objects.as_ref().map(|objects| objects.storage.location.to_string()),
         missing_objects: objects::missing(backup)?,
-        taken_at: entry.taken_at_ms,
+        taken_at: lineage::covered_time(backup, passphrase.is_some(), &blobs),
         cluster,
         node: NodeRecord {
             id: data.record.node,
@@ -236,12 +236,6 @@ pub(super) async fn restore(
     refound(&host, data.path(), &state.file, &refounding)?;
     let consensus = start(&host, &data, target.max_level).await?;
     let built = build_outboards(&host, &data, &consensus, state, &mut blobs, progress).await;
-    if !target.is_drill
-        && lineage::is_partial(backup, passphrase.is_some(), &blobs)
-        && let Err(error) = lineage::forget(&consensus).await
-    {
-        warning = Some(format!("a later restore may prefer this cluster's backups to more complete ones: {error}"));
-    }
     consensus.stop().await;
     drop(consensus);
     built?;

@@ -3,11 +3,13 @@
 //! `folder` and `bucket` describe the two layouts. Either can be read from either medium, so backups may be copied
 //! between them with other tools.
 
-use std::future::ready;
+use std::{future::ready, time::Duration};
 
 use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_storage::{ExportedKeys, Passphrase};
+use flotilla_upstream::JOB_PATIENCE;
 use futures_util::TryStreamExt;
+use tokio::time::{Instant, sleep};
 
 use super::{
     BackupError,
@@ -20,6 +22,8 @@ use super::{
 
 /// Maximum attempts to read a bucket's newest index, which a running backup may replace at that moment.
 const MAX_ATTEMPTS: usize = 3;
+/// The pauses before a read is repeated that has failed although the bucket works. A proxy may have failed once.
+const REREAD_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
 
 pub(super) struct BackupSet {
     pub(super) storage: Storage,
@@ -50,18 +54,23 @@ impl BackupSet {
         Ok(backups.iter().any(|backup| now.backups().iter().all(|other| other.folder() != backup.folder())))
     }
 
-    /// Returns the result of reading one blob, or `None` if the bucket fails for that blob but delivers `backup`.
+    /// Returns the result of `read`, or `None` if the bucket keeps failing for it but delivers the state of `backup`.
     pub(super) async fn unless_unreadable<T>(
         &self,
         backup: &BackupEntry,
-        read: Result<T, BackupError>,
+        read: impl AsyncFn() -> Result<T, BackupError>,
     ) -> Result<Option<T>, BackupError> {
-        match read {
-            Err(error @ BackupError::Bucket { .. }) if self.storage.read(&backup.state()).await.is_ok() => {
-                tracing::warn!(error = error.chain(), "the bucket works, but does not deliver a blob");
-                Ok(None)
-            }
-            read => read.map(Some),
+        let (began, mut pauses) = (Instant::now(), REREAD_PAUSES.into_iter());
+        loop {
+            let error = match read().await {
+                Err(error @ BackupError::Bucket { .. }) if self.storage.read(&backup.state()).await.is_ok() => error,
+                read => return read.map(Some),
+            };
+            let Some(pause) = pauses.next().filter(|_| began.elapsed() < JOB_PATIENCE) else {
+                tracing::warn!(error = error.chain(), "one request keeps failing, although the bucket works");
+                return Ok(None);
+            };
+            sleep(pause).await;
         }
     }
 

@@ -90,7 +90,7 @@ impl Report for VerifyReport {
 
     fn problem(&self) -> Option<String> {
         let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count();
-        let newest = self.backups.last().filter(|newest| newest.has_blobs);
+        let newest = self.backups.iter().rfind(|backup| backup.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
             (0, _) if !self.unreadable_blobs.is_empty() => {
                 Some(format!("the bucket does not deliver {} files", self.unreadable_blobs.len()))
@@ -240,11 +240,11 @@ impl Checker<'_> {
             progress.print(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
         };
         let at = storage.location.join(&file.name);
-        let read = async {
+        let read = async || {
             let content = storage.read(&file.name).await?.ok_or_else(|| BackupError::Vanished(at.clone()))?;
             check(content, &file.digest, file.is_encrypted, on_read).await
         };
-        let is_intact = match self.set.unless_unreadable(self.set.find(None)?, read.await).await {
+        let is_intact = match self.set.unless_unreadable(self.set.find(None)?, read).await {
             Err(BackupError::Vanished(_)) if self.set.has_dropped(self.set.backups()).await? => return Ok(()),
             Ok(None) => {
                 self.report.borrow_mut().unreadable_blobs.push(at.to_string());

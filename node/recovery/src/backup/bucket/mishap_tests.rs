@@ -9,7 +9,7 @@ use flotilla_oci::Digest;
 use flotilla_registry::{
     Prefix, Settings,
     cache_rule::{CacheRuleOptions, Origin},
-    document::{BackupHistory, CacheRuleContent},
+    document::CacheRuleContent,
 };
 use flotilla_runtime::Host;
 use flotilla_state::{LinkBlob, MAX_LEVEL, ObjectChange, Op, PushBlob, Refounding};
@@ -85,6 +85,7 @@ async fn a_backup_pushes_out_none_that_restores_more() {
     let set = fixture.set(&folder).await.unwrap();
     let kept = Vec::from_iter(set.backups().iter().map(|backup| (backup.is_good(), backup.has_blobs())));
     assert_eq!(kept, [(true, true), (false, true), (false, false)]);
+    assert!(fixture.verify(&folder).await.1.is_some(), "a backup without blobs must not hide what the others lack");
 }
 
 #[tokio::test]
@@ -193,8 +194,7 @@ async fn only_a_restore_that_took_everything_continues_the_old_cluster() {
         let consensus = restore::start(&host, &DataFolder::acquire(&host, &data).unwrap(), MAX_LEVEL).await.unwrap();
         let view = consensus.view().load();
         consensus.stop().await;
-        assert_eq!(Refounding::recorded_time(&view.settings), Some(backup.entry.taken_at_ms));
-        !view.documents.only::<BackupHistory>().unwrap().lineage.is_empty()
+        Refounding::recorded_time(&view.settings) == Some(backup.entry.taken_at_ms)
     };
     assert!(continues("whole", URL, 1, Some(&kept)).await);
     assert!(!continues("without-keys", URL, 1, None).await);
@@ -229,13 +229,13 @@ async fn a_restored_cluster_hides_neither_newer_backups_nor_another_passphrase()
     let new = Fixture::new(old.server.clone()).await;
     let newest = old.back_up_with(&scheduled(&old), &with_passphrase(KEPT, 1)).await.unwrap().taken_at;
     let taken_at = Some(Timestamp(newest.0 - 1));
-    let ancestry = Some(Ancestry { clusters: vec![cluster_of(&old)], taken_at, storage: old.storage(URL) });
+    let ancestry = Some(Ancestry { cluster: cluster_of(&old), taken_at, storage: old.storage(URL) });
     let other = || with_passphrase("the passphrase of the new machine", 1);
     let (to, schedule) = (scheduled(&new), BackupOptions { ancestry, ..other() });
     assert!(new.back_up_with(&to, &schedule).await.unwrap().has_later_passphrase);
-    assert!(matches!(old.set(URL).await, Err(BackupError::Ambiguous { .. })));
     new.back_up_with(&to, &BackupOptions { replaces_passphrase: true, ..other() }).await.unwrap();
     assert_eq!(new.back_up_with(&to, &schedule).await.unwrap().warning, None);
+    assert!(matches!(old.set(URL).await, Err(BackupError::Ambiguous { .. })));
 }
 
 #[tokio::test]
@@ -261,6 +261,11 @@ async fn a_deleted_file_of_a_folder_costs_at_most_its_own_backup() {
     fs::remove_file(format!("{folder}/backup.json")).unwrap();
     assert_eq!(fixture.restore(&fixture.set(&folder).await.unwrap(), "new").await.unwrap().blobs.held, 2);
     assert_eq!(back_up(9).await.len(), 2);
+
+    let other = with_passphrase("the passphrase of another node", 1);
+    fixture.back_up_with(&folder, &other).await.unwrap();
+    fs::remove_file(format!("{folder}/backup.json")).unwrap();
+    assert!(fixture.back_up_with(&folder, &other).await.unwrap().has_later_passphrase);
 }
 
 #[tokio::test]

@@ -271,7 +271,7 @@ async fn a_location_means_the_cluster_that_continues_the_others_or_none() {
         assert!(choices.contains(&place(&old)) && choices.contains(&place(&new)), "{choices}");
 
         tick(&new).await;
-        let ancestry = Ancestry { clusters: vec![id(&old)], taken_at: None, storage: old.storage(&parent) };
+        let ancestry = Ancestry { cluster: id(&old), taken_at: None, storage: old.storage(&parent) };
         let restored = BackupOptions { ancestry: Some(ancestry), ..options(2) };
         new.back_up_with(&place(&new), &restored).await.unwrap();
         assert_eq!(chosen().await.unwrap(), place(&new));
