@@ -117,7 +117,7 @@ impl Refusal {
                 let advice = advice.as_deref().unwrap_or("check the bucket's region and endpoint");
                 (Kind::Other, format!("{advice}; {answer}"))
             }
-            (500 | 502..=504, "") => (Kind::Unreachable, answer),
+            (500 | 502..=504 | 520..=530, "") => (Kind::Unreachable, answer),
             (408 | 429 | 500 | 502..=504, _) => (Kind::Busy, answer),
             (_, code) if BUSY.iter().any(|part| code.contains(part)) => (Kind::Busy, answer),
             (_, "IncompleteBody") => (Kind::Cut, answer),

@@ -115,7 +115,7 @@ impl<'a> Attempts<'a> {
         match kind {
             Kind::TimedOut => is_job && self.failures == 0,
             Kind::Busy | Kind::Cut | Kind::Unreachable | Kind::Expired => {
-                self.failures < count && (self.is_upload || self.began.elapsed() < time)
+                self.failures < count && (self.is_upload || is_job && self.failures == 0 || self.began.elapsed() < time)
             }
             _ => false,
         }

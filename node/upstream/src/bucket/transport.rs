@@ -33,7 +33,7 @@ const MAX_REPLY_BYTES: u64 = 32 << 20;
 const REFUSAL_BYTES: usize = 16 << 10;
 /// A write has this many times the usual time limits, because a server may be slow to store, and no pull waits for it.
 const WRITE_TIMEOUTS: u32 = 6;
-/// The same for the other requests of a job.
+/// The same for the other requests of a job, and for any read of an object, which is a blob's last source.
 const JOB_TIMEOUTS: u32 = 3;
 const SSE_ADVICE: &str = " (if its policy demands server-side encryption, check the key sse, or FLOTILLA_BUCKET_SSE)";
 /// How a node's page `/` begins.
@@ -82,7 +82,16 @@ impl HttpService for Transport {
             head.headers.entry(header::CONTENT_LENGTH).or_insert(HeaderValue::from(content.len()));
         }
         let is_completion = is_completion(&head.method, &url);
-        let response = self.send(head.method, &url, &origin, head.headers, content).await.map_err(unanswered)?;
+        let is_listing =
+            url.query_pairs().any(|(name, value)| name == "list-type" || name == "comp" && value == "list");
+        let is_streamed = head.extensions.get::<Streamed>().is_some();
+        let timeout_factor = match head.method == Method::PUT || is_completion {
+            true => WRITE_TIMEOUTS,
+            false if self.is_for_job || is_streamed => JOB_TIMEOUTS,
+            false => 1,
+        };
+        let response =
+            self.send(head.method, &url, &origin, head.headers, content, timeout_factor).await.map_err(unanswered)?;
         if !response.status.is_success() {
             let mut failure = self.explain(response, &url, &origin).await;
             // S3 does not say which condition of a policy has failed.
@@ -91,14 +100,19 @@ impl HttpService for Transport {
             }
             return Err(failure.into());
         }
-        let limit = if head.extensions.get::<Streamed>().is_some() { u64::MAX } else { MAX_REPLY_BYTES };
+        let limit = if is_streamed { u64::MAX } else { MAX_REPLY_BYTES };
         let mut body = limited(response.body, limit);
         // S3 sends status 200 before it joins the parts, and reports a failure in the body.
-        if is_completion {
+        if is_completion || is_listing {
             let bytes = body.bytes().await?;
-            let refusal = Refusal::read(response.status, &response.headers, &String::from_utf8_lossy(&bytes));
-            if refusal.has_code() {
-                return Err(refusal.into_failure(&origin.to_string(), &self.bucket).into());
+            let text = String::from_utf8_lossy(&bytes);
+            if !(if is_listing { is_whole_listing(&text) } else { text.contains("</ETag>") }) {
+                let refusal = Refusal::read(response.status, &response.headers, &text);
+                let text = format!("{origin} sent a reply that is cut, or not from a storage service");
+                return Err(match refusal.has_code() {
+                    true => refusal.into_failure(&origin.to_string(), &self.bucket).into(),
+                    false => Failure { kind: Kind::Cut, text }.into(),
+                });
             }
             body = bytes.into();
         }
@@ -117,15 +131,11 @@ impl Transport {
         origin: &UrlOrigin,
         headers: HeaderMap,
         content: Bytes,
+        timeout_factor: u32,
     ) -> Result<UpstreamResponse, HttpError> {
         // Azure's and Google's metadata services demand these headers.
         let is_for_metadata = headers.contains_key("metadata") || headers.contains_key("metadata-flavor");
         let named_by = if is_for_metadata { NamedBy::CredentialSource } else { NamedBy::Operator };
-        let timeout_factor = match method == Method::PUT || is_completion(&method, url) {
-            true => WRITE_TIMEOUTS,
-            false if self.is_for_job => JOB_TIMEOUTS,
-            false => 1,
-        };
         let outgoing = OutgoingRequest { method, url, origin, named_by, headers };
         self.shared.http.send(&ClientProfile { timeout_factor, ..self.profile.clone() }, outgoing, content).await
     }
@@ -147,7 +157,7 @@ impl Transport {
 
     async fn is_flotilla(&self, url: &Url, origin: &UrlOrigin) -> bool {
         let Ok(root) = url.join("/") else { return false };
-        let Ok(page) = self.send(Method::GET, &root, origin, HeaderMap::new(), Bytes::new()).await else {
+        let Ok(page) = self.send(Method::GET, &root, origin, HeaderMap::new(), Bytes::new(), 1).await else {
             return false;
         };
         self.beginning(page.body).await.starts_with(FLOTILLA_WELCOME)
@@ -171,6 +181,13 @@ impl Transport {
 /// Returns whether a request completes an upload in parts.
 fn is_completion(method: &Method, url: &Url) -> bool {
     method == Method::POST && url.query_pairs().any(|(name, _)| name == "uploadId")
+}
+
+/// `object_store` would take any other document, such as a proxy's page, for an empty listing.
+fn is_whole_listing(text: &str) -> bool {
+    let last_tag = text.rsplit('<').next().unwrap_or_default().trim_end();
+    let is_end = last_tag.starts_with('/') || last_tag.ends_with("/>");
+    is_end && ["ListBucket", "ListObjects", "EnumerationResults"].iter().any(|root| last_tag.contains(root))
 }
 
 fn limited(body: Body, limit: u64) -> HttpResponseBody {

@@ -60,12 +60,13 @@ impl Machine {
 #[tokio::test]
 async fn a_job_waits_for_a_busy_server_at_once_and_for_other_faults_after_a_success() {
     type Fault = fn() -> Reply;
-    let faults: [(Fault, bool); 6] = [
+    let faults: [(Fault, bool); 7] = [
         (|| refusal(503, "SlowDown"), true),
         (|| refusal(400, "KMS.ThrottlingException"), true),
         (|| refusal(400, "ExpiredToken"), false),
         (|| refusal(403, "InvalidAccessKeyId"), false),
         (|| Reply::new(502), false),
+        (|| Reply::new(524), false),
         (Reply::hang_up, false),
     ];
     for (fault, is_busy) in faults {
@@ -192,4 +193,20 @@ async fn a_refusal_whose_answer_is_lost_is_not_taken_for_a_fault() {
     .await;
     let put = Machine::new(&server, JOB_PATIENCE).open().put_bytes("a", "content".into()).await;
     assert!(matches!(put, Err(BucketError::Denied(_))), "{put:?}");
+}
+
+#[tokio::test]
+async fn only_a_whole_listing_says_that_a_folder_is_empty() {
+    let replies = [
+        ("<ListBucketResult></ListBucketResult>\n", true),
+        ("<ListBucketResult/>", true),
+        ("<ListBucketResult>", false),
+        ("<html><body>maintenance</body></html>", false),
+        ("<Error><Code>InternalError</Code></Error>", false),
+    ];
+    for (reply, is_empty) in replies {
+        let server = Server::start(move |_| Reply::ok(reply.to_owned())).await;
+        let node = Machine::new(&server, Duration::ZERO);
+        assert_eq!(node.run(node.open().list("").try_collect::<Vec<_>>()).await.is_ok(), is_empty, "{reply}");
+    }
 }
