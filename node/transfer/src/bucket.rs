@@ -225,7 +225,7 @@ impl Core {
     /// Asks for a check of the blob's object, if it has one.
     pub(crate) fn doubt_object(&self, digest: &Digest) {
         self.bucket.distrusts_roots.store(true, Ordering::Relaxed);
-        if self.object_of(digest).is_some() && self.talks_to_bucket() {
+        if self.object_of(digest).is_some() {
             let mut doubted = self.bucket.doubted.lock();
             if doubted.len() < MAX_DOUBTED {
                 doubted.insert(*digest);
@@ -236,11 +236,17 @@ impl Core {
 
     /// Reads a blob's plain bytes from its object, starting at `from`. The caller must check the digest.
     pub(crate) async fn open_object(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
-        if self.talks_to_bucket() || self.are_all_users_lost() {
-            return self.open_object_directly(digest, from).await;
-        }
         let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
-        Ok(Download { len, body: self.forward_read(digest, from).await? })
+        let mut own_error = None;
+        if self.talks_to_bucket() || self.are_all_users_lost() {
+            match self.open_object_directly(digest, from).await {
+                // While the blobs return, every node tries the bucket, even one that has never had access.
+                Err(error) if !self.cluster.view.load().is_bucket_on() => own_error = Some(error),
+                opened => return opened,
+            }
+        }
+        let body = self.forward_read(digest, from).await.map_err(|error| own_error.unwrap_or(error))?;
+        Ok(Download { len, body })
     }
 
     pub(crate) fn talks_to_bucket(&self) -> bool {

@@ -13,7 +13,11 @@ use prometheus_client::registry::Registry;
 use crate::{
     BlobRequest, Lease, NoRecords, Origins, Reader, Records, TransferError,
     bucket::{
-        BucketClient, forward::ReadObject, landmarks::FindLandmarks, needs::NeedsObjects, standing::TrustsBucket,
+        BucketClient,
+        forward::{DoubtObject, ReadObject},
+        landmarks::FindLandmarks,
+        needs::NeedsObjects,
+        standing::TrustsBucket,
     },
     cluster::{
         ClusterHandle,
@@ -190,7 +194,7 @@ impl Transfer {
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
         let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self).mount::<ReadPieceHashes>(self);
         let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
-        let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self);
+        let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self).mount::<DoubtObject>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

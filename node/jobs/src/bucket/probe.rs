@@ -95,8 +95,13 @@ impl BucketJob {
         let landmarks = Landmarks { objects, entry: roster.entry(self.replicas.node) };
         let mut sighting = transfer.find_landmarks(&landmarks).await?;
         // Returning the blobs to the disks needs no right to write.
-        if view.is_bucket_on() && sighting.number.replace(number) != Some(number) {
-            bucket.put_bytes(&landmarks.entry, format!("{number}\n").into()).await?;
+        if view.is_bucket_on() && sighting.number != Some(number) {
+            match bucket.put_bytes(&landmarks.entry, format!("{number}\n").into()).await {
+                Ok(()) => sighting.number = Some(number),
+                // A full bucket refuses writes until a sweep has run, so an earlier process's entry must do.
+                Err(_) if sighting.number.is_some() => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         let differs_from = self.compare(view, &landmarks, sighting).await?;
         self.differs_from.send_if_modified(|known| std::mem::replace(known, differs_from.clone()) != differs_from);

@@ -48,6 +48,10 @@ impl Replicas {
         let Some((len, object)) = record.and_then(|record| record.size.zip(record.object().copied())) else {
             return Ok(());
         };
+        if !self.view.load().talks_to_bucket(self.node) {
+            self.transfer.forward_doubt(digest).await;
+            return Ok(());
+        }
         let is_damaged = !verify_object(&*self.transfer.bucket()?, digest, len, &object, throttle).await?;
         let is_right_bucket =
             matches!(self.transfer.bucket_standing(), BucketStanding::Trusted | BucketStanding::Incomplete);

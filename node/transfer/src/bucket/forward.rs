@@ -35,10 +35,47 @@ impl Serve<ReadObject> for Transfer {
     }
 }
 
+/// Asks a node to check an object whose bytes were wrong. An older release refuses, and leaves that to its scrub.
+pub(crate) struct DoubtObject;
+
+impl Protocol for DoubtObject {
+    const KIND: Kind = Kind(0x0216);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(5);
+    type Request = Digest;
+    type Response = ();
+}
+
+impl Serve<DoubtObject> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, digest: Digest, _: ByteStream) -> Result<Answer<()>, Fault> {
+        if self.core.talks_to_bucket() {
+            self.core.doubt_object(&digest);
+        }
+        Ok(Answer::head(()))
+    }
+}
+
+impl Transfer {
+    /// Has a node with access check the blob's object. If that fails, the next bad read asks again.
+    pub async fn forward_doubt(&self, digest: &Digest) {
+        if let Some(node) = self.uploader(&self.core.cluster.view.load(), digest, &[]) {
+            let _may_fail = self.core.cluster.peers.call::<DoubtObject>(node, digest).await;
+        }
+    }
+}
+
 impl Core {
     pub(super) async fn forward_read(&self, digest: &Digest, from: u64) -> Result<ByteStream, TransferError> {
         let mut failure = "no node that uses it is reachable".to_owned();
-        for node in self.bucket_users(&self.cluster.view.load(), digest).into_iter().take(MAX_NODES_TRIED) {
+        let view = self.cluster.view.load();
+        let mut nodes = self.bucket_users(&view, digest);
+        nodes.retain(|node| *node != self.cluster.node);
+        // Once the bucket is off, the state no longer says which nodes have access.
+        if view.is_bucket_on() {
+            nodes.truncate(MAX_NODES_TRIED);
+        }
+        drop(view);
+        for node in nodes {
             match self.cluster.peers.call::<ReadObject>(node, &(*digest, from)).await {
                 Ok(answer) => return Ok(answer.body),
                 Err(error) => failure = causes(&error),

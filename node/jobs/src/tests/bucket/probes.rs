@@ -126,3 +126,30 @@ async fn an_empty_server_does_not_take_over_during_an_outage_of_the_bucket() {
         assert!(blobs.iter().all(|blob| real.objects().contains_key(&fleet.object_name(blob))));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_access_reports_damage_and_reads_while_the_bucket_is_turned_off() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let real = std::mem::take(&mut fleet.bucket);
+    fleet.bucket.fail_with(Some(BucketError::Denied("no access".into())));
+    fleet.bucket_url = None;
+    fleet.join(N2).await;
+    fleet.wait_until_settled().await;
+    let blobs = fleet.add_durable_blobs(N1, 8).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    for blob in &blobs[..4] {
+        real.objects().insert(fleet.object_name(blob), content(999));
+        assert!(fleet.read(N2, blob).await.is_err());
+        fleet.wait_until("the damage is recorded", || !fleet.view().is_in_bucket(blob)).await;
+    }
+
+    fleet.bucket = real;
+    fleet.node(N1).host.tasks.begin_drain();
+    fleet.set_capacity(N1, ByteLen(LEN / 2));
+    fleet.restart(N1).await;
+    fleet.wait_until("the bucket is off", || !fleet.view().is_bucket_on()).await;
+    for blob in &blobs[4..] {
+        assert_eq!(fleet.read(N2, blob).await, Ok(*blob));
+    }
+}
