@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::Backups;
 
 /// How long an object must fail alone before a backup goes on without it.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PATIENCE: Duration = Duration::from_secs(15);
 /// The same if the bucket asks for a later attempt.
 const BUSY_PATIENCE: Duration = Duration::from_secs(120);
 /// The longest gap between two failures that count as one fault.
@@ -30,15 +30,18 @@ pub(super) struct BucketFaults {
     failing_alone_since: TtlCache<Digest, Instant>,
     /// Whether the newest backup has got a blob of the bucket. Until then, an outage may as well be a wrong setting.
     has_delivered: AtomicBool,
+    /// Whether the newest backup has left out an object. It cannot become good then, so it waits for no further one.
+    has_excused: AtomicBool,
 }
 
 impl BucketFaults {
     pub(super) fn new() -> Self {
-        Self { failing_alone_since: TtlCache::new(MAX_FAILING), has_delivered: AtomicBool::new(false) }
+        Self { failing_alone_since: TtlCache::new(MAX_FAILING), has_delivered: false.into(), has_excused: false.into() }
     }
 
     pub(super) fn note_new_backup(&self) {
         self.has_delivered.store(false, Ordering::Relaxed);
+        self.has_excused.store(false, Ordering::Relaxed);
     }
 
     pub(super) fn note_delivery(&self) {
@@ -58,15 +61,18 @@ impl Backups {
             return Ok(());
         }
         // S3 throttles by prefix, so the keep list says nothing about a busy bucket's blobs.
-        if self.can_read_other_object(digest).await? || !is_busy && self.can_read_keep_list().await {
-            let since = faults.failing_alone_since.get(digest).unwrap_or_else(Instant::now);
-            faults.failing_alone_since.put(*digest, since, MEMORY);
+        let fails_alone = self.can_read_other_object(digest).await? || !is_busy && self.can_read_keep_list().await;
+        if fails_alone {
+            let since = faults.failing_alone_since.get(digest);
             let patience = if is_busy { BUSY_PATIENCE } else { PATIENCE };
-            if matches!(fault, BucketError::Denied(_)) || since.elapsed() > patience {
+            if since.is_some_and(|since| since.elapsed() > patience || faults.has_excused.load(Ordering::Relaxed)) {
+                faults.failing_alone_since.remove(digest);
+                faults.has_excused.store(true, Ordering::Relaxed);
                 return Ok(());
             }
+            faults.failing_alone_since.put(*digest, since.unwrap_or_else(Instant::now), MEMORY);
         }
-        if is_busy || faults.has_delivered.load(Ordering::Relaxed) {
+        if fails_alone || is_busy || faults.has_delivered.load(Ordering::Relaxed) {
             return Err(ServiceError::NotNow(fault.to_string()));
         }
         Err(ServiceError::Transfer(TransferError::Bucket(fault.clone())))

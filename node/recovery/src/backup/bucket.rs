@@ -42,6 +42,7 @@ use super::{
     download::{Download, FetchOutcome, StateDownload},
     holdings::{Copies, CopyName, Held, Holdings, Objects},
     index::{BackupEntry, INDEX, NamedObjects, RUNS, Run},
+    last_copies::short,
     location::Location,
     order,
     set::BackupSet,
@@ -72,6 +73,8 @@ pub(super) struct BucketWriter {
     earlier_copies: Vec<u64>,
     /// The ids of the copies that this backup needs.
     own_copies: RefCell<Vec<u64>>,
+    /// The blobs that the node did not deliver. Any copy of them may be the last one.
+    lacked: RefCell<BTreeSet<u64>>,
     dropped: u64,
 }
 
@@ -117,6 +120,7 @@ impl BucketWriter {
             kept_copies: None,
             earlier_copies: Vec::new(),
             own_copies: RefCell::default(),
+            lacked: RefCell::default(),
             dropped: 0,
         })
     }
@@ -215,7 +219,8 @@ impl BucketWriter {
         }
         let unneeded = CopyName::list(&self.set).try_filter_map(|(copy, _)| {
             let is_earlier = (self.deletes_from..self.run.number).contains(&copy.run);
-            std::future::ready(Ok((is_earlier && !is_needed(&copy.id())).then(|| copy.file())))
+            let may_be_last = self.lacked.borrow().contains(&short(&copy.digest));
+            std::future::ready(Ok((is_earlier && !may_be_last && !is_needed(&copy.id())).then(|| copy.file())))
         });
         delete(&self.set.storage, unneeded).await
     }
@@ -265,6 +270,8 @@ impl Writer for BucketWriter {
         let outcome = upload::blob(&self.set.storage, &*self.bucket, &copy.file(), download, blob, on_progress).await?;
         if matches!(outcome, FetchOutcome::Copied(_)) {
             self.own_copies.borrow_mut().push(copy.id());
+        } else {
+            self.lacked.borrow_mut().insert(short(&blob.digest));
         }
         Ok(outcome)
     }

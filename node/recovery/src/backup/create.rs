@@ -351,7 +351,7 @@ async fn blobs(
             progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
         };
         let outcome = match writer.put_blob(Download::new(node, &blob.digest), &blob, on_progress).await? {
-            // An earlier backup has the last copy under other keys, so this one must not push it out.
+            // An earlier backup has the last copy, perhaps under other keys, so this one must not push it out.
             FetchOutcome::Absent if state.needs(&blob) && holdings.copies.has_any_of(&blob.digest) => {
                 FetchOutcome::Unreadable
             }

@@ -1,5 +1,5 @@
 //! Finds the blobs of a backup: among its own *copies*, or among the cluster's *objects* in the same bucket. Each kind
-//! is listed once, because one request for each blob would take hours. A listing takes 32 bytes for each blob.
+//! is listed once, because one request for each blob would take hours. A listing takes 40 bytes for each blob.
 
 use flotilla_oci::Digest;
 use flotilla_state::{BucketObject, OBJECT_FOLDER, ObjectId};
@@ -26,7 +26,11 @@ pub(super) struct CopyName {
 
 /// The copies in one location, sorted.
 #[derive(Default)]
-pub(super) struct Copies(Vec<ListedCopy>);
+pub(super) struct Copies {
+    usable: Vec<ListedCopy>,
+    /// The shortened digests of all copies, whatever their keys, and even if a backup may not rely on them.
+    digests: Vec<u64>,
+}
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ListedCopy {
@@ -86,11 +90,10 @@ impl CopyName {
         }
     }
 
-    /// Returns a number that stands for the blob and its keys. Its upper half stands for the blob alone.
+    /// Returns a number that stands for the blob and its keys.
     fn key(&self) -> u128 {
         let hash = blake3::Hasher::new().update(&self.digest.key()).update(self.tag.as_bytes()).finalize();
-        let with_keys = hash.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes) as u64);
-        u128::from(short(&self.digest)) << 64 | u128::from(with_keys)
+        hash.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
     }
 
     /// Returns eight bytes that stand for the file, so that the list of a million needed copies fits into 8 MiB. If two
@@ -103,31 +106,33 @@ impl CopyName {
 impl Copies {
     /// Lists the copies of a set that `accepts` lets through.
     pub(super) async fn list(set: &BackupSet, mut accepts: impl FnMut(&CopyName) -> bool) -> Result<Self, BackupError> {
-        let (mut files, mut copies) = (CopyName::list(set), Vec::new());
+        let (mut files, mut copies, mut digests) = (CopyName::list(set), Vec::new(), Vec::new());
         while let Some((copy, file_len)) = files.try_next().await? {
+            digests.push(short(&copy.digest));
             if accepts(&copy) {
                 copies.push(ListedCopy { key: copy.key(), run: copy.run, file_len });
             }
         }
         copies.sort_unstable();
-        Ok(Self(copies))
+        digests.sort_unstable();
+        Ok(Self { usable: copies, digests })
     }
 
     /// Returns the total length of the files.
     pub(super) fn bytes(&self) -> u64 {
-        self.0.iter().map(|copy| copy.file_len).fold(0, u64::saturating_add)
+        self.usable.iter().map(|copy| copy.file_len).fold(0, u64::saturating_add)
     }
 
     /// Returns whether there is a copy of the blob, under whatever keys.
     pub(super) fn has_any_of(&self, digest: &Digest) -> bool {
-        self.0.binary_search_by_key(&u128::from(short(digest)), |copy| copy.key >> 64).is_ok()
+        self.digests.binary_search(&short(digest)).is_ok()
     }
 
     /// Returns the newest copy of a blob that has the right length.
     fn find(&self, blob: &StateBlob) -> Option<Held> {
         let name = CopyName::new(&blob.digest, &blob.form, 0);
         let key = name.key();
-        let same = self.0[..self.0.partition_point(|copy| copy.key <= key)].iter().rev();
+        let same = self.usable[..self.usable.partition_point(|copy| copy.key <= key)].iter().rev();
         let (run, len) = same
             .take_while(|copy| copy.key == key)
             .map(|copy| (copy.run, blob.form.blob_len(copy.file_len)))

@@ -167,14 +167,14 @@ impl Index {
 
     /// Removes all but the newest `keep` backups from the list, and returns them.
     ///
-    /// Only a backup that restores as much pushes out another. So the newest good one and the newest with blobs stay
-    /// too, both among all backups and among those of each passphrase.
+    /// Only a backup that restores as much pushes out another. So the newest, the newest good one and the newest with
+    /// blobs stay, both among all backups and among those of each passphrase.
     pub(super) fn drop_older(&mut self, keep: u32) -> Vec<BackupEntry> {
         let count = self.backups.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
         let mut kept = BTreeSet::from_iter(count..self.backups.len());
         for passphrase in self.passphrases().into_iter().map(Some).chain([None]) {
             let fits = |backup: &BackupEntry| passphrase.is_none() || backup.passphrase() == passphrase;
-            for is_useful in [BackupEntry::is_good, BackupEntry::has_blobs] {
+            for is_useful in [BackupEntry::is_good, BackupEntry::has_blobs, |_: &BackupEntry| true] {
                 kept.extend(self.backups.iter().rposition(|backup| fits(backup) && is_useful(backup)));
             }
         }

@@ -60,6 +60,18 @@ pub(super) async fn check_keep_list(backup: &OpenBackup<'_>) -> Result<Option<St
     }
 }
 
+/// Returns a warning if the bucket refuses the first object that the backup names. A listing needs fewer rights.
+pub(super) async fn check_access(backup: &OpenBackup<'_>) -> Result<Option<String>, BackupError> {
+    let Some(objects) = &backup.objects else { return Ok(None) };
+    for blob in backup.state.blobs()? {
+        let blob = blob?;
+        if let Some(Held::Object(id, _)) = backup.holdings().find(&blob) {
+            return Ok(objects.storage.read(&id.name(&blob.digest)).await.err().map(|error| error.chain()));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns the nonces of the objects in the backup's state that the bucket lacks.
 pub(super) fn missing(backup: &OpenBackup<'_>) -> Result<BTreeSet<u64>, BackupError> {
     let mut missing = BTreeSet::new();
@@ -94,16 +106,19 @@ pub(super) async fn check_all(
     };
     let verdicts = RefCell::new(HashMap::new());
     let read = async |(blob, id): (StateBlob, ObjectId)| {
-        let verdict = match objects.storage.read(&id.name(&blob.digest)).await? {
-            None => Verdict::Damaged,
-            Some(content) if blob.form.is_encrypted() => {
-                open_and_check(content, &blob.digest, blob.len(), store, on_read).await?
-            }
-            Some(content) => match check(content, &blob.digest, false, on_read).await? {
-                true => Verdict::Intact,
-                false => Verdict::Damaged,
-            },
+        let judge = async || {
+            Ok(match objects.storage.read(&id.name(&blob.digest)).await? {
+                None => Verdict::Damaged,
+                Some(content) if blob.form.is_encrypted() => {
+                    open_and_check(content, &blob.digest, blob.len(), store, on_read).await?
+                }
+                Some(content) => match check(content, &blob.digest, false, on_read).await? {
+                    true => Verdict::Intact,
+                    false => Verdict::Damaged,
+                },
+            })
         };
+        let verdict = backup.set.unless_unreadable(backup.entry, judge).await?.unwrap_or(Verdict::Damaged);
         // Only an external key may be out of reach. A blob whose built-in keys were not restored is missing.
         if verdict != Verdict::Locked || !blob.form.needs_cluster_keys {
             verdicts.borrow_mut().insert(blob.digest, verdict);

@@ -208,7 +208,7 @@ pub(super) async fn restore(
     let credentials = root_file.filter(|_| keys.is_none()).map(|file| file.display().to_string());
     let cluster = cluster_id(data.record.node);
     let keep_list_error = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
-    let warning = objects::check_keep_list(backup).await?;
+    let warning = objects::check_keep_list(backup).await?.or(objects::check_access(backup).await?);
     let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });

@@ -213,6 +213,8 @@ async fn a_restore_needs_no_write_access() {
     let restored = fixture.restore(&fixture.set(URL).await.unwrap(), "new").await.unwrap();
     assert_eq!((restored.blobs.in_bucket, restored.problem()), (2, None));
     assert!(restored.text().contains("Start the node soon"), "{}", restored.text());
+    fixture.server.memory.deny_reads(Some("registry/blobs/"));
+    assert!(fixture.restore(&fixture.set(URL).await.unwrap(), "unreadable").await.unwrap().problem().is_some());
 }
 
 fn cluster_of(fixture: &Fixture) -> String {
@@ -293,4 +295,24 @@ async fn a_copy_that_the_bucket_refuses_costs_only_its_blob() {
     let restored = fixture.restore(&set, "new").await.unwrap();
     assert_eq!((restored.blobs.held, restored.blobs.missing), (1, 1));
     assert_eq!(fixture.verify(URL).await.1.unwrap(), "the bucket does not deliver 1 files");
+}
+
+#[tokio::test]
+async fn a_copy_of_a_blob_that_the_cluster_has_lost_outlives_its_backup() {
+    let (fixture, _) = start().await;
+    fixture.back_up(1).await;
+    fixture.node.blobs.remove(&digest(0)).await.unwrap();
+    fixture.server.memory.objects().retain(|name, _| !name.ends_with("/state"));
+    assert!(!fixture.back_up_with(URL, &options(1)).await.unwrap().is_good());
+    assert_eq!(fixture.restore(&fixture.set(URL).await.unwrap(), "new").await.unwrap().blobs.held, 2);
+}
+
+#[tokio::test]
+async fn a_passphrase_that_was_confirmed_without_blobs_is_remembered() {
+    let (fixture, _) = start().await;
+    let confirmed = BackupOptions { replaces_passphrase: true, blobs: BlobChoice::None, ..with_passphrase(KEPT, 1) };
+    fixture.back_up_with(URL, &confirmed).await.unwrap();
+    for _ in 0..2 {
+        assert!(fixture.back_up_with(URL, &options(1)).await.unwrap().has_later_passphrase);
+    }
 }
