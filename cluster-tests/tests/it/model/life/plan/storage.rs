@@ -90,8 +90,11 @@ impl Chooser {
         self.steps.extend([Step::Outlast(Timer::Loss), Step::Evict, Step::Begin(rivalry.clone())]);
         self.steps.extend([Step::End(loss.clone()), Step::Outlast(Timer::Suspicion)]);
         self.perform(Procedure::Promote(vec![rival]), None);
+        // A single voter distrusts a leap of its clock, and would not sweep.
+        let absence = Fault::Kill(vec![survivor]);
+        self.steps.extend([Step::Begin(absence.clone()), Step::End(rivalry), Step::Outlast(Timer::Collection)]);
         self.outlast_sweeps();
-        self.steps.extend([Step::Begin(loss.clone()), Step::Abandon(others), Step::End(rivalry), Step::End(loss)]);
+        self.steps.extend([Step::Begin(loss.clone()), Step::Abandon(others), Step::End(absence), Step::End(loss)]);
     }
 
     fn promote_absent(&mut self, survivor: usize, absence: Fault) {
