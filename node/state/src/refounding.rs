@@ -38,7 +38,7 @@ pub struct Refounding {
     pub bucket: Option<String>,
     /// The nonces of the objects that the bucket no longer has.
     pub missing_objects: BTreeSet<u64>,
-    /// The time of the backup's state.
+    /// The time of the backup's state, or zero if the restore leaves blobs or keys behind.
     pub taken_at: Timestamp,
 }
 
@@ -46,7 +46,7 @@ pub struct Refounding {
 const RESTORED_STATE_TIME: &str = "RESTORED_STATE_TIME";
 
 impl Refounding {
-    /// Returns the time of the backup from which a cluster was restored. Releases up to 0.3.0 did not record it.
+    /// Returns the [`Refounding::taken_at`] of a restored cluster. Releases up to 0.3.0 did not record it.
     pub fn recorded_time(settings: &Settings) -> Option<Timestamp> {
         settings.account_settings.get(RESTORED_STATE_TIME)?.parse().ok().map(Timestamp)
     }

@@ -32,7 +32,7 @@ pub enum Promise {
     LifecyclePolicyRuns,
     /// No pushed blob leaves its last disk while the bucket fails.
     LastCopyStays,
-    /// `status` names a node whose settings do not lead to the cluster's bucket, and warns of a schedule without a node.
+    /// `status` warns of a node that does not reach the cluster's bucket, and of a schedule without a node.
     MistakeIsReported,
     /// A backup that was called good restores every acknowledged push, with the operator's passphrase.
     GoodBackupRestores,
