@@ -91,6 +91,19 @@ async fn a_teams_robot_pushes_below_its_prefix_and_does_nothing_else() {
 }
 
 #[tokio::test]
+async fn a_writer_creates_a_repository_with_tags() {
+    let world = world().await;
+    world.call::<PutTeam>(&whole_team("team")).await.unwrap();
+    let key = user(&world, "write", policy_set("", &[])).await;
+    let attachment =
+        iam::user::PolicyAt { owner: "write".into(), policy_arn: format!("arn:aws:iam::{ACCOUNT}:policy/team-write") };
+    world.call::<iam::user::AttachUserPolicy>(&attachment).await.unwrap();
+    let input =
+        serde_json::from_str(r#"{"repositoryName": "team/app", "tags": [{"Key": "a", "Value": "b"}]}"#).unwrap();
+    world.call_as::<CreateRepository>(key.pair(), &input).await.unwrap();
+}
+
+#[tokio::test]
 async fn readers_and_writers_reach_only_their_prefix_and_removal_keeps_the_images() {
     let world = world().await;
     world.call::<PutTeam>(&whole_team("team")).await.unwrap();

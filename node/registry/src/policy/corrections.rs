@@ -31,7 +31,7 @@ const ROBOTS_OTHER_ACTIONS: &str = "ecr:BatchCheckLayerAvailability ecr:Describe
 
 /// Actions, and the further actions to which some of their calls amount.
 const FURTHER: &[(&str, &str, Must)] = &[
-    ("ecr:CreateRepository", "ecr:TagResource", Must::BeAllowed),
+    ("ecr:CreateRepository", "ecr:TagResource", Must::Nothing),
     (TEMPLATES, "ecr:SetRepositoryPolicy ecr:PutLifecyclePolicy", Must::BeAllowed),
     (TEMPLATES, "ecr:TagResource iam:PassRole", Must::Nothing),
     ("kms:CreateKey", "kms:TagResource", Must::BeAllowed),

@@ -51,7 +51,8 @@ impl Handle for CreateRepository {
     }
 
     fn demand(input: &Self::Input, demand: &mut Demand) {
-        demand.first_tags(shapes::request_tags(input.tags.as_deref()), Need::Allowed, "ecr:TagResource");
+        // AWS also demands an Allow, but the stored policies of teams' writers have none.
+        demand.first_tags(shapes::request_tags(input.tags.as_deref()), Need::NotDenied, "ecr:TagResource");
     }
 
     async fn handle(call: Call<'_>, input: CreateRepositoryInput) -> Result<CreateRepositoryOutput, Failure> {
