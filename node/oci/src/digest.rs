@@ -25,6 +25,15 @@ pub struct Sha512Hash([u8; 32], [u8; 32]);
 #[error("not a digest: expected sha256: with 64 or sha512: with 128 lower-case hexadecimal digits")]
 pub struct InvalidDigest;
 
+impl Algorithm {
+    pub(crate) const fn key(self) -> u8 {
+        match self {
+            Self::Sha256 => 1,
+            Self::Sha512 => 2,
+        }
+    }
+}
+
 impl Digest {
     pub const fn algorithm(&self) -> Algorithm {
         match self {
@@ -58,11 +67,7 @@ impl Digest {
 
     /// Encodes the digest as a key for ordered tables: one byte for the algorithm, then the hash.
     pub fn key(&self) -> Vec<u8> {
-        let algorithm = match self {
-            Self::Sha256(_) => 1,
-            Self::Sha512(_) => 2,
-        };
-        [&[algorithm], self.hash().as_slice()].concat()
+        [&[self.algorithm().key()], self.hash().as_slice()].concat()
     }
 
     /// Decodes a key that [`Digest::key`] produced.

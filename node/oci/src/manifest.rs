@@ -25,6 +25,16 @@ impl MediaType {
     pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
     const DOCKER_SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1+json";
 
+    pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+    pub const COSIGN_SIGNATURE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
+    pub const NOTATION_SIGNATURE: &str = "application/vnd.cncf.notary.signature";
+    pub const JWS: &str = "application/jose+json";
+    pub const COSE: &str = "application/cose";
+
+    pub fn is_image_config(&self) -> bool {
+        matches!(self.0.as_str(), Self::OCI_CONFIG | "application/vnd.docker.container.image.v1+json")
+    }
+
     /// Returns whether this is the type of an OCI index or a Docker manifest list.
     pub fn is_index(&self) -> bool {
         matches!(self.0.as_str(), Self::OCI_INDEX | Self::DOCKER_LIST)
@@ -136,6 +146,10 @@ impl Manifest {
             (None, None, None) => Err(syntax_error("neither layers nor manifests")),
             (_, _, Some(_)) => Err(InvalidManifest::Ambiguous),
         }
+    }
+
+    pub fn child_digests(&self) -> impl Iterator<Item = Digest> {
+        self.children.iter().map(|child| child.digest)
     }
 
     /// Returns every blob that the manifest names, including its foreign layers.

@@ -1,17 +1,17 @@
 use std::{fmt, str::FromStr};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::Digest;
 
 /// The platform that an image runs on, written as for `docker pull --platform`: `linux/amd64`, `linux/arm/v7`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     #[serde(default)]
     pub os: String,
     #[serde(default)]
     pub architecture: String,
-    #[serde(default)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
 }
 

@@ -133,6 +133,10 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
+    pub fn digest(&self) -> Option<&Digest> {
+        if let Self::Digest(digest) = self { Some(digest) } else { None }
+    }
+
     pub fn tag(&self) -> Option<&Tag> {
         if let Self::Tag(tag) = self { Some(tag) } else { None }
     }
