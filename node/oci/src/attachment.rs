@@ -119,6 +119,10 @@ impl Tag {
 }
 
 impl Manifest {
+    pub fn holds_signatures(&self) -> bool {
+        AttachmentKind::of_layers(self) == Some(Signature)
+    }
+
     /// Returns whether the manifest has no config from which an engine could make a container, whatever its layers hold.
     pub fn is_inert(&self) -> bool {
         !self.is_image_for_podman() && self.blobs.first().is_some_and(|config| config.digest.hex() == EMPTY_CONFIG)

@@ -1,7 +1,7 @@
 //! The records of images. An image is a manifest that belongs to a repository.
 
 use flotilla_base::{ByteLen, Timestamp};
-use flotilla_oci::{Digest, Manifest, MediaType, Tag};
+use flotilla_oci::{Digest, MediaType, Tag};
 use serde::{Deserialize, Serialize};
 
 /// The record that a repository contains a manifest, with the details that the AWS API shows.
@@ -34,21 +34,4 @@ pub enum Provenance {
 pub struct ImageId {
     pub digest: Option<Digest>,
     pub tag: Option<Tag>,
-}
-
-/// The media types of the layers in cosign's signatures and attestations.
-const COSIGN_LAYERS: [&str; 2] =
-    ["application/vnd.dev.cosign.simplesigning.v1+json", "application/vnd.dsse.envelope.v1+json"];
-
-/// Returns the image that a tag attaches an artifact to. Such a tag has the form `sha256-<hex>` or, from cosign,
-/// `sha256-<hex>.<kind>`.
-pub fn named_by_tag(tag: &Tag) -> Option<Digest> {
-    let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
-    format!("sha256:{hex}").parse().ok()
-}
-
-/// Returns whether the manifest holds only cosign's signatures or attestations.
-pub fn is_cosign_artifact(manifest: &Manifest) -> bool {
-    let layers = manifest.blobs.get(1..).unwrap_or_default();
-    !layers.is_empty() && layers.iter().all(|layer| COSIGN_LAYERS.contains(&layer.media_type.0.as_str()))
 }

@@ -20,8 +20,6 @@ use crate::document::ScanType;
 /// How to install the scanner. Every message about its absence ends with this.
 pub const INSTALL_HINT: &str = "Install Trivy (https://trivy.dev) on the PATH of one node, or set scanning.trivy.";
 
-const IMAGE_CONFIGS: [&str; 2] =
-    ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
 const LAYER_PREFIXES: [&str; 3] =
     ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.", "application/octet-stream"];
 
@@ -190,7 +188,7 @@ impl Cvss {
 /// layer type of an attestation. Returns `None` for a container image and for an index.
 pub fn unscannable_type(manifest: &Manifest) -> Option<&MediaType> {
     let (config, layers) = manifest.blobs.split_first()?;
-    if !IMAGE_CONFIGS.contains(&config.media_type.0.as_str()) {
+    if !config.media_type.is_image_config() {
         return manifest.artifact_type.as_ref().or(Some(&config.media_type));
     }
     let is_layer = |media_type: &&MediaType| LAYER_PREFIXES.iter().any(|prefix| media_type.0.starts_with(prefix));
@@ -203,11 +201,11 @@ pub fn unscannable_type(manifest: &Manifest) -> Option<&MediaType> {
 /// more media types than a scan does.
 pub fn might_run(manifest: &Manifest) -> bool {
     let Some(config) = manifest.blobs.first() else { return false };
-    let config = config.media_type.0.as_str();
+    let (is_image_config, config) = (config.media_type.is_image_config(), config.media_type.0.as_str());
     let is_layer = |name: &str| {
         name.is_empty() || name.starts_with("application/vnd.oci.image") || name.starts_with("application/vnd.docker")
     };
-    let is_config = IMAGE_CONFIGS.contains(&config)
+    let is_config = is_image_config
         || ["", "application/octet-stream", "application/json", "text/html"].contains(&config)
         || config.starts_with("application/vnd.docker.distribution.");
     is_config && manifest.named_blobs().skip(1).any(|layer| is_layer(&layer.media_type.0))

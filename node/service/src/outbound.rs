@@ -10,7 +10,7 @@ use std::{iter::once, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, RequestId};
-use flotilla_oci::{Digest, Manifest, Name, Reference, Tag};
+use flotilla_oci::{Digest, Manifest, Name, Reference};
 use flotilla_registry::{
     access::{Action, Resource},
     cache_rule::Target,
@@ -24,7 +24,6 @@ use flotilla_upstream::{Priority, Writer};
 use crate::{
     Access, Caller, Parts, Pull, RequestedContent, ServiceError,
     access::{MissingPermission, PULL},
-    pull::tag_of,
     servable::Servable,
 };
 
@@ -60,11 +59,6 @@ impl Outbound {
     pub(crate) fn new(parts: &Parts, access: Arc<Access>, servable: Arc<Servable>, pull: Arc<Pull>) -> Self {
         let Parts { host, view, origins, transfer, .. } = parts.clone();
         Self { host, view, origins, transfer, access, servable, pull }
-    }
-
-    /// Returns the tag under which a registry without the referrers API lists the referrers of `subject`.
-    pub fn fallback_tag(subject: &Digest) -> Option<Tag> {
-        tag_of(subject)
     }
 
     /// Returns the client for a remote.

@@ -68,7 +68,6 @@ pub use self::{
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
 };
 pub(crate) use self::{
-    lists::tag_of,
     manifest::{PullEvent, PullEventKind},
     signatures::{Occasion, SignatureFetch, SignatureFetcher},
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use flotilla_oci::Digest;
+use flotilla_oci::{Digest, MediaType};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(crate) const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
-pub(crate) const SIMPLE_SIGNING: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
+pub(crate) const SIMPLE_SIGNING: &str = MediaType::COSIGN_SIGNATURE;
 pub const PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 pub const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
 const IN_TOTO: &str = "application/vnd.in-toto+json";

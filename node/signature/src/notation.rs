@@ -11,6 +11,7 @@ use cbor4ii::core::{
     utils::{BufWriter, SliceReader},
 };
 use flotilla_base::Timestamp;
+use flotilla_oci::MediaType;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -19,9 +20,9 @@ use crate::{
     signature::{Proof, decode, digest, json, signing_key},
 };
 
-pub(crate) const ARTIFACT: &str = "application/vnd.cncf.notary.signature";
-pub(crate) const JWS: &str = "application/jose+json";
-pub(crate) const COSE: &str = "application/cose";
+pub(crate) const ARTIFACT: &str = MediaType::NOTATION_SIGNATURE;
+pub(crate) const JWS: &str = MediaType::JWS;
+pub(crate) const COSE: &str = MediaType::COSE;
 const PAYLOAD: &str = "application/vnd.cncf.notary.payload.v1+json";
 const SCHEME: &str = "io.cncf.notary.signingScheme";
 const SIGNING_TIME: &str = "io.cncf.notary.signingTime";

@@ -9,7 +9,7 @@ use flotilla_base::{
     Timestamp,
     store::{PAGE_ROWS, StoreError},
 };
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Name, Walk};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -134,39 +134,14 @@ impl Tables<'_> {
 
     /// Returns `images` with everything that [`Tables::images_in_use`] keeps for them.
     pub fn kept_with(&self, repository: &Name, images: Vec<Digest>) -> Result<BTreeSet<Digest>, StoreError> {
-        let indexes = reachable(images, |image| self.parent_lists(repository, image))?;
-        reachable(indexes.into_iter().collect(), |image| {
-            let mut parts = self.stored_children(repository, image)?;
-            parts.extend(self.attachments(repository, image)?);
-            Ok(parts)
-        })
+        let indexes = Walk::reach(images, |image| self.parent_lists(repository, image))?;
+        Walk::reach(indexes, |image| self.below(repository, image))
     }
 
     /// Returns the images whose marks show where `image` runs: itself, the indexes that list it, and its children.
     pub fn run_as(&self, repository: &Name, image: &Digest) -> Result<BTreeSet<Digest>, StoreError> {
-        let mut relatives = reachable(vec![*image], |image| self.parent_lists(repository, image))?;
-        relatives.extend(reachable(vec![*image], |image| self.stored_children(repository, image))?);
+        let mut relatives = Walk::reach([*image], |image| self.parent_lists(repository, image))?;
+        relatives.extend(Walk::reach([*image], |image| self.children(repository, image))?);
         Ok(relatives)
     }
-
-    fn stored_children(&self, repository: &Name, image: &Digest) -> Result<Vec<Digest>, StoreError> {
-        let Some(index) = self.image(repository, image)?.filter(|image| image.media_type.is_index()) else {
-            return Ok(Vec::new());
-        };
-        Ok(self.parsed_manifest(&index)?.into_iter().flat_map(|index| index.children).map(|it| it.digest).collect())
-    }
-}
-
-/// Returns the images in `open`, and all that repeated calls of `next` lead to.
-fn reachable(
-    mut open: Vec<Digest>,
-    next: impl Fn(&Digest) -> Result<Vec<Digest>, StoreError>,
-) -> Result<BTreeSet<Digest>, StoreError> {
-    let mut seen = BTreeSet::new();
-    while let Some(image) = open.pop() {
-        if seen.insert(image) {
-            open.extend(next(&image)?);
-        }
-    }
-    Ok(seen)
 }

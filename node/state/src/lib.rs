@@ -90,10 +90,7 @@ pub use signature_fetches::{FetchedSignatures, KeepSignatures};
 pub use signing::{
     FinishSigning, SigningCounts, SigningFailure, SigningPermission, SigningRecord, SigningRequest, SigningState,
 };
-pub use tables::{
-    Tables,
-    following::{holds_signatures, is_signature_type},
-};
+pub use tables::Tables;
 pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};
 pub use usage::{RepositoryUsage, Usage, WorstFinding};
 pub use view::View;

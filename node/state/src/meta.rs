@@ -1,4 +1,5 @@
 use flotilla_base::{ClusterId, Epoch, Timestamp};
+use flotilla_oci::{ShortDigest, Tag};
 use serde::{Deserialize, Serialize};
 
 /// The highest *level* that this program supports.
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 18;
+pub const MAX_LEVEL: u16 = 19;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -142,6 +143,21 @@ impl Meta {
     /// Whether grants end with their principal, and the corrections of policies hold that can stop pulls or backups.
     pub fn has_strict_policies(&self) -> bool {
         self.level >= crate::policies::STRICT_LEVEL
+    }
+
+    /// Whether the scan of an index covers as many images as a push accepts.
+    pub(crate) fn scans_large_indexes(&self) -> bool {
+        self.level >= 19
+    }
+
+    /// Whether only a repository's own images keep its link to a blob.
+    pub(crate) fn unlinks_shared_blobs(&self) -> bool {
+        self.level >= 19
+    }
+
+    /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.
+    pub(crate) fn subject_in(&self, tag: &Tag) -> Option<ShortDigest> {
+        tag.subject().filter(|subject| self.level >= 19 || subject.whole().is_some())
     }
 }
 

@@ -155,6 +155,12 @@ impl Tables<'_> {
         Ok(None)
     }
 
+    /// Returns the number of the repository's images that name a blob. It is 0 below level 14.
+    pub fn images_using(&self, name: &Name, digest: &Digest) -> Result<u64, StoreError> {
+        let images = |kind| Ok(self.blob_use(kind, digest, name)?.map_or(0, |used| used.images));
+        [UseKind::Pushed, UseKind::Cached, UseKind::Unlinked].into_iter().map(images).sum()
+    }
+
     pub(crate) fn blob_use(&self, kind: UseKind, digest: &Digest, name: &Name) -> Result<Option<BlobUse>, StoreError> {
         self.row(BLOB_USES, &use_key(kind, digest, name.as_str()))
     }

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_oci::{AttachmentKind, Digest};
 use futures_util::future::join_all;
 
 use super::{findings, image_signatures, image_uses, prelude::*, replication, repositories};
-
-/// The endings of the tags under which cosign stores what belongs to an image, if it does not use referrers.
-const COSIGN_TAGS: [(&str, &str); 3] = [("sig", "Signature"), ("att", "Attestation"), ("sbom", "SBOM")];
 
 /// Looks up the image that the URL names by its digest or tag.
 pub(super) async fn describe(cx: &Context<'_>) -> Result<ImageDetail, ApiError> {
@@ -44,10 +42,9 @@ fn label(image: &ImageDetail) -> &str {
     tags(image).first().map_or_else(|| short_digest(&image.image_digest), String::as_str)
 }
 
-/// Returns the kind of artifact that cosign stores under such a tag.
+/// Returns the kind of attachment that cosign stores under such a tag.
 fn cosign_kind(tag: &str) -> Option<&'static str> {
-    let (_, ending) = tag.strip_prefix("sha256-")?.rsplit_once('.')?;
-    COSIGN_TAGS.iter().find(|(known, _)| *known == ending).map(|(_, kind)| *kind)
+    AttachmentKind::of_tag(&tag.parse().ok()?).map(AttachmentKind::name)
 }
 
 /// Returns whether an image belongs to another one, as a signature does, and has no tag that a user chose.
@@ -71,17 +68,8 @@ pub(super) fn kind(image: &ImageDetail) -> &'static str {
 }
 
 fn artifact_kind(media_type: &str) -> &'static str {
-    let kinds = [
-        ("sigstore", "Signature"),
-        ("cosign", "Signature"),
-        ("signature", "Signature"),
-        ("spdx", "SBOM"),
-        ("cyclonedx", "SBOM"),
-        ("sbom", "SBOM"),
-        ("in-toto", "Attestation"),
-        ("helm", "Helm chart"),
-    ];
-    kinds.iter().find(|(word, _)| media_type.contains(word)).map_or("Artifact", |(_, kind)| kind)
+    let other = if media_type.contains("helm") { "Helm chart" } else { "Artifact" };
+    AttachmentKind::of_type(media_type).map_or(other, AttachmentKind::name)
 }
 
 /// Returns the frame of the pages about one image.
@@ -219,7 +207,10 @@ pub(crate) async fn artifacts(cx: &Context<'_>) -> Reply {
         let media_type = referrer.artifact_type.as_ref().unwrap_or(&referrer.media_type);
         row(artifact_kind(media_type), media_type, &referrer.digest, copy.is_some())
     });
-    let tagged = COSIGN_TAGS.map(|(ending, _)| stored(None, Some(format!("{}.{ending}", digest.replace(':', "-")))));
+    let tags = digest.parse().map(|it: Digest| Vec::from_iter(it.attachment_tags())).unwrap_or_default();
+    let tagged = Vec::from_iter(
+        tags.iter().filter(|tag| AttachmentKind::of_tag(tag).is_some()).map(|tag| stored(None, Some(tag.to_string()))),
+    );
     let tagged =
         join_all(tagged).await.into_iter().flatten().map(|it| row(kind(&it), "cosign tag", &it.image_digest, true));
     let table = table(["Artifact", "Digest", "State"], referrers.chain(tagged), "None was found for this image.");

@@ -5,7 +5,6 @@
 //! attempt never overwrites a newer value.
 
 use flotilla_oci::{Digest, MediaType, Reference, Tag};
-use flotilla_registry::image::named_by_tag;
 use flotilla_service::{Outbound, OutboundImage};
 use flotilla_upstream::{Stored, WriteRefusal};
 use serde_json::{Value, json};
@@ -29,7 +28,7 @@ impl Attempt<'_> {
                 is_there = true;
                 continue;
             }
-            let subject = named_by_tag(&tag).filter(|subject| Outbound::fallback_tag(subject).as_ref() == Some(&tag));
+            let subject = tag.subject().filter(|_| !tag.as_str().contains('.'));
             let listed = if subject.is_some() { self.entries(&tag).await? } else { None };
             job.confirm_leadership().await?;
             if job.view.load().tables().tag(self.here, &tag)?.is_none_or(|record| record.digest != *digest) {
@@ -45,7 +44,9 @@ impl Attempt<'_> {
             if let Some(mut listed) = listed.filter(|_| media_type.is_index()) {
                 let view = job.view.load();
                 let stored = |entry: &Value| view.tables().image(self.here, &digest_of(entry)?).ok().flatten();
-                listed.retain(|entry| stored(entry).is_some_and(|referrer| referrer.subject == subject));
+                listed.retain(|entry| {
+                    stored(entry).is_some_and(|referrer| referrer.subject.map(|it| it.short()) == subject)
+                });
                 self.add_entries(&tag, listed).await?;
             }
         }
@@ -68,14 +69,14 @@ impl Attempt<'_> {
         digest: &Digest,
         image: &OutboundImage,
     ) -> Result<(), Fault> {
-        let Some(tag) = Outbound::fallback_tag(subject) else { return Ok(()) };
+        let tag = subject.attachment_tag("");
         let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         self.add_entries(&tag, vec![entry_of(digest, image)]).await
     }
 
     /// Removes a referrer from the fallback tag of its subject.
     pub(super) async fn unlist_referrer(&self, subject: &Digest, digest: &Digest) -> Result<(), Fault> {
-        let Some(tag) = Outbound::fallback_tag(subject) else { return Ok(()) };
+        let tag = subject.attachment_tag("");
         let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         let mut entries = self.entries(&tag).await?.unwrap_or_default();
         let before = entries.len();

@@ -4,26 +4,25 @@
 //! cannot, even if the first one decides to keep the image.
 //!
 //! Two kinds of images depend on others:
-//! - An artifact, such as a signature, is removed together with the image that is its `subject`, and never earlier.
+//! - An attachment, such as a signature, is removed together with the image that is its `subject`, and never earlier.
 //! - The children of a manifest list stay as long as the list does.
 //!
 //! Some images count as *parts* of a *parent* image:
 //! - Each child of a manifest list is a part of that list.
-//! - An artifact with a tag such as `sha256-<hex>.sig` is a part of the image with that digest.
+//! - An attachment with a tag such as `sha256-<hex>.sig` is a part of the image with that digest.
 //!
 //! A cache imports a part later than its parent, so the part would look too new. It therefore takes its parent's age.
 //! Parts are not counted when a rule limits the number of images.
 //!
-//! Any other artifact is *detached*: its image is gone, or the rule does not select that image. It expires like an
-//! image, but is counted only against other detached artifacts, so that it never takes an image's place.
+//! Any other attachment is *detached*: its image is gone, or the rule does not select that image. It expires like an
+//! image, but is counted only against other detached attachments, so that it never takes an image's place.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use flotilla_base::Timestamp;
-use flotilla_oci::{Digest, Tag};
+use flotilla_oci::{Digest, ShortDigest, Tag};
 
 use super::{LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection, Threshold};
-use crate::image::named_by_tag;
 
 /// The properties of an image that a lifecycle policy uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +64,8 @@ impl LifecyclePolicy {
     /// 1. The decision for the image.
     /// 2. The position of another image that must be removed first, if any.
     ///
-    /// The second list keeps a signature from being removed before the image that it signs. It covers all artifacts
-    /// whose tag names an image, such as `sha256-<hex>.sig`. An artifact gets this protection only if the rule selects
+    /// The second list keeps a signature from being removed before the image that it signs. It covers all attachments
+    /// whose tag names an image, such as `sha256-<hex>.sig`. An attachment gets this protection only if the rule selects
     /// its image too.
     fn apply_rules(
         &self,
@@ -77,7 +76,7 @@ impl LifecyclePolicy {
         let (mut decisions, mut kept_by) = (vec![None; images.len()], vec![None; images.len()]);
         let mut claimed = vec![false; images.len()];
         let inherited_recency = relations.parent_recency(images);
-        let is_artifact: Vec<bool> = (0..images.len()).map(|at| relations.is_artifact(images, at)).collect();
+        let is_attachment: Vec<bool> = (0..images.len()).map(|at| relations.is_attachment(images, at)).collect();
         for rule in &self.rules {
             let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
@@ -85,11 +84,11 @@ impl LifecyclePolicy {
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
             // A rule such as "keep the newest 10 images" does not count images that are just parts of other images.
             // These count as parts:
-            // - A child or artifact of an image that this rule selects.
+            // - A child or attachment of an image that this rule selects.
             // - An untagged child of an index, even if the rule does not select that index.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
-            let ranked = |are_artifacts: bool| {
-                let whole = selected.iter().filter(|at| !is_part(**at) && is_artifact[**at] == are_artifacts);
+            let ranked = |are_attachments: bool| {
+                let whole = selected.iter().filter(|at| !is_part(**at) && is_attachment[**at] == are_attachments);
                 let mut ranked: Vec<Recency> = whole.map(|at| images[*at].recency()).collect();
                 ranked.sort_unstable();
                 ranked
@@ -126,22 +125,22 @@ struct Relations {
     /// For each image, the other image that its tag names. For example, the tag `sha256-<hex>.sig` names the image with
     /// that digest. `None` if the repository has no such image.
     tagged_for: Vec<Option<usize>>,
-    /// For each image, the images that belong to it. These are its artifacts, such as signatures. For an index, they
+    /// For each image, the images that belong to it. These are its attachments, such as signatures. For an index, they
     /// also include the images that it lists.
     dependents: Vec<Vec<usize>>,
 }
 
 impl Relations {
     fn among(images: &[LifecycleImage]) -> Self {
-        let indexes: BTreeMap<&Digest, usize> =
-            images.iter().enumerate().map(|(at, image)| (&image.digest, at)).collect();
-        let index_of = |digest: &Digest| indexes.get(digest).copied();
+        let indexes: BTreeMap<_, _> = images.iter().enumerate().map(|(at, image)| (image.digest.short(), at)).collect();
+        let index_of =
+            |digest: &Digest| indexes.get(&digest.short()).copied().filter(|at| images[*at].digest == *digest);
         let subject_of: Vec<_> = images.iter().map(|image| image.subject.as_ref().and_then(index_of)).collect();
         let mut lists_of: Vec<Vec<_>> =
             images.iter().map(|image| image.lists.iter().filter_map(index_of).collect()).collect();
         lists_of.iter_mut().for_each(|lists| lists.sort_unstable());
         let tagged_for: Vec<_> = (images.iter())
-            .map(|image| image.named_in_tags().filter(|named| *named != image.digest).as_ref().and_then(index_of))
+            .map(|image| indexes.get(&image.named_in_tags().filter(|named| *named != image.digest.short())?).copied())
             .collect();
         let mut dependents = vec![Vec::new(); images.len()];
         for at in 0..images.len() {
@@ -160,13 +159,13 @@ impl Relations {
     ///
     /// That includes an untagged index of referrers. A client that keeps such an index under the tag `sha256-<hex>`
     /// leaves the old one behind whenever it adds a referrer.
-    fn is_artifact(&self, images: &[LifecycleImage], at: usize) -> bool {
+    fn is_attachment(&self, images: &[LifecycleImage], at: usize) -> bool {
         let image = &images[at];
         if image.subject.is_some() || image.is_replaced_signature {
             return true;
         }
         if !image.tags.is_empty() {
-            return image.tags.iter().all(|tag| named_by_tag(tag).is_some_and(|named| named != image.digest));
+            return image.tags.iter().all(|tag| tag.subject().is_some_and(|named| named != image.digest.short()));
         }
         let mut children =
             self.dependents[at].iter().filter(|other| self.lists_of[**other].binary_search(&at).is_ok()).peekable();
@@ -174,7 +173,7 @@ impl Relations {
     }
 
     /// Calls `enter` for every image that depends on an image in `from`, directly or indirectly. An image's dependents
-    /// are its attached artifacts and, for an index, its children.
+    /// are its attachments and, for an index, its children.
     ///
     /// `enter` must return `false` for an image that it has already seen. The walk then skips that image's dependents.
     fn visit_dependents(&self, mut from: Vec<usize>, mut enter: impl FnMut(usize) -> bool) {
@@ -253,10 +252,10 @@ impl LifecycleImage {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
 
-    /// Returns the digest of the image that this artifact belongs to, judging by the artifact's tags. Returns `None`
+    /// Returns the digest of the image that this attachment belongs to, judging by the attachment's tags. Returns `None`
     /// unless all tags name the same image.
-    fn named_in_tags(&self) -> Option<Digest> {
-        let mut named = self.tags.iter().map(named_by_tag);
+    fn named_in_tags(&self) -> Option<ShortDigest> {
+        let mut named = self.tags.iter().map(Tag::subject);
         let first = named.next()??;
         named.all(|other| other == Some(first)).then_some(first)
     }

@@ -6,11 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{AttachmentKind, Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal, Repository,
     document::{DocumentId, LifecyclePreview},
-    image::{is_cosign_artifact, named_by_tag},
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
 };
 use flotilla_runtime::{Host, Published, TtlCache};
@@ -349,10 +348,13 @@ fn evaluate(
             let (tags, lists) = (tables.tags_of(name, &digest)?, tables.parent_lists(name, &digest)?);
             let is_replaced_signature = tags.is_empty()
                 && lists.is_empty()
-                && tables.parsed_manifest(&record)?.as_ref().is_some_and(is_cosign_artifact);
+                && matches!(
+                    tables.parsed_manifest(&record)?.as_ref().and_then(AttachmentKind::of_layers),
+                    Some(AttachmentKind::Signature | AttachmentKind::Attestation)
+                );
             // A cached signature under a tag stays and goes with its image, as a referrer does.
             let subject = match record.subject {
-                None if tags.iter().any(|tag| named_by_tag(tag).is_some()) => tables.followed_image(name, &record)?,
+                None if tags.iter().any(|tag| tag.subject().is_some()) => tables.followed_image(name, &record)?,
                 subject => subject,
             };
             images.push(LifecycleImage {

@@ -1,4 +1,4 @@
-//! Lists the artifacts that refer to an image, such as signatures, attestations and bills of materials (distribution
+//! Lists the attachments that refer to an image, such as signatures, attestations and bills of materials (distribution
 //! spec 1.1, "Listing Referrers").
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use flotilla_state::Tables;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{Images, Permit, ServiceError, pull::tag_of};
+use crate::{Images, Permit, ServiceError};
 
 /// Maximum bytes of the entries of one page. With the index around them, they fit the size limit of a manifest.
 const PAGE_ENTRY_BYTES: u64 = MANIFEST_LIMIT.0 - 1024;
@@ -96,7 +96,7 @@ struct Entry {
 }
 
 impl Images {
-    /// Returns one page of the stored artifacts that refer to `subject` and pass `filter`. The page has at most `limit`
+    /// Returns one page of the stored attachments that refer to `subject` and pass `filter`. The page has at most `limit`
     /// of them, in digest order, and no more than fit a manifest. Also returns the digest to pass as `after` for the
     /// next page.
     ///
@@ -226,8 +226,7 @@ fn fallback_tag_referrers(
     repository: &Name,
     subject: &Digest,
 ) -> Result<Vec<Referrer>, StoreError> {
-    let Some(tag) = tag_of(subject) else { return Ok(Vec::new()) };
-    let Some(tag_record) = tables.tag(repository, &tag)? else { return Ok(Vec::new()) };
+    let Some(tag_record) = tables.tag(repository, &subject.attachment_tag(""))? else { return Ok(Vec::new()) };
     let bytes = tables.manifest_bytes(&tag_record.digest)?.unwrap_or_default();
     parse_referrers(tables, repository, &bytes)
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_oci::{Digest, Name, Reference};
-use flotilla_registry::{cache_rule::Target, image::named_by_tag};
+use flotilla_registry::cache_rule::Target;
 use flotilla_state::View;
 use tokio::time::{Instant, timeout_at};
 
@@ -44,7 +44,7 @@ impl Gates {
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         let (repository, mut fetch) = (&target.repository, None);
-        let is_by_ordinary_tag = reference.tag().is_some_and(|tag| named_by_tag(tag).is_none());
+        let is_by_ordinary_tag = reference.tag().is_some_and(|tag| tag.subject().is_none());
         loop {
             let (view, now) = (self.view.load(), Instant::now());
             let decision = self

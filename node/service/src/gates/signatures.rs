@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, MANIFEST_LIMIT, Manifest, Name};
-use flotilla_registry::{document::SignatureCondition, image::named_by_tag};
+use flotilla_registry::document::SignatureCondition;
 use flotilla_signature::{Distrust, describe, is_metadata};
 use flotilla_state::View;
 use futures_util::{StreamExt, stream};
@@ -220,7 +220,7 @@ fn is_exempt(subject: &Subject<'_>) -> Result<bool, StoreError> {
     }
     // Clients such as podman unpack a layer whatever its type is, so nothing under an ordinary tag is exempt.
     for name in &subject.names {
-        if tables.tags_of(name, &subject.digest)?.iter().any(|tag| named_by_tag(tag).is_none()) {
+        if tables.tags_of(name, &subject.digest)?.iter().any(|tag| tag.subject().is_none()) {
             return Ok(false);
         }
     }

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use flotilla_oci::{Digest, Name, Reference, Tag};
+use flotilla_oci::{Digest, Name, Reference, ShortDigest, Tag};
 use flotilla_registry::{
     access::{Action, Resource},
     document::{RunCounts, RunMode, RunNoteKind},
-    image::named_by_tag,
 };
 use flotilla_state::{Arrival, Op, UsageReport};
 use parking_lot::Mutex;
@@ -34,7 +33,7 @@ pub(super) struct Walk<'a> {
     pub(super) here: &'a Name,
     pub(super) listing: Listing,
     /// The tags such as `sha256-<hex>.sig` that wait for the image that they name.
-    attached_tags: Mutex<BTreeMap<Digest, Vec<Tag>>>,
+    attached_tags: Mutex<BTreeMap<ShortDigest, Vec<Tag>>>,
     has_referrers_api: OnceCell<bool>,
     /// The manifests that are counted, and whose attachments are followed.
     pub(super) seen: DigestSet,
@@ -48,7 +47,7 @@ pub(super) struct Walk<'a> {
 enum Root {
     Image(Reference),
     /// The tags that name this image, which the walk has not reached.
-    Orphans(Digest),
+    Orphans(ShortDigest),
 }
 
 impl<'a> Walk<'a> {
@@ -133,7 +132,7 @@ impl<'a> Walk<'a> {
         }
         let mut tagged = Vec::new();
         for tag in self.listing.tags.keys() {
-            match named_by_tag(tag) {
+            match tag.subject() {
                 Some(image) => self.attached_tags.lock().entry(image).or_default().push(tag.clone()),
                 None if filter.selects(tag.as_str()) => tagged.push(tag.clone()),
                 None => {}
@@ -175,7 +174,9 @@ impl<'a> Walk<'a> {
             Root::Image(reference) => [reference].into(),
             Root::Orphans(image) => match Box::pin(self.orphans(image)).await {
                 Ok(tags) => tags.into_iter().map(Reference::Tag).collect(),
-                Err(trouble) => return self.contain(&Reference::Digest(image), trouble),
+                Err(trouble) => {
+                    return image.whole().map_or(Ok(()), |it| self.contain(&Reference::Digest(it), trouble));
+                }
             },
         };
         let mut attachments = 0;
@@ -186,7 +187,7 @@ impl<'a> Walk<'a> {
             };
             for digest in reached {
                 let before = queue.len();
-                queue.extend(self.take_attached_tags(&digest).into_iter().map(Reference::Tag));
+                queue.extend(self.take_attached_tags(&digest.short()).into_iter().map(Reference::Tag));
                 match Box::pin(self.referrers(&digest)).await {
                     Ok(referrers) => queue.extend(referrers.into_iter().map(Reference::Digest)),
                     Err(trouble) => {
@@ -203,18 +204,19 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    fn take_attached_tags(&self, image: &Digest) -> Vec<Tag> {
+    fn take_attached_tags(&self, image: &ShortDigest) -> Vec<Tag> {
         self.attached_tags.lock().remove(image).unwrap_or_default()
     }
 
     /// Returns the tags that name an image which the walk has not reached, unless a filter has left that image out.
-    async fn orphans(&self, image: Digest) -> Result<Vec<Tag>, Trouble> {
+    async fn orphans(&self, image: ShortDigest) -> Result<Vec<Tag>, Trouble> {
         let (filter, source) = (&self.run.settings.tags, &self.run.source);
         if filter.is_empty() {
             return Ok(self.take_attached_tags(&image));
         }
         let mut tags = self.attached_tags.lock().get(&image).cloned().unwrap_or_default();
         tags.retain(|tag| filter.selects(tag.as_str()));
+        let Some(image) = image.whole() else { return Ok(tags) };
         // The signatures of images in other repositories are ordinary tags here.
         if tags.is_empty() || !source.has(Content::Manifest, self.name, &image).await? {
             return Ok(tags);

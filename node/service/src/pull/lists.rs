@@ -17,7 +17,6 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-pub(crate) use self::referrers::tag_of;
 pub use self::{referrers::ListedReferrers, tag_list::ListedTags};
 use super::{
     CACHE_CAPACITY,

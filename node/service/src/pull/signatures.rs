@@ -9,10 +9,10 @@ mod download;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{AttachmentKind, Digest, Name};
 use flotilla_registry::{
     cache_rule::Target,
-    image::{ImageRecord, Provenance, is_cosign_artifact, named_by_tag},
+    image::{ImageRecord, Provenance},
 };
 use flotilla_runtime::{Flight, Lead, SingleFlight, TtlCache};
 use flotilla_state::FetchedSignatures;
@@ -195,11 +195,11 @@ impl SignatureFetcher {
         let tags = tables.tags_of(name, &image.digest)?;
         let is_part = match tags.is_empty() {
             true => tables.is_child(name, &image.digest)?,
-            false => tags.iter().all(|tag| named_by_tag(tag).is_some()),
+            false => tags.iter().all(|tag| tag.subject().is_some()),
         };
         Ok(!is_part
             && image.subject.is_none()
-            && !tables.parsed_manifest(image)?.as_ref().is_some_and(is_cosign_artifact))
+            && tables.parsed_manifest(image)?.as_ref().and_then(AttachmentKind::of_layers).is_none())
     }
 
     /// Starts a fetch if one is due and allowed, or joins the one that is running.

@@ -3,10 +3,7 @@
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{MANIFEST_LIMIT, Manifest};
-use flotilla_registry::{
-    document::{Signing, SigningProfile},
-    image::named_by_tag,
-};
+use flotilla_registry::document::{Signing, SigningProfile};
 use flotilla_signature::is_metadata;
 use flotilla_state::{PushImage, SigningPermission, SigningRequest, SigningState, Tables};
 
@@ -28,7 +25,7 @@ impl Push {
             return Ok(None);
         }
         // A gate exempts nothing under an ordinary tag, so even metadata needs a signature there.
-        let has_ordinary_tag = push.tag.as_ref().is_some_and(|tag| named_by_tag(tag).is_none());
+        let has_ordinary_tag = push.tag.as_ref().is_some_and(|tag| tag.subject().is_none());
         if !has_ordinary_tag && (is_metadata(bytes) || is_index_of_attachments(view.tables(), push, bytes)?) {
             return Ok(Some(SigningRequest::Metadata));
         }
@@ -63,12 +60,12 @@ fn is_index_of_attachments(tables: Tables<'_>, push: &PushImage, bytes: &[u8]) -
         return Ok(false);
     }
     let Ok(index) = Manifest::parse(Some(&push.media_type.0), bytes) else { return Ok(false) };
-    let named = push.tag.as_ref().and_then(named_by_tag);
+    let named = push.tag.as_ref().and_then(|tag| tag.subject());
     // An index can list one large child many times, so only this many bytes are parsed in all.
     let mut left = MANIFEST_LIMIT.0;
     for child in &index.children {
         let is_attachment = match tables.image(&push.repository, &child.digest)? {
-            Some(image) if named.is_some() && image.subject == named => true,
+            Some(image) if named.is_some() && image.subject.map(|it| it.short()) == named => true,
             Some(_) => tables.manifest_bytes(&child.digest)?.is_some_and(|bytes| {
                 left = left.saturating_sub(bytes.len() as u64);
                 left > 0 && is_metadata(&bytes)

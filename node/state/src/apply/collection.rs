@@ -90,7 +90,7 @@ impl Applier<'_, '_> {
     }
 
     /// Removes blobs from the given repositories. Keeps a blob if an image refers to it, or if it was added less than
-    /// `older_than` ago. The images of other repositories count too, unless one of those has another key.
+    /// `older_than` ago. Below level 19, other repositories' images count too, unless one of those has another key.
     ///
     /// This is used to clean up after unfinished pushes, and when a client deletes a blob.
     pub(super) fn unlink_blobs(

@@ -8,7 +8,6 @@ use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size};
 use crate::{
     DueImage, FetchedSignatures, KeepSignatures, MAX_BLOBS, Outcome,
     format::{SIGNATURE_FETCHES, digest_key},
-    holds_signatures,
 };
 
 impl Applier<'_, '_> {
@@ -76,7 +75,7 @@ impl Applier<'_, '_> {
 
     fn holds_signatures(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let Some(record) = self.tables().image(name, digest)? else { return Ok(false) };
-        Ok(holds_signatures(&self.stored_manifest(&record)?))
+        Ok(self.stored_manifest(&record)?.holds_signatures())
     }
 
     /// Returns the managed signatures that were deleted together with one of these deleted images. One that was deleted

@@ -74,14 +74,17 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Returns whether a repository with another key has the blob, and no image of the repository `name` does. `named`
-    /// remembers the blobs of each repository whose manifests were read.
+    /// Returns whether no image of the repository `name` has the blob. Below level 19, a repository with another key
+    /// must also have it. `named` remembers the blobs of each repository whose manifests were read.
     pub(super) fn is_left_behind(
         &self,
         name: &Name,
         digest: &Digest,
         named: &mut BTreeMap<Name, BTreeSet<Digest>>,
     ) -> Result<bool, StoreError> {
+        if self.meta.unlinks_shared_blobs() {
+            return Ok(self.tables().images_using(name, digest)? == 0);
+        }
         if !self.is_moved(name, digest)? {
             return Ok(false);
         }

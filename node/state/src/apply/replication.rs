@@ -13,10 +13,10 @@ mod reports;
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::image::{ImageRecord, Provenance};
 
-use super::{Applier, OpError, collection::check_batch_size, images::distinct};
+use super::{Applier, OpError, collection::check_batch_size};
 use crate::{
     ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationRecord, ReplicationState, WaitingImage,
     format::{REPLICATION_QUEUE, REPLICATIONS, replication_key, waiting_key},
@@ -122,12 +122,12 @@ impl Applier<'_, '_> {
     /// Queues a limited number of an image's children, because each one costs a manifest read. A region's nodes later
     /// ask for the rest to be queued (see `replicate_listed`). A remote gets them with their index.
     fn enqueue_children(&mut self, region: &TargetRegion, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
-        let (mut children, mut left) = (distinct(&manifest.children), MAX_REPLICATIONS);
+        let (mut children, mut left) = (Walk::new(manifest.child_digests()), MAX_REPLICATIONS);
         while left > 0
-            && let Some(child) = children.pop_first()
+            && let Some(child) = children.next()
         {
             if let Some(manifest) = self.enqueue_if_new(region, name, &child, None)? {
-                children.extend(distinct(&manifest.children));
+                children.follow(manifest.child_digests());
                 left -= 1;
             }
         }

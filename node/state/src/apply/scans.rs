@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, MAX_IMAGE_MANIFESTS, Manifest, Name, Walk};
 use flotilla_registry::{
     Refusal,
     document::{DocumentId, DocumentType, ScanFrequency, ScanType, Scanning},
@@ -16,7 +16,7 @@ use flotilla_registry::{
     scan::{INSTALL_HINT, unscannable_type},
 };
 
-use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size, images::distinct};
+use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size};
 use crate::{
     FinishScan, ImageScan, MAX_SCANNED_IMAGES, Outcome, PendingScan, Placement, ScanDetails, ScanFailure, ScanFiles,
     ScanPriority, ScanRecord, ScanResult, ScanTask, ScannerRecord,
@@ -29,8 +29,8 @@ use crate::{
 /// An image is scanned on request at most once in this time, as in ECR. Failed scans do not count.
 const SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum number of manifests that one request for an index covers.
-const MAX_MANIFESTS: usize = 256;
+/// Maximum number of manifests that one request for an index covers below level 19.
+const FORMER_MAX_MANIFESTS: usize = 256;
 
 impl Applier<'_, '_> {
     /// Requests the scan of a pushed, imported or restored image, if the repository scans on push or has a gate.
@@ -65,9 +65,11 @@ impl Applier<'_, '_> {
     /// Requests the scan of an image, or of an index and its stored children. Returns `false`, and writes nothing, if
     /// all of them were scanned recently.
     fn request_scans(&mut self, name: &Name, digest: &Digest, scan_type: ScanType) -> Result<bool, StoreError> {
-        let (mut waiting, mut seen, mut requested) = (BTreeSet::from([*digest]), BTreeSet::new(), false);
-        while let Some(digest) = waiting.pop_first().filter(|_| seen.len() < MAX_MANIFESTS) {
-            let Some(image) = self.tables().image(name, &digest)?.filter(|_| seen.insert(digest)) else { continue };
+        let mut left = if self.meta.scans_large_indexes() { MAX_IMAGE_MANIFESTS } else { FORMER_MAX_MANIFESTS };
+        let (mut walk, mut requested) = (Walk::new([*digest]), false);
+        while let Some(digest) = walk.next().filter(|_| left > 0) {
+            let Some(image) = self.tables().image(name, &digest)? else { continue };
+            left -= 1;
             let mut scan = self.tables().image_scan(name, &digest)?.unwrap_or_default();
             let is_recent = scan.requested_at(scan_type).is_some_and(|at| self.meta.time.since(at) < SCAN_INTERVAL);
             let is_settled =
@@ -77,7 +79,7 @@ impl Applier<'_, '_> {
                 continue;
             }
             let Some(manifest) = self.scannable_manifest(name, &digest)? else { continue };
-            waiting.extend(distinct(&manifest.children));
+            walk.follow(manifest.child_digests());
             if is_settled {
                 continue;
             }

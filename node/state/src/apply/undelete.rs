@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name, Tag, Walk};
 use flotilla_registry::{
     Quota, Refusal,
     event::{EventKind, ImageAction},
@@ -121,15 +121,15 @@ impl Applier<'_, '_> {
         let Some(deleted) = self.tables().deleted_image(name, &digest)? else {
             return Err(Refusal::NoImage { repository: name.clone(), digest: Some(digest), tag: None }.into());
         };
-        let mut pending = distinct(&self.stored_manifest(&deleted.image)?.children);
-        let (mut found, mut seen, mut digests) = (vec![digest], BTreeSet::new(), Vec::new());
-        while let Some(child) = pending.pop_first() {
-            if !seen.insert(child) || self.tables().image(name, &child)?.is_some() {
+        let mut walk = Walk::new(self.stored_manifest(&deleted.image)?.child_digests());
+        let (mut found, mut digests) = (vec![digest], Vec::new());
+        while let Some(child) = walk.next() {
+            if self.tables().image(name, &child)?.is_some() {
                 continue;
             }
             match self.tables().deleted_image(name, &child)? {
                 Some(deleted) => {
-                    pending.extend(distinct(&self.stored_manifest(&deleted.image)?.children));
+                    walk.follow(self.stored_manifest(&deleted.image)?.child_digests());
                     found.push(child);
                     check_batch_size("images", found.len(), MAX_LIFECYCLE_IMAGES)?;
                 }

@@ -1,16 +1,15 @@
-//! Finds an image's *attachments*, such as its signatures. An attachment names the image as its `subject`, or in a tag
-//! such as `sha256-<hex>.sig`.
+//! Finds the children and the attachments of stored images.
 
 use std::collections::BTreeSet;
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Name};
-use flotilla_registry::{document::Destination, image::named_by_tag};
+use flotilla_oci::{Digest, Name, Tag, Walk};
+use flotilla_registry::document::Destination;
 
 use super::Tables;
 use crate::{
     ReplicationState,
-    format::{REFERRERS, TAGS, digest_prefix, read_digest, read_tag, repository_prefix},
+    format::{IMAGES, REFERRERS, TAGS, digest_prefix, read_digest, read_tag, repository_prefix},
 };
 
 impl Tables<'_> {
@@ -21,10 +20,10 @@ impl Tables<'_> {
             found.insert(read_digest(REFERRERS, key)?);
             Ok(())
         })?;
-        let start = image.to_string().replace(':', "-").into_bytes();
+        let start = image.attachment_tag("").to_string().into_bytes();
         self.walk(TAGS, &[repository_prefix(repository).as_slice(), &start].concat(), |rest| {
             let tag = read_tag(TAGS, &[&start, rest].concat())?;
-            if named_by_tag(&tag) == Some(*image) {
+            if self.meta()?.subject_in(&tag).is_some() {
                 found.extend(self.tag(repository, &tag)?.map(|record| record.digest));
             }
             Ok(())
@@ -32,21 +31,36 @@ impl Tables<'_> {
         Ok(found)
     }
 
+    /// Returns the stored image that an attachment's tag names.
+    pub fn subject_of_tag(&self, repository: &Name, tag: &Tag) -> Result<Option<Digest>, StoreError> {
+        let Some(start) = self.meta()?.subject_in(tag).map(|subject| subject.key()) else { return Ok(None) };
+        let rows = self.scan_prefix(IMAGES, &[repository_prefix(repository).as_slice(), &start].concat(), None, 1)?;
+        rows.first().map(|(rest, _)| read_digest(IMAGES, &[&start, &rest[..]].concat())).transpose()
+    }
+
+    /// Returns the manifests that a stored index lists. The repository may lack some of them.
+    pub fn children(&self, repository: &Name, image: &Digest) -> Result<Vec<Digest>, StoreError> {
+        let index = self.image(repository, image)?.filter(|image| image.media_type.is_index());
+        let index = index.map_or(Ok(None), |index| self.parsed_manifest(&index))?;
+        Ok(index.map(|index| index.child_digests().collect()).unwrap_or_default())
+    }
+
+    /// Returns an image's own children and attachments.
+    pub(crate) fn below(&self, repository: &Name, image: &Digest) -> Result<Vec<Digest>, StoreError> {
+        Ok(self.children(repository, image)?.into_iter().chain(self.attachments(repository, image)?).collect())
+    }
+
     /// Returns the images that belong to `image`, directly or not, each with whether it is an attachment. The others
     /// are children of an index. Images that the repository lacks are left out.
     fn dependents(&self, repository: &Name, image: &Digest) -> Result<Vec<(Digest, bool)>, StoreError> {
-        let (mut open, mut seen, mut found) = (vec![(*image, false)], BTreeSet::from([*image]), Vec::new());
-        while let Some((digest, is_attachment)) = open.pop() {
-            let Some(record) = self.image(repository, &digest)? else { continue };
-            if digest != *image {
-                found.push((digest, is_attachment));
+        let (parts, mut found) = (Walk::reach([*image], |index| self.children(repository, index))?, Vec::new());
+        let of_stored = |digest: &Digest| {
+            self.image(repository, digest)?.map_or(Ok(Vec::new()), |_| self.below(repository, digest))
+        };
+        for digest in Walk::reach([*image], of_stored)? {
+            if digest != *image && self.image(repository, &digest)?.is_some() {
+                found.push((digest, !parts.contains(&digest)));
             }
-            let mut below = Vec::from_iter(self.attachments(repository, &digest)?.into_iter().map(|it| (it, true)));
-            if record.media_type.is_index() {
-                let children = self.parsed_manifest(&record)?.into_iter().flat_map(|index| index.children);
-                below.extend(children.map(|child| (child.digest, is_attachment)));
-            }
-            open.extend(below.into_iter().filter(|(digest, _)| seen.insert(*digest)));
         }
         Ok(found)
     }

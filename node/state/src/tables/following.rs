@@ -3,29 +3,9 @@
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Manifest, Name};
-use flotilla_registry::image::{ImageRecord, Provenance, named_by_tag};
+use flotilla_registry::image::{ImageRecord, Provenance};
 
 use super::Tables;
-
-/// Returns whether a layer or an artifact of this type is a signature of cosign or Notation. A bundle can also hold an
-/// attestation.
-pub fn is_signature_type(media_type: &str) -> bool {
-    media_type.starts_with("application/vnd.dev.sigstore.bundle")
-        || matches!(
-            media_type,
-            "application/vnd.dev.cosign.simplesigning.v1+json"
-                | "application/vnd.dev.cosign.artifact.sig.v1+json"
-                | "application/vnd.cncf.notary.signature"
-                | "application/jose+json"
-                | "application/cose"
-        )
-}
-
-/// Returns whether all layers of the manifest are signatures.
-pub fn holds_signatures(manifest: &Manifest) -> bool {
-    let layers = manifest.blobs.get(1..).unwrap_or_default();
-    !layers.is_empty() && layers.iter().all(|layer| is_signature_type(&layer.media_type.0))
-}
 
 impl Tables<'_> {
     /// Returns the stored signatures that follow `image`.
@@ -48,16 +28,17 @@ impl Tables<'_> {
             return Ok(None);
         }
         let tags = self.tags_of(name, &signature.digest)?;
-        let Some(digest) = signature.subject.or_else(|| tags.first().and_then(named_by_tag)) else { return Ok(None) };
+        let (meta, named) = (self.meta()?, tags.first().map_or(Ok(None), |tag| self.subject_of_tag(name, tag))?);
+        let Some(digest) = signature.subject.or(named) else { return Ok(None) };
         // A signature with a tag of its own choosing is wanted for its own sake.
-        if tags.iter().any(|tag| named_by_tag(tag) != Some(digest)) || !self.meta()?.signs_images() {
+        if tags.iter().any(|tag| meta.subject_in(tag) != Some(digest.short())) || !meta.signs_images() {
             return Ok(None);
         }
         if self.image(name, &digest)?.is_none() {
             return Ok(None);
         }
         let follows = match is_cached {
-            true => self.parsed_manifest(signature)?.as_ref().is_some_and(holds_signatures),
+            true => self.parsed_manifest(signature)?.as_ref().is_some_and(Manifest::holds_signatures),
             false => self.managed_signatures(name, &digest)?.contains(&signature.digest),
         };
         Ok(follows.then_some(digest))

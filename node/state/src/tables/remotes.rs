@@ -1,17 +1,12 @@
 //! Decides which images, tags and deletions travel to a remote, and reads its waiting deletions.
 
-use std::collections::BTreeSet;
-
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name, Tag};
-use flotilla_registry::{
-    document::{Destination, DocumentId, DocumentType, Family, Remote, Replication, TagFilter},
-    image::named_by_tag,
-};
+use flotilla_oci::{Digest, Name, Tag, Walk};
+use flotilla_registry::document::{Destination, DocumentId, DocumentType, Family, Remote, Replication, TagFilter};
 
 use super::Tables;
 use crate::{
-    Arrival, DeletionCounts, RemoteDeletion, ReplicationRecord,
+    Arrival, DeletionCounts, Meta, RemoteDeletion, ReplicationRecord,
     format::{REMOTE_DELETION_COUNTS, REMOTE_DELETIONS, decode_row, digest_prefix, number_key, region_prefix},
 };
 
@@ -26,8 +21,8 @@ pub(crate) struct Route {
 
 impl Route {
     /// Returns whether a tag travels with its image. The tag of an attachment passes every filter.
-    pub(crate) fn lets_through(&self, tag: &Tag) -> bool {
-        self.sent.matches(tag) || named_by_tag(tag).is_some()
+    pub(crate) fn lets_through(&self, tag: &Tag, meta: &Meta) -> bool {
+        self.sent.matches(tag) || meta.subject_in(tag).is_some()
     }
 
     /// Returns whether an image that came this way travels on. Replication has one hop, and a migrated image does not
@@ -50,7 +45,8 @@ impl Tables<'_> {
     /// Returns the image's tags that the rules let through to the destination's remote.
     pub fn tags_for(&self, to: &Destination, repository: &Name, digest: &Digest) -> Result<Vec<Tag>, StoreError> {
         let Some(route) = self.route(to, repository)? else { return Ok(Vec::new()) };
-        Ok(self.tags_of(repository, digest)?.into_iter().filter(|tag| route.lets_through(tag)).collect())
+        let meta = self.meta()?;
+        Ok(self.tags_of(repository, digest)?.into_iter().filter(|tag| route.lets_through(tag, &meta)).collect())
     }
 
     /// Returns a page of the deletions that wait for the destination's remote, oldest first. An index therefore comes
@@ -152,8 +148,8 @@ impl Tables<'_> {
         if route.sent == TagFilter::All {
             return Ok(true);
         }
-        let (mut open, mut seen) = (vec![*digest], BTreeSet::from([*digest]));
-        while let Some(next) = open.pop() {
+        let mut owners = Walk::new([*digest]);
+        while let Some(next) = owners.next() {
             let Some(image) = self.image(repository, &next)? else { continue };
             let tags = self.tags_of(repository, &next)?;
             let record = self.valid_replication(repository, &next, &route.queue)?;
@@ -161,8 +157,10 @@ impl Tables<'_> {
             if is_sent_owner || tags.iter().any(|tag| route.sent.matches(tag)) {
                 return Ok(true);
             }
-            let subjects = tags.iter().filter_map(named_by_tag).chain(image.subject);
-            open.extend(subjects.chain(self.parent_lists(repository, &next)?).filter(|owner| seen.insert(*owner)));
+            for tag in &tags {
+                owners.follow(self.subject_of_tag(repository, tag)?);
+            }
+            owners.follow(self.parent_lists(repository, &next)?.into_iter().chain(image.subject));
         }
         Ok(false)
     }

@@ -1,13 +1,13 @@
 //! Finds the stored manifests that may hold a signature of an image, without reading any of them.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use flotilla_base::Timestamp;
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name, SIGNATURE_ENDING, Walk};
 use flotilla_registry::image::Provenance;
 use flotilla_state::{SigningState, Tables, View};
 
-use crate::{ServiceError, pull::tag_of, servable::Blocks};
+use crate::{ServiceError, servable::Blocks};
 
 /// Maximum number of indexes from which an image inherits, and of attachments besides the managed signatures.
 pub(super) const MAX_CANDIDATES: usize = 1_000;
@@ -48,10 +48,10 @@ impl Candidates {
     /// Searches the repository under each of its `names`.
     pub(super) fn find(view: &View, blocks: &Blocks, names: &[Name], digest: &Digest) -> Result<Self, ServiceError> {
         let mut search = Search { tables: view.tables(), blocks, candidates: Self::default() };
-        let (mut open, mut seen) = (VecDeque::from([*digest]), BTreeSet::from([*digest]));
+        let (mut walk, mut indexes) = (Walk::new([*digest]), 0);
         let mut needs_fetch = view.rules.rule_of(&names[0]).is_some()
             && search.tables.image(&names[0], digest)?.is_none_or(|image| image.provenance == Provenance::Cached);
-        while let Some(image) = open.pop_front() {
+        while let Some(image) = walk.next() {
             for name in names {
                 // The tables may advance meanwhile. Progress is read first, so that no new signature is missed.
                 if let Some(fetched) = search.tables.signature_fetch(name, &image)? {
@@ -61,11 +61,11 @@ impl Candidates {
                 search.add_managed(name, &image)?;
                 search.add_attachments(name, &image)?;
                 for index in search.tables.parent_lists(name, &image)? {
-                    if seen.len() > MAX_CANDIDATES {
+                    if indexes >= MAX_CANDIDATES {
                         search.candidates.is_truncated = true;
-                    } else if !seen.contains(&index) && search.is_served(name, &index)? {
-                        seen.insert(index);
-                        open.push_back(index);
+                    } else if search.is_served(name, &index)? {
+                        indexes += 1;
+                        walk.follow([index]);
                     }
                 }
             }
@@ -92,18 +92,14 @@ impl Search<'_> {
     /// Adds the manifest with cosign's tag, the referrers, and the children of the index that stands in for them.
     fn add_attachments(&mut self, name: &Name, image: &Digest) -> Result<(), ServiceError> {
         let tables = self.tables;
-        let tagged = |tag: Option<Tag>| tag.map_or(Ok(None), |tag| tables.tag(name, &tag));
-        let cosign_tag = format!("{}.sig", image.to_string().replace(':', "-")).parse().ok();
-        let mut manifests = Vec::from_iter(tagged(cosign_tag)?.map(|record| record.digest));
+        let tagged = |ending| tables.tag(name, &image.attachment_tag(ending));
+        let mut manifests = Vec::from_iter(tagged(SIGNATURE_ENDING)?.map(|record| record.digest));
         let room = MAX_CANDIDATES.saturating_sub(self.candidates.found.len());
         let referrers = tables.referrers(name, image, None, room.max(1))?;
         self.candidates.is_truncated |= referrers.len() == room.max(1);
         manifests.extend(referrers.iter().map(|record| record.digest));
-        if let Some(tag) = tagged(tag_of(image))?
-            && let Some(index) = tables.image(name, &tag.digest)?.filter(|index| index.media_type.is_index())
-        {
-            let children = tables.parsed_manifest(&index)?.into_iter().flat_map(|index| index.children);
-            manifests.extend(children.map(|child| child.digest));
+        if let Some(index) = tagged("")? {
+            manifests.extend(tables.children(name, &index.digest)?);
         }
         self.candidates.is_truncated |= manifests.len() > room;
         manifests.iter().take(room).try_for_each(|manifest| self.add(name, manifest, image, false))

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, Timestamp, store::StoreError};
-use flotilla_oci::{Digest, MediaType, Name, Reference, Tag};
+use flotilla_oci::{Digest, MediaType, Name, Reference};
 use flotilla_registry::{
     cache_rule::{Origin, Target},
     image::Provenance,
@@ -153,7 +153,7 @@ impl ListFetcher {
         {
             return Ok(Some(index));
         }
-        let tag = tag_of(subject).map(|tag| tables.tag(repository, &tag)).transpose()?.flatten();
+        let tag = tables.tag(repository, &subject.attachment_tag(""))?;
         let is_pushed = tables.image(repository, subject)?.is_some_and(|image| image.provenance == Provenance::Pushed);
         // A fetch of signatures stores the upstream's list unless it is empty.
         let stored_suffice = tag.is_some()
@@ -282,9 +282,8 @@ pub(super) async fn fetch(
     on_page: impl Fn(),
 ) -> Result<Bytes, UpstreamError> {
     let mut index = upstream.referrers(name, subject, &on_page).await?;
-    if index.is_none()
-        && let Some(tag) = tag_of(subject)
-    {
+    if index.is_none() {
+        let tag = subject.attachment_tag("");
         on_page();
         index = match upstream.manifest(name, &Reference::Tag(tag)).await {
             Err(error) if error.is_definite_absence() => None,
@@ -292,15 +291,6 @@ pub(super) async fn fetch(
         };
     }
     Ok(index.filter(|index| lists_referrers(index)).unwrap_or(Bytes::from_static(EMPTY)))
-}
-
-/// Returns the tag under which clients keep the referrers of `subject` in a registry without the referrers API:
-/// `sha256-<hex>` for `sha256:<hex>` (distribution spec 1.1, "Referrers Tag Schema").
-pub(crate) fn tag_of(subject: &Digest) -> Option<Tag> {
-    let text = subject.to_string();
-    let (algorithm, hex) = text.split_once(':')?;
-    // The schema truncates longer hashes to 64 characters.
-    format!("{algorithm}-{}", hex.get(..64)?).parse().ok()
 }
 
 fn lists_referrers(bytes: &[u8]) -> bool {

@@ -10,10 +10,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Digest, Manifest, Reference, Tag};
+use flotilla_oci::{AttachmentKind, Digest, Manifest, Reference, SIGNATURE_ENDING, Tag};
 use flotilla_registry::{Refusal, cache_rule::Target, image::Provenance};
 use flotilla_signature::{MAX_ENVELOPE_BYTES, PREDICATE, PREDICATE_ANNOTATION};
-use flotilla_state::{KeepSignatures, Op, View, holds_signatures, is_signature_type};
+use flotilla_state::{KeepSignatures, Op, View};
 use flotilla_transfer::Availability;
 use flotilla_upstream::{FetchedManifest, Priority, SharedPriority, Upstream, UpstreamError};
 use serde_json::Value;
@@ -25,7 +25,6 @@ use crate::{
     pull::{
         failure::Failure,
         import::{ImportBasis, ImportOutcome, Importer},
-        tag_of,
     },
     warming::warm::wait_until_stored,
 };
@@ -81,9 +80,7 @@ impl<'a> Download<'a> {
     }
 
     async fn fetch_tagged(&mut self) -> Result<(), Failure> {
-        let Some(tag) = tag_of(&self.image).and_then(|tag| format!("{tag}.sig").parse::<Tag>().ok()) else {
-            return Ok(());
-        };
+        let tag = self.image.attachment_tag(SIGNATURE_ENDING);
         let read = self.fetcher.importer.read_import_basis(self.target, Some(&tag))?;
         let stored = read.tag.as_ref().map(|stored| stored.digest);
         let image = stored.map(|digest| self.view().tables().image(&self.target.repository, &digest)).transpose()?;
@@ -150,8 +147,8 @@ impl<'a> Download<'a> {
         if let Some(index) = self.upstream.referrers_to_copy(name, &self.image).await? {
             return Ok(index);
         }
-        match tag_of(&self.image) {
-            Some(tag) if self.has_other(&tag, None).await? => {
+        match self.image.attachment_tag("") {
+            tag if self.has_other(&tag, None).await? => {
                 Ok(self.manifest(&Reference::Tag(tag)).await?.map(|index| index.bytes).unwrap_or_default())
             }
             _ => Ok(Bytes::new()),
@@ -223,7 +220,7 @@ impl<'a> Download<'a> {
         let Some(image) = view.tables().image(&self.target.repository, digest)? else { return Ok(false) };
         let manifest = view.tables().parsed_manifest(&image)?;
         drop(view);
-        if let Some(manifest) = manifest.filter(|it| image.provenance == Provenance::Cached && holds_signatures(it)) {
+        if let Some(manifest) = manifest.filter(|it| image.provenance == Provenance::Cached && it.holds_signatures()) {
             self.fetch_blobs(&manifest).await?;
         }
         Ok(true)
@@ -317,12 +314,14 @@ impl<'a> Download<'a> {
 
 /// Returns the digest of an entry in a list of referrers, unless the entry shows that it is no signature.
 fn possible_signature(entry: &Value) -> Option<Digest> {
-    let has_type = entry["artifactType"].as_str().is_none_or(|it| it == EMPTY_TYPE || is_signature_type(it));
+    let has_type = entry["artifactType"]
+        .as_str()
+        .is_none_or(|it| it == EMPTY_TYPE || AttachmentKind::of_type(it) == Some(AttachmentKind::Signature));
     entry["digest"].as_str().filter(|_| has_type && !is_attestation(entry))?.parse().ok()
 }
 
 fn is_signature(manifest: &Manifest, bytes: &[u8]) -> bool {
-    holds_signatures(manifest) && !is_attestation(&serde_json::from_slice(bytes).unwrap_or_default())
+    manifest.holds_signatures() && !is_attestation(&serde_json::from_slice(bytes).unwrap_or_default())
 }
 
 /// Returns whether the annotations of a manifest or of its entry describe an attestation, such as an SBOM.

@@ -6,10 +6,7 @@
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name, Tag};
-use flotilla_registry::{
-    document::{Destination, Family, Replication, ReplicationRule},
-    image::named_by_tag,
-};
+use flotilla_registry::document::{Destination, Family, Replication, ReplicationRule};
 
 use crate::{
     DeletionCounts, MAX_REMOTE_DELETIONS, MAX_REPLICATIONS, Outcome, RemoteDeletion,
@@ -36,7 +33,7 @@ impl Applier<'_, '_> {
             }
             // Nothing records which rule sent an image that has no matching tag, so every rule must agree.
             let all_agree = *deleted == route.sent;
-            let follows = |tag: &&Tag| deleted.matches(tag) || (all_agree && named_by_tag(tag).is_some());
+            let follows = |tag: &&Tag| deleted.matches(tag) || (all_agree && self.meta.subject_in(tag).is_some());
             let following: Vec<&Tag> = tags.iter().filter(follows).collect();
             let keeps_a_tag = tags.iter().any(|tag| route.sent.matches(tag) && !deleted.matches(tag));
             let was_sent = all_agree || !following.is_empty();

@@ -26,7 +26,7 @@ impl Applier<'_, '_> {
     ) -> Result<(), StoreError> {
         self.cancel_deletions(name, digest)?;
         for route in self.tables().routes(name)? {
-            let is_news = new_tag.is_some_and(|tag| route.lets_through(tag))
+            let is_news = new_tag.is_some_and(|tag| route.lets_through(tag, &self.meta))
                 || self.tables().valid_replication(name, digest, &route.queue)?.is_none();
             if is_news && route.passes_on(arrival) {
                 self.send(&route, name, digest)?;
