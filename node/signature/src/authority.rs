@@ -1,85 +1,104 @@
-//! Validates the path from a signer's certificate to a trusted authority.
+//! Validates the path from a signer's certificate to a trusted authority (RFC 5280, section 6).
+//!
+//! webpki checks only the signatures. Its own validation is for web servers, and refuses the constraints on policies and
+//! on directory names that companies give their authorities.
 
-use std::time::Duration;
+mod constraints;
 
 use flotilla_base::Timestamp;
-use rustls_pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
-use x509_parser::prelude::X509Certificate;
+use rustls_pki_types::SubjectPublicKeyInfoDer;
+use webpki::{ALL_VERIFICATION_ALGS, RawPublicKeyEntity};
+use x509_parser::prelude::{ParsedExtension as Extension, X509Certificate};
 
-use crate::{Distrust, certificate, printable};
+use crate::{Distrust, certificate};
 
-/// The object identifier of the extended key usage `codeSigning`, 1.3.6.1.5.5.7.3.3.
-const CODE_SIGNING: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 3];
+const NOT_PERMITTED: &str = "a certificate is used for more than it permits";
 
 /// Checks that `chain` leads from its first certificate to one of `authorities`, and that the path is valid `now`.
 /// The signing time is the signer's own claim, so it excuses nothing.
 pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestamp) -> Result<(), Distrust> {
-    let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
-    let (leaf, issuers) = chain.split_first().ok_or(Distrust::UnknownSigner)?;
-    let leaf = EndEntityCert::try_from(leaf).map_err(|_| Distrust::UnknownSigner)?;
-    let mut distrust = Distrust::UnknownSigner;
-    for authority in authorities {
-        match validate_with(&leaf, issuers, authority, now) {
-            Ok(()) => return Ok(()),
-            Err(Distrust::UnknownSigner) => {}
-            Err(other) => distrust = other,
+    let chain = Vec::from_iter(chain.iter().map_while(|der| certificate::parse(der).ok()));
+    let authorities = Vec::from_iter(authorities.iter().filter_map(|der| certificate::parse(der).ok()));
+    let (mut path, mut distrust) = (Vec::from_iter(chain.first()), Distrust::UnknownSigner);
+    while let Some(&last) = path.last() {
+        for authority in authorities.iter().filter(|authority| has_issued(authority, last)) {
+            // A self-signed certificate can be trusted as its own authority.
+            let whole = Vec::from_iter(path.iter().copied().chain((authority != last).then_some(authority)));
+            match check_path(&whole, now) {
+                Ok(()) => return Ok(()),
+                Err(other) => distrust = other,
+            }
         }
+        let issuers = chain.iter().filter(|issuer| !path.contains(issuer) && has_issued(issuer, last));
+        let Some(issuer) = issuers.min_by_key(|issuer| check_period(issuer, now).is_err()) else { break };
+        path.push(issuer);
     }
     Err(distrust)
 }
 
-fn validate_with(
-    leaf: &EndEntityCert<'_>,
-    issuers: &[CertificateDer<'_>],
-    authority: &[u8],
-    now: Timestamp,
-) -> Result<(), Distrust> {
-    let (parsed, der) = (certificate::parse(authority), CertificateDer::from(authority));
-    let (Ok(authority), Ok(anchor)) = (parsed, webpki::anchor_from_trusted_cert(&der)) else {
-        return Err(Distrust::UnknownSigner);
-    };
-    // webpki reports a certificate's faults before it looks for the issuer, so strangers are left out first.
-    let names_authority = |der: &[u8]| certificate::parse(der).is_ok_and(|it| it.issuer() == authority.subject());
-    if !names_authority(&leaf.der()) && !issuers.iter().any(|der| names_authority(der)) {
-        return Err(Distrust::UnknownSigner);
-    }
-    let (anchors, time) = ([anchor], UnixTime::since_unix_epoch(Duration::from_millis(now.0)));
-    // A certificate without extended key usages may be used for anything, and Notation accepts it.
-    let usage = KeyUsage::required_if_present(CODE_SIGNING);
-    let invalid = |reason: &str| Distrust::Invalid(reason.to_owned());
-    let early = || invalid("a certificate is not valid yet");
-    let path = leaf.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, issuers, time, usage, None, None);
-    let path = path.map_err(|error| match error {
-        webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => Distrust::UnknownSigner,
-        webpki::Error::CertExpired { not_after, .. } => Distrust::Expired(Timestamp(not_after.as_secs() * 1000)),
-        webpki::Error::CertNotValidYet { .. } => early(),
-        webpki::Error::RequiredEkuNotFoundContext(_) => invalid("a certificate is not for code signing"),
-        other => invalid(&format!("its chain of certificates is not valid: {}", printable(other))),
-    })?;
-    match certificate::period(&authority) {
-        (from, _) if now < from => Err(early()),
+fn has_issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    let (key, signed) = (SubjectPublicKeyInfoDer::from(issuer.public_key().raw), certificate.tbs_certificate.as_ref());
+    let named = certificate.signature.algorithm.as_bytes();
+    // An algorithm's identifier begins with the tag and the length of its OID.
+    let mut algorithms = ALL_VERIFICATION_ALGS.iter().filter(|it| it.signature_alg_id()[2..].starts_with(named));
+    issuer.subject().as_raw() == certificate.issuer().as_raw()
+        && RawPublicKeyEntity::try_from(&key).is_ok_and(|key| {
+            algorithms.any(|it| key.verify_signature(*it, signed, &certificate.signature_value.data).is_ok())
+        })
+}
+
+fn check_period(certificate: &X509Certificate<'_>, now: Timestamp) -> Result<(), Distrust> {
+    match certificate::period(certificate) {
+        (from, _) if now < from => Err(Distrust::Invalid("a certificate is not valid yet".to_owned())),
         (_, until) if until < now => Err(Distrust::Expired(until)),
-        _ if !is_permitted(&path, &authority, &der) => Err(invalid("a certificate is used for more than it permits")),
         _ => Ok(()),
     }
 }
 
-/// Checks what webpki leaves out: the key usages, and the constraints of the authority's own certificate.
-fn is_permitted(path: &VerifiedPath<'_>, authority: &X509Certificate<'_>, authority_der: &[u8]) -> bool {
-    let permits = |der: &[u8], usage: fn(&x509_parser::extensions::KeyUsage) -> bool| {
-        let permits =
-            |it: X509Certificate<'_>| it.key_usage().is_ok_and(|found| found.is_none_or(|it| usage(it.value)));
-        certificate::parse(der).is_ok_and(permits)
-    };
-    let may_issue = |der: &[u8]| permits(der, |usage| usage.key_cert_sign());
-    let depth = path.intermediate_certificates().count();
-    let constraints = authority.basic_constraints().ok().flatten().map(|found| found.value);
-    let is_issuer =
-        constraints.is_some_and(|it| it.ca && it.path_len_constraint.is_none_or(|max| depth <= max as usize));
-    let leaf = path.end_entity().der();
-    // A self-signed certificate can be trusted as its own authority, but then vouches for no other.
-    (*leaf == *authority_der || is_issuer && may_issue(authority_der))
-        && permits(&leaf, |usage| usage.digital_signature())
-        && path.intermediate_certificates().all(|issuer| may_issue(&issuer.der()))
+/// Checks a path that runs from the signer's certificate to the trusted one.
+fn check_path(path: &[&X509Certificate<'_>], now: Timestamp) -> Result<(), Distrust> {
+    let demand =
+        |holds: bool, otherwise: &str| if holds { Ok(()) } else { Err(Distrust::Invalid(otherwise.to_owned())) };
+    for (at, certificate) in path.iter().enumerate() {
+        check_period(certificate, now)?;
+        let (below, is_issuer) = (&path[..at], at > 0);
+        let is_trusted_issuer = is_issuer && at + 1 == path.len();
+        demand(certificate.is_ca() == is_issuer, NOT_PERMITTED)?;
+        for extension in certificate.extensions() {
+            match extension.parsed_extension() {
+                Extension::BasicConstraints(it) => {
+                    demand(it.path_len_constraint.is_none_or(|max| at.saturating_sub(1) <= max as usize), NOT_PERMITTED)
+                }
+                Extension::KeyUsage(it) => {
+                    demand(if is_issuer { it.key_cert_sign() } else { it.digital_signature() }, NOT_PERMITTED)
+                }
+                Extension::NameConstraints(it) => demand(
+                    below.iter().all(|holder| constraints::permit_names(it, holder)),
+                    "a certificate has a name that its authority may not certify",
+                ),
+                Extension::PolicyConstraints(it) => demand(
+                    it.require_explicit_policy.is_none_or(|skipped| at < skipped as usize)
+                        || constraints::share_a_policy(&path[..path.len() - 1]),
+                    "the certificates lack the common policy that an authority requires",
+                ),
+                // The operator has chosen this certificate, whatever else it says.
+                _ if is_trusted_issuer => Ok(()),
+                Extension::ExtendedKeyUsage(it) => {
+                    demand(it.code_signing || is_issuer && it.any, "a certificate is not for code signing")
+                }
+                Extension::CertificatePolicies(_)
+                | Extension::PolicyMappings(_)
+                | Extension::InhibitAnyPolicy(_)
+                | Extension::SubjectAlternativeName(_)
+                | Extension::CRLDistributionPoints(_) => Ok(()),
+                _ => demand(!extension.critical, "a certificate has a critical extension that is not understood"),
+            }?;
+        }
+        // These also fail for an extension that is malformed or repeated.
+        let is_readable = certificate.key_usage().is_ok()
+            && certificate.extended_key_usage().is_ok()
+            && certificate.name_constraints().is_ok();
+        demand(is_readable, "a certificate has a malformed extension")?;
+    }
+    Ok(())
 }

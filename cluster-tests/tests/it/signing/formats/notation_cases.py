@@ -8,6 +8,7 @@ import sys
 
 import cbor2
 from common import BEGIN, DER, END, FUTURE, IMAGE, MANIFEST, OTHER_IMAGE, PAST, Holder, artifact, b64, case, compact
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from jwcrypto import jwa, jwk
@@ -120,7 +121,7 @@ for name, holder, expected in [
     ("a root with the same name", Holder("CN=builds", Holder("CN=root", ca=True)), "not trusted"),
     ("a server", Holder("CN=www", root, purpose=ExtendedKeyUsageOID.SERVER_AUTH), "not for code signing"),
     ("a key for key agreement", Holder("CN=builds", root, usage="key_agreement"), "more than it permits"),
-    ("an issuer that is no authority", Holder("CN=builds", leaf), "chain of certificates is not valid"),
+    ("an issuer that is no authority", Holder("CN=builds", leaf), "more than it permits"),
     (
         "an issuer for lists",
         Holder("CN=builds", Holder("CN=crl", root, ca=True, usage="crl_sign")),
@@ -133,3 +134,27 @@ case("an expired root", jws(Holder("CN=builds", old)), old.as_authority(), "expi
 deep = Holder("CN=builds", Holder("CN=middle", short, ca=True))
 case("a path that is too long", jws(deep), short.as_authority(), "more than it permits")
 case("a root that is no authority", jws(Holder("CN=builds", alone)), alone.as_authority(), "more than it permits")
+
+
+def policy(oid):
+    return x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(oid), None)])
+
+
+# The critical extensions of an issuing authority, and those of its holder.
+company, foreign = [x509.DirectoryName(x509.Name.from_rfc4514_string("O=Example,C=US"))], "may not certify"
+mail = x509.NameConstraints([x509.RFC822Name("example.com"), x509.DNSName("example.com")], None)
+explicit, names = [x509.PolicyConstraints(0, None), policy("1.2.3")], x509.SubjectAlternativeName
+for name, of_issuer, subject, own, expected in [
+    ("no mappings", [x509.PolicyConstraints(None, 0), x509.InhibitAnyPolicy(0)], "CN=a", [], "trusted:"),
+    ("a permitted name", [x509.NameConstraints(company, None)], "CN=a,O=EXAMPLE,C=US", [], "trusted:"),
+    ("another company", [x509.NameConstraints(company, None)], "CN=a,O=Example 2,C=US", [], foreign),
+    ("an excluded name", [x509.NameConstraints(None, company)], "CN=a,O=example,C=US", [], foreign),
+    ("a permitted address", [mail], "CN=a", [names([x509.RFC822Name("a@example.com")])], "trusted:"),
+    ("another domain", [mail], "CN=a", [names([x509.DNSName("badexample.com")])], foreign),
+    ("the required policy", explicit, "CN=a", [policy("1.2.3")], "trusted:"),
+    ("another policy", explicit, "CN=a", [policy("1.2.4")], "common policy"),
+    ("an inhibited policy", [*explicit, x509.InhibitAnyPolicy(0)], "CN=a", [policy("2.5.29.32.0")], "common policy"),
+    ("a strange rule", [x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.5"), b"")], "CN=a", [], "not understood"),
+]:
+    issuing = Holder("CN=issuing", root, ca=True, extensions=[(it, True) for it in of_issuer])
+    case(name, jws(Holder(subject, issuing, extensions=[(it, True) for it in own])), trusted, expected)
