@@ -13,15 +13,20 @@ use std::{
 };
 
 use bytes::Bytes;
+use flotilla_base::ByteLen;
+use flotilla_oci::{Digest, MANIFEST_LIMIT};
 
 use super::{
-    digest::Digest,
+    digest::has_digest,
     docker::{self, ConvertedImages},
     error::CopyError,
-    layout::{DOCKER_FILE, Descriptor, INDEX_FILE, MANIFEST_BYTES_MAX, Manifest},
+    layout::{DOCKER_FILE, Descriptor, Entries, INDEX_FILE, blob_path},
     tar::{self, Extent},
 };
 use crate::error::CliError;
+
+/// Maximum bytes of the layout's index, which has an entry for each attachment.
+const INDEX_LIMIT: ByteLen = ByteLen::mib(64);
 
 pub(super) struct Layout {
     path: PathBuf,
@@ -53,7 +58,8 @@ impl Layout {
             |name: &str| name.starts_with("blobs/") || name.ends_with(".json") || name.ends_with("/layer.tar");
         let mut files = tar::list(BufReader::new(&file), is_wanted).map_err(read)?;
         let file = Arc::new(file);
-        let read = |place: Extent| LayoutFile { file: file.clone(), place, path: path.clone() }.read_all();
+        let read =
+            |place: Extent| LayoutFile { file: file.clone(), place, path: path.clone() }.read_all(MANIFEST_LIMIT);
         let converted = match files.get(DOCKER_FILE).copied().filter(|_| !files.contains_key(INDEX_FILE)) {
             Some(saved) => {
                 let converted = docker::convert(&read(saved)?, &mut files, read)?;
@@ -70,10 +76,10 @@ impl Layout {
             return Ok(converted.index.clone());
         }
         let index = self.find(INDEX_FILE)?.ok_or_else(|| self.error("contains no images"))?;
-        let bytes = index.read_all()?;
-        let index: Manifest =
+        let bytes = index.read_all(INDEX_LIMIT)?;
+        let index: Entries =
             serde_json::from_slice(&bytes).map_err(|error| self.error(format!("has a broken index: {error}")))?;
-        Ok(index.children().to_vec())
+        Ok(index.manifests.unwrap_or_default())
     }
 
     /// Reads a manifest and verifies its digest. Returns `None` if the layout does not contain it.
@@ -82,8 +88,8 @@ impl Layout {
             return Ok(Some(bytes.clone()));
         }
         let Some(part) = self.blob(digest)? else { return Ok(None) };
-        let bytes = part.read_all()?;
-        match digest.matches(&bytes) {
+        let bytes = part.read_all(MANIFEST_LIMIT)?;
+        match has_digest(&bytes, digest) {
             true => Ok(Some(bytes)),
             false => Err(CopyError::Mismatch { what: format!("{digest} in {}", self.path.display()) }.into()),
         }
@@ -91,7 +97,7 @@ impl Layout {
 
     /// Opens a blob. Returns `None` if the layout does not contain it.
     pub(super) fn blob(&self, digest: &Digest) -> Result<Option<LayoutFile>, CliError> {
-        self.find(&digest.path())
+        self.find(&blob_path(digest))
     }
 
     /// Returns the total size of the layout's blobs.
@@ -150,11 +156,11 @@ impl LayoutFile {
     }
 
     /// Reads the complete file, which must be within the size limit for an index or manifest.
-    fn read_all(&self) -> Result<Bytes, CliError> {
-        if self.place.len > MANIFEST_BYTES_MAX {
-            let why = "has an index or a manifest of more than 4 MiB".to_owned();
+    fn read_all(&self, limit: ByteLen) -> Result<Bytes, CliError> {
+        if self.place.len > limit.0 {
+            let why = format!("has an index or a manifest of more than {} MiB", limit.0 >> 20);
             return Err(CopyError::Archive { path: self.path.clone(), why }.into());
         }
-        self.read(0, MANIFEST_BYTES_MAX)
+        self.read(0, limit.0)
     }
 }

@@ -5,17 +5,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flotilla_oci::{Digest, MediaType};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{
-    digest::Digest,
-    layout::{Descriptor, IMAGE_NAME, IMAGE_TYPE},
+    digest::sha256,
+    layout::{Descriptor, IMAGE_NAME, blob_path},
     tar::Extent,
 };
 use crate::error::CliError;
 
-const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// The OCI index and manifests generated for the images of an old `docker save` archive, which has neither.
@@ -58,21 +58,21 @@ pub(super) fn convert(
     for image in images {
         let Some(place) = files.get(&image.config).copied() else { return Ok(Err("lacks an image's configuration")) };
         let bytes = read(place)?;
-        let config = Digest::of(&bytes);
+        let config = sha256(&bytes);
         let Some(layers) = layers(&bytes, &image, files) else { return Ok(Err("lacks a layer of an image")) };
-        files.insert(config.path(), place);
-        let described = |media_type: &str, digest: &Digest, len: u64| json!({ "mediaType": media_type, "digest": digest.as_str(), "size": len });
+        files.insert(blob_path(&config), place);
+        let described = |media_type: &str, digest: &Digest, len: u64| json!({ "mediaType": media_type, "digest": digest.to_string(), "size": len });
         let manifest = json!({
             "schemaVersion": 2,
-            "mediaType": IMAGE_TYPE,
-            "config": described(CONFIG_TYPE, &config, place.len),
+            "mediaType": MediaType::OCI_MANIFEST,
+            "config": described(MediaType::OCI_CONFIG, &config, place.len),
             "layers": layers.iter().map(|(digest, place)| described(LAYER_TYPE, digest, place.len)).collect::<Vec<_>>(),
         });
-        files.extend(layers.iter().map(|(digest, place)| (digest.path(), *place)));
+        files.extend(layers.iter().map(|(digest, place)| (blob_path(digest), *place)));
         let manifest = Bytes::from(manifest.to_string());
-        let digest = Digest::of(&manifest);
+        let digest = sha256(&manifest);
         let named = |name: Option<String>| Descriptor {
-            media_type: IMAGE_TYPE.to_owned(),
+            media_type: MediaType::OCI_MANIFEST.to_owned(),
             digest: digest.to_string(),
             size: manifest.len() as u64,
             annotations: name.map(|name| [(IMAGE_NAME.to_owned(), name)].into()),
@@ -93,6 +93,6 @@ fn layers(config: &[u8], image: &SavedImage, files: &BTreeMap<String, Extent>) -
     let config: Config = serde_json::from_slice(config).ok()?;
     let digests = config.rootfs.diff_ids.unwrap_or_default();
     let names = image.layers.as_deref().unwrap_or_default();
-    let layer = |(digest, name): (&String, &String)| Some((Digest::parse(digest)?, files.get(name).copied()?));
+    let layer = |(digest, name): (&String, &String)| Some((digest.parse().ok()?, files.get(name).copied()?));
     (digests.len() == names.len()).then(|| digests.iter().zip(names).map(layer).collect()).flatten()
 }

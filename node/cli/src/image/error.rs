@@ -16,7 +16,7 @@ pub enum CopyError {
     Manifest {
         what: String,
         #[source]
-        source: serde_json::Error,
+        source: flotilla_oci::InvalidManifest,
     },
     #[error("{image} has no platform '{wanted}', only {}", platforms.join(", "))]
     NoPlatform { image: String, wanted: String, platforms: Vec<String> },

@@ -11,13 +11,16 @@ use std::{
 
 use clap::Args;
 use flotilla_base::ByteLen;
+use flotilla_oci::{Digest, MediaType, Platform, SIGNATURE_ENDING, ShortDigest, Tag, Walk};
 use serde::Serialize;
+use serde_json::json;
 
 use super::{
-    digest::Digest,
+    digest::hasher_for,
     error::CopyError,
     layout::{
-        DOCKER_FILE, Descriptor, DockerImage, IMAGE_NAME, INDEX_FILE, INDEX_TYPE, Index, LAYOUT, LAYOUT_FILE, REF_NAME,
+        DOCKER_FILE, Descriptor, DockerImage, IMAGE_NAME, INDEX_FILE, Index, LAYOUT, LAYOUT_FILE, REF_NAME,
+        TAGGED_ATTACHMENTS, TAGGED_SIGNATURE, blob_path,
     },
     name::ImageName,
     registry::{FetchedManifest, RegistryClient},
@@ -34,14 +37,6 @@ use crate::{
     settings::Environment,
 };
 
-/// The annotation of an image's entry in the archive's index that holds the descriptor of the manifest under its
-/// [`signature_tag`]. That manifest has no entry, because skopeo needs a name to choose among several.
-pub(super) const TAGGED_SIGNATURE: &str = "dev.flotilla.tagged-signature";
-
-pub(super) fn signature_tag(image: &Digest) -> String {
-    format!("{}.sig", image.as_str().replace(':', "-"))
-}
-
 /// A blob download is given up after this many retries in a row without progress.
 const MAX_RETRIES: u32 = 5;
 
@@ -51,7 +46,7 @@ const MAX_RETRIES: u32 = 5;
     flotilla image export docker-hub/library/nginx:1.27 --platform linux/arm64 -o nginx.tar\n  \
     skopeo copy oci-archive:images.tar:team/app:v3 docker://registry.example/team/app:v3\n\n\
     Images that are not stored yet are fetched through their cache rules. The file contains all platforms, and \
-    everything that refers to an image, such as signatures and attestations.")]
+    their attachments, such as signatures, attestations and SBOMs.")]
 pub struct ExportOptions {
     /// Images to export, named as for `docker pull`
     #[arg(required = true, value_name = "IMAGE")]
@@ -122,6 +117,10 @@ struct Export<'a> {
     docker: Vec<DockerImage>,
     /// The blobs still to be copied, each with its size and repository.
     blobs: BTreeMap<Digest, (u64, String)>,
+    /// The attachments' tags in each repository, by subject. It is `None` if the tags cannot be listed.
+    tags: BTreeMap<String, Option<BTreeMap<ShortDigest, Vec<Tag>>>>,
+    /// Whether the node has failed to say if it has a tag. It is then not asked again.
+    has_tag_failed: bool,
     notes: Vec<String>,
 }
 
@@ -135,99 +134,139 @@ impl<'a> Export<'a> {
             index_entries: Vec::new(),
             docker: Vec::new(),
             blobs: BTreeMap::new(),
+            tags: BTreeMap::new(),
+            has_tag_failed: false,
             notes: Vec::new(),
         }
     }
 
-    async fn image(&mut self, name: &ImageName, platform: Option<&str>) -> Result<(), CliError> {
-        let mut top = self.registry.manifest(&name.repository, name.reference()).await?;
-        let mut descriptor = Descriptor::default();
-        if let Some(wanted) = platform.filter(|_| top.manifest.is_list()) {
-            let child = find_platform(name, &top, wanted)?;
-            descriptor.platform = child.platform.clone();
-            top = self.registry.manifest_by_descriptor(&name.repository, child).await?;
+    async fn image(&mut self, name: &ImageName, wanted: Option<&str>) -> Result<(), CliError> {
+        let (mut top, mut platform) = (self.registry.manifest(&name.repository, &name.reference()).await?, None);
+        if let Some(wanted) = wanted.filter(|_| top.manifest.media_type.is_index()) {
+            let (child, found) = self.find_platform(name, top.digest, wanted).await?;
+            (top, platform) = (self.registry.manifest(&name.repository, &child.to_string()).await?, Some(found));
         }
-        self.include_foreign_layers(&name.repository, &mut top).await;
-        let full = name.full();
+        let (full, place) = (name.full(), self.index_entries.len());
+        let tagged = self.write_manifests(&name.repository, top.clone()).await?;
         let mut annotations = BTreeMap::from([(IMAGE_NAME.to_owned(), format!("{}/{full}", self.authority))]);
         if name.tag.is_some() || name.digest.is_none() {
-            annotations.insert(REF_NAME.to_owned(), full.clone());
-            // Docker's `manifest.json` can list only single images, not indexes or artifacts.
-            if let Some(image) = DockerImage::of(&top.manifest, &full) {
-                self.docker.push(image);
-            }
+            self.docker.extend(DockerImage::of(&top.bytes, &full, |blob| self.blobs.contains_key(blob)));
+            annotations.insert(REF_NAME.to_owned(), full);
         }
-        let signature = self.tagged_signature(&name.repository, &top.digest).await?;
-        let described = signature.as_ref().map(|signature| describe(signature, Descriptor::default()));
-        annotations.extend(described.map(|it| (TAGGED_SIGNATURE.to_owned(), serde_json::json!(it).to_string())));
-        self.index_entries.push(Descriptor { annotations: Some(annotations), ..describe(&top, descriptor) });
-        for manifest in [top].into_iter().chain(signature) {
-            self.write_manifest_tree(&name.repository, manifest).await?;
-        }
+        let signature = tagged.get(&top.digest.attachment_tag(SIGNATURE_ENDING));
+        annotations.extend(signature.map(|it| (TAGGED_SIGNATURE.to_owned(), json!(it).to_string())));
+        annotations.extend((!tagged.is_empty()).then(|| (TAGGED_ATTACHMENTS.to_owned(), json!(tagged).to_string())));
+        self.index_entries.insert(place, Descriptor { annotations: Some(annotations), platform, ..describe(&top) });
         Ok(())
     }
 
-    /// Returns the signature that cosign keeps under a tag, if the image has one.
-    async fn tagged_signature(
+    /// Finds an image below an index, and warns if the attachments of an index stay behind.
+    async fn find_platform(
+        &mut self,
+        name: &ImageName,
+        top: Digest,
+        wanted: &str,
+    ) -> Result<(Digest, Platform), CliError> {
+        let (repository, parsed) = (&name.repository, wanted.parse::<Platform>());
+        let (mut indexes, mut platforms) = (Walk::new([top]), Vec::new());
+        while let Some(digest) = indexes.next() {
+            if !self.attachment_tags(repository, &digest, true).await.is_empty()
+                || !self.referrers(repository, &digest).await?.is_empty()
+            {
+                self.notes.push(format!(
+                    "--platform leaves out the index {repository}@{digest} with its signatures and other attachments, \
+                     so a gate may refuse the image"
+                ));
+            }
+            let index = self.registry.manifest(repository, &digest.to_string()).await?;
+            for (child, platform) in Platform::of_index(&index.bytes) {
+                if parsed.as_ref().is_ok_and(|wanted| wanted.is_met_by(&platform)) {
+                    return Ok((child, platform));
+                }
+                platforms.extend((platform.os != "unknown").then(|| plain(&platform.to_string())));
+            }
+            indexes.follow(index.manifest.children.iter().filter(|it| it.media_type.is_index()).map(|it| it.digest));
+        }
+        Err(CopyError::NoPlatform { image: name.full(), wanted: wanted.to_owned(), platforms }.into())
+    }
+
+    /// Writes a manifest with its children and attachments at any depth. Returns the attachments that have tags.
+    async fn write_manifests(
         &mut self,
         repository: &str,
-        image: &Digest,
-    ) -> Result<Option<FetchedManifest>, CliError> {
-        let tag = signature_tag(image);
-        let is_there = self.registry.has_tag(repository, &tag).await;
-        match is_there.inspect_err(|error| self.note_missing_signatures(error)) {
-            Ok(true) => Ok(Some(self.registry.manifest(repository, &tag).await?)),
-            Ok(false) | Err(_) => Ok(None),
-        }
-    }
-
-    /// Writes a manifest and, transitively, its children and referrers. Records their blobs for [`Self::copy_blobs`].
-    async fn write_manifest_tree(&mut self, repository: &str, top: FetchedManifest) -> Result<(), CliError> {
-        let (mut next, mut open) = (Some(top), Vec::new());
-        while let Some(found) = next.take() {
-            if self.written.insert(found.digest.clone()) {
-                self.archive.file(&found.digest.path(), &found.bytes)?;
-                for blob in found.manifest.blobs() {
-                    let digest = blob.digest().ok_or_else(|| CopyError::Mismatch { what: blob.digest.clone() })?;
-                    self.blobs.entry(digest).or_insert_with(|| (blob.size, repository.to_owned()));
-                }
-                open.extend_from_slice(found.manifest.children());
-                let referrers = self.referrers(repository, &found.digest).await?;
-                self.index_entries.extend_from_slice(&referrers);
-                open.extend(referrers);
-            }
-            while next.is_none()
-                && let Some(descriptor) = open.pop()
-            {
-                if descriptor.digest().is_none_or(|digest| !self.written.contains(&digest)) {
-                    let mut found = self.registry.manifest_by_descriptor(repository, &descriptor).await?;
-                    self.include_foreign_layers(repository, &mut found).await;
-                    next = Some(found);
+        top: FetchedManifest,
+    ) -> Result<BTreeMap<Tag, Descriptor>, CliError> {
+        let (mut walk, mut top, mut tagged) = (Walk::new([top.digest]), Some(top), BTreeMap::new());
+        while let Some(digest) = walk.next() {
+            for tag in self.attachment_tags(repository, &digest, top.is_some()).await {
+                match self.registry.manifest(repository, tag.as_str()).await {
+                    Ok(found) => {
+                        walk.follow([found.digest]);
+                        tagged.insert(tag, describe(&found));
+                    }
+                    Err(error) => self.notes.push(format!("an attachment is left out: {}", error.chain())),
                 }
             }
+            let found = match top.take() {
+                Some(top) => top,
+                None => self.registry.manifest(repository, &digest.to_string()).await?,
+            };
+            self.write_manifest(repository, &found).await?;
+            let mut referrers = self.referrers(repository, &digest).await?;
+            walk.follow(found.manifest.child_digests().chain(referrers.iter().filter_map(Descriptor::digest)));
+            referrers.retain(|referrer| referrer.digest().is_some_and(|digest| !self.written.contains(&digest)));
+            self.index_entries.extend(referrers);
         }
-        Ok(())
+        Ok(tagged)
     }
 
-    /// Adds the foreign layers that the repository serves to the manifest's blobs.
-    async fn include_foreign_layers(&mut self, repository: &str, found: &mut FetchedManifest) {
-        for layer in found.manifest.foreign_layers().collect::<BTreeSet<_>>() {
-            match self.registry.has_blob(repository, &layer).await {
-                Ok(true) => found.manifest.include(&layer),
-                Ok(false) => {}
+    /// Writes one manifest, and records its blobs for [`Self::copy_blobs`].
+    async fn write_manifest(&mut self, repository: &str, found: &FetchedManifest) -> Result<(), CliError> {
+        if self.written.insert(found.digest) {
+            self.archive.file(&blob_path(&found.digest), &found.bytes)?;
+        }
+        let mut blobs = Vec::from_iter(&found.manifest.blobs);
+        for layer in &found.manifest.foreign_layers {
+            match self.registry.has_blob(repository, &layer.digest).await {
+                Ok(is_served) => blobs.extend(is_served.then_some(layer)),
                 // An unreachable upstream must not prevent the export of a stored image.
                 Err(error) => self.notes.push(format!("a layer with `urls` is left out: {}", error.chain())),
             }
         }
+        for blob in blobs {
+            self.blobs.entry(blob.digest).or_insert_with(|| (blob.size.0, repository.to_owned()));
+        }
+        Ok(())
     }
 
-    /// Returns the referrers of an image that are not in the archive yet.
+    /// Returns the tags that name an image. An upstream's list of tags may be old, so the usual tags of an image that the
+    /// user has named are also asked for one by one.
+    async fn attachment_tags(&mut self, repository: &str, image: &Digest, is_named: bool) -> Vec<Tag> {
+        if !self.tags.contains_key(repository) {
+            let listed = self.registry.tags(repository).await.ok().map(by_subject);
+            self.tags.insert(repository.to_owned(), listed);
+        }
+        let listed = self.tags[repository].as_ref().map(|tags| tags.get(&image.short()).cloned().unwrap_or_default());
+        let (asks, mut tags) = (is_named || listed.is_none(), listed.unwrap_or_default());
+        for tag in image.attachment_tags() {
+            if asks && !self.has_tag_failed && !tags.contains(&tag) {
+                let answer = self.registry.has_tag(repository, tag.as_str()).await;
+                self.has_tag_failed = answer.is_err();
+                tags.extend(
+                    answer.inspect_err(|error| self.note_missing_signatures(error)).unwrap_or(false).then_some(tag),
+                );
+            }
+        }
+        tags
+    }
+
+    /// Returns the referrers of an image that the node serves.
     async fn referrers(&mut self, repository: &str, image: &Digest) -> Result<Vec<Descriptor>, CliError> {
         // An unreachable upstream must not prevent the export of a stored image.
         let listed = self.registry.referrers(repository, image).await;
         let mut available = Vec::new();
         for referrer in listed.inspect_err(|error| self.note_missing_signatures(error)).unwrap_or_default() {
-            let Some(digest) = referrer.digest().filter(|digest| !self.written.contains(digest)) else { continue };
+            let Some(digest) = referrer.digest() else { continue };
             match self.registry.has_manifest(repository, &digest).await? {
                 true => available.push(referrer),
                 false => self.notes.push(format!("the attachment {digest} of {image} is unavailable, and left out")),
@@ -263,7 +302,7 @@ impl<'a> Export<'a> {
     }
 
     fn end(mut self, size_in_bytes: u64) -> Result<(Exported, Vec<String>), CliError> {
-        let index = Index { schema_version: 2, media_type: INDEX_TYPE, manifests: &self.index_entries };
+        let index = Index { schema_version: 2, media_type: MediaType::OCI_INDEX, manifests: &self.index_entries };
         self.archive.json(INDEX_FILE, &index)?;
         self.archive.file(LAYOUT_FILE, LAYOUT.as_bytes())?;
         if !self.docker.is_empty() {
@@ -274,22 +313,17 @@ impl<'a> Export<'a> {
     }
 }
 
-fn describe(found: &FetchedManifest, like: Descriptor) -> Descriptor {
-    Descriptor {
-        media_type: found.media_type.clone(),
-        digest: found.digest.to_string(),
-        size: found.bytes.len() as u64,
-        ..like
+fn by_subject(tags: Vec<Tag>) -> BTreeMap<ShortDigest, Vec<Tag>> {
+    let mut sorted = BTreeMap::<_, Vec<_>>::new();
+    for (subject, tag) in tags.into_iter().filter_map(|tag| Some((tag.subject()?, tag))) {
+        sorted.entry(subject).or_default().push(tag);
     }
+    sorted
 }
 
-fn find_platform<'a>(name: &ImageName, list: &'a FetchedManifest, wanted: &str) -> Result<&'a Descriptor, CopyError> {
-    let children = || list.manifest.children().iter().filter_map(|child| Some((child.platform.as_ref()?, child)));
-    children().find(|(platform, _)| platform.matches(wanted)).map(|(_, child)| child).ok_or_else(|| {
-        let named = children().filter(|(platform, _)| platform.os != "unknown");
-        let platforms = named.map(|(platform, _)| plain(&platform.to_string())).collect();
-        CopyError::NoPlatform { image: name.full(), wanted: wanted.to_owned(), platforms }
-    })
+fn describe(found: &FetchedManifest) -> Descriptor {
+    let (media_type, digest) = (found.manifest.media_type.0.clone(), found.digest.to_string());
+    Descriptor { media_type, digest, size: found.bytes.len() as u64, ..Descriptor::default() }
 }
 
 /// An archive that is being written.
@@ -322,8 +356,8 @@ impl Archive {
         mut on_progress: impl FnMut(u64),
     ) -> Result<(), CliError> {
         let what = || format!("blob {digest} of {repository}");
-        self.write(&tar::header(&digest.path(), len))?;
-        let (mut hasher, mut at, mut retries) = (digest.hasher(), 0, 0);
+        self.write(&tar::header(&blob_path(digest), len))?;
+        let (mut hasher, mut at, mut retries) = (hasher_for(digest), 0, 0);
         while at < len {
             let copied = registry.blob(repository, digest, at, |bytes| {
                 hasher.update(bytes);
@@ -336,7 +370,7 @@ impl Archive {
                 more => (at, retries) = (at + more, 0),
             }
         }
-        if at != len || !hasher.matches(digest) {
+        if at != len || hasher.finish().as_ref() != digest.hash() {
             return Err(CopyError::Mismatch { what: what() }.into());
         }
         self.write(&tar::padding(len))

@@ -6,16 +6,16 @@ use std::{
     path::PathBuf,
 };
 
+use bytes::Bytes;
 use clap::Args;
 use flotilla_base::ByteLen;
+use flotilla_oci::{Algorithm, Digest, Manifest, SIGNATURE_ENDING, Tag, Walk};
 use serde::Serialize;
 
 use super::{
     archive::{Layout, LayoutFile},
-    digest::Digest,
     error::CopyError,
-    export::{TAGGED_SIGNATURE, signature_tag},
-    layout::{Descriptor, IMAGE_NAME, Manifest, REF_NAME},
+    layout::{Descriptor, IMAGE_NAME, REF_NAME, TAGGED_ATTACHMENTS, TAGGED_SIGNATURE},
     name::ImageName,
     registry::{RegistryClient, Upload},
 };
@@ -159,8 +159,8 @@ fn name_of(descriptor: &Descriptor) -> Option<ImageName> {
 struct Import<'a> {
     registry: &'a RegistryClient,
     layout: &'a Layout,
-    /// The manifests that have been pushed, as pairs of repository and digest.
-    manifests: BTreeSet<(String, Digest)>,
+    /// The repositories to which each manifest has been pushed.
+    manifests: BTreeMap<Digest, BTreeSet<String>>,
     /// For each blob handled so far, one repository that has it. Other repositories can mount it from there.
     blobs: BTreeMap<Digest, String>,
     imported: Imported,
@@ -176,7 +176,7 @@ impl<'a> Import<'a> {
         Self {
             registry,
             layout,
-            manifests: BTreeSet::new(),
+            manifests: BTreeMap::new(),
             blobs: BTreeMap::new(),
             imported: Imported::default(),
             notes: Vec::new(),
@@ -197,99 +197,92 @@ impl<'a> Import<'a> {
             let ImageName { repository, tag, digest } = name;
             // An image without a tag gets `latest`, unless it was saved by digest.
             let tag = tag.or_else(|| digest.is_none().then(|| "latest".to_owned()));
-            let digest = digest_of(&descriptor)?;
-            self.push_children(&repository, &descriptor).await?;
-            self.put(&repository, tag.as_deref().unwrap_or(digest.as_str()), &descriptor).await?;
-            self.push_tagged_signature(&repository, &descriptor).await?;
-            let image_digest = digest.to_string();
-            self.imported.images.push(ImportedImage { repository_name: repository, image_tag: tag, image_digest });
+            self.push(&repository, tag.as_deref(), &descriptor).await?;
+            self.push_tagged_attachments(&repository, &descriptor).await?;
+            self.imported.images.push(ImportedImage {
+                repository_name: repository,
+                image_tag: tag,
+                image_digest: descriptor.digest,
+            });
         }
         for descriptor in others {
-            let repository = match self.subject_of(&descriptor)? {
-                Some(subject) => {
-                    let beside = self.manifests.iter().find(|(_, digest)| *digest == subject);
-                    beside.map(|(repository, _)| repository.clone())
-                }
-                None => None,
-            };
-            let repository = repository.or_else(|| to.map(|to| to.repository.clone())).unwrap_or_else(|| first.clone());
-            self.push_children(&repository, &descriptor).await?;
-            self.put(&repository, digest_of(&descriptor)?.as_str(), &descriptor).await?;
-        }
-        Ok(())
-    }
-
-    /// Pushes the signature that the image had under cosign's tag, unless that tag holds other signatures.
-    async fn push_tagged_signature(&mut self, repository: &str, image: &Descriptor) -> Result<(), CliError> {
-        let Some(text) = image.annotation(TAGGED_SIGNATURE) else { return Ok(()) };
-        let signature: Descriptor = serde_json::from_str(text)
-            .map_err(|error| self.layout.error(format!("has a broken annotation {TAGGED_SIGNATURE}: {error}")))?;
-        let tag = signature_tag(&digest_of(image)?);
-        // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag then.
-        if matches!(self.registry.has_tag(repository, &tag).await, Ok(true))
-            && self.registry.manifest(repository, &tag).await?.digest != digest_of(&signature)?
-        {
-            self.notes.push(format!("{repository}:{tag} has other signatures, so those of the archive are left out"));
-            return Ok(());
-        }
-        self.push_children(repository, &signature).await?;
-        self.put(repository, &tag, &signature).await
-    }
-
-    fn subject_of(&self, descriptor: &Descriptor) -> Result<Option<Digest>, CliError> {
-        let digest = digest_of(descriptor)?;
-        let Some(bytes) = self.layout.manifest(&digest)? else { return Ok(None) };
-        Ok(read(&digest, &bytes)?.subject.and_then(|subject| subject.digest()))
-    }
-
-    /// Pushes the blobs and child manifests that `top` refers to, but not `top` itself.
-    async fn push_children(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
-        // An index may list more manifests than fit in memory. So this stack holds only their descriptors, and a
-        // manifest is read from the archive each time it is popped.
-        let mut open = vec![(top.clone(), false)];
-        while let Some((descriptor, is_ready)) = open.pop() {
             let digest = digest_of(&descriptor)?;
-            if self.manifests.contains(&(repository.to_owned(), digest.clone())) {
-                continue;
-            }
-            let Some(bytes) = self.layout.manifest(&digest)? else {
-                if self.registry.has_manifest(repository, &digest).await? {
-                    continue;
-                }
-                let why = format!(
-                    "refers to {digest} but does not contain it: was it saved for only one of several platforms?"
-                );
-                return Err(self.layout.error(why).into());
-            };
-            let manifest = read(&digest, &bytes)?;
-            if !is_ready && !manifest.children().is_empty() {
-                open.push((descriptor, true));
-                open.extend(manifest.children().iter().map(|child| (child.clone(), false)));
-                continue;
-            }
-            for blob in manifest.blobs() {
-                self.blob(repository, &digest_of(blob)?).await?;
-            }
-            for layer in manifest.foreign_layers() {
-                if self.layout.blob(&layer)?.is_some() {
-                    self.blob(repository, &layer).await?;
-                }
-            }
-            if !open.is_empty() {
-                self.put(repository, digest.as_str(), &descriptor).await?;
+            let subject =
+                self.read(&digest, &descriptor.media_type)?.1.subject.map_or(digest, |subject| subject.digest);
+            let otherwise = || [to.map_or(&first, |to| &to.repository).clone()].into();
+            for repository in self.manifests.get(&subject).cloned().unwrap_or_else(otherwise) {
+                self.push(&repository, None, &descriptor).await?;
             }
         }
         Ok(())
     }
 
-    async fn put(&mut self, repository: &str, reference: &str, descriptor: &Descriptor) -> Result<(), CliError> {
-        let digest = digest_of(descriptor)?;
-        let missing = || self.layout.error(format!("does not have {digest}"));
-        let bytes = self.layout.manifest(&digest)?.ok_or_else(missing)?;
-        let own = read(&digest, &bytes)?.media_type.filter(|media_type| !media_type.is_empty());
-        let media_type = own.unwrap_or_else(|| descriptor.media_type.clone());
-        self.registry.put_manifest(repository, reference, &media_type, bytes).await?;
-        self.manifests.insert((repository.to_owned(), digest));
+    /// Pushes the attachments that had tags, unless such a tag holds others here.
+    async fn push_tagged_attachments(&mut self, repository: &str, image: &Descriptor) -> Result<(), CliError> {
+        let broken = |error| self.layout.error(format!("has a broken annotation about attachments: {error}"));
+        let mut tagged: BTreeMap<Tag, Descriptor> =
+            serde_json::from_str(image.annotation(TAGGED_ATTACHMENTS).unwrap_or("{}")).map_err(broken)?;
+        if let Some(text) = image.annotation(TAGGED_SIGNATURE) {
+            tagged.insert(
+                digest_of(image)?.attachment_tag(SIGNATURE_ENDING),
+                serde_json::from_str(text).map_err(broken)?,
+            );
+        }
+        for (tag, attachment) in tagged.iter().filter(|(tag, _)| tag.subject().is_some()) {
+            // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag then.
+            if matches!(self.registry.has_tag(repository, tag.as_str()).await, Ok(true))
+                && self.registry.manifest(repository, tag.as_str()).await?.digest != digest_of(attachment)?
+            {
+                self.notes
+                    .push(format!("{repository}:{tag} has other attachments, so those of the archive are left out"));
+            } else {
+                self.push(repository, Some(tag.as_str()), attachment).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a manifest. `media_type` counts if the manifest states none.
+    fn read(&self, digest: &Digest, media_type: &str) -> Result<(Bytes, Manifest), CliError> {
+        let why =
+            || format!("refers to {digest} but does not contain it: was it saved for only one of several platforms?");
+        let bytes = self.layout.manifest(digest)?.ok_or_else(|| self.layout.error(why()))?;
+        let manifest = Manifest::parse(Some(media_type), &bytes).or_else(|_| Manifest::parse(None, &bytes));
+        Ok((bytes, manifest.map_err(|source| CopyError::Manifest { what: digest.to_string(), source })?))
+    }
+
+    /// Pushes an image with its children. Each manifest is read twice, so that only one is in memory.
+    async fn push(&mut self, repository: &str, tag: Option<&str>, image: &Descriptor) -> Result<(), CliError> {
+        let top = digest_of(image)?;
+        let (mut walk, mut types) = (Walk::new([top]), BTreeMap::from([(top, image.media_type.clone())]));
+        while let Some(digest) = walk.next() {
+            let is_there = self.manifests.get(&digest).is_some_and(|pushed_to| pushed_to.contains(repository))
+                || self.layout.manifest(&digest)?.is_none() && self.registry.has_manifest(repository, &digest).await?;
+            if digest == top || !is_there {
+                let (_, manifest) = self.read(&digest, &types[&digest])?;
+                walk.descend(digest, &manifest);
+                types.extend(manifest.children.into_iter().map(|child| (child.digest, child.media_type.0)));
+            }
+        }
+        for digest in walk.children_first().concat() {
+            let (bytes, manifest) = self.read(&digest, &types[&digest])?;
+            for blob in &manifest.blobs {
+                self.blob(repository, &blob.digest).await?;
+            }
+            for layer in &manifest.foreign_layers {
+                if self.layout.blob(&layer.digest)?.is_some() {
+                    self.blob(repository, &layer.digest).await?;
+                }
+            }
+            let reference = match (tag.filter(|_| digest == top), digest.algorithm()) {
+                (None, _) => digest.to_string(),
+                (Some(tag), Algorithm::Sha256) => tag.to_owned(),
+                // Under the tag alone, the manifest would get a SHA-256 digest.
+                (Some(tag), _) => format!("{digest}?tag={tag}"),
+            };
+            self.registry.put_manifest(repository, &reference, &manifest.media_type.0, bytes).await?;
+            self.manifests.entry(digest).or_default().insert(repository.to_owned());
+        }
         Ok(())
     }
 
@@ -317,7 +310,7 @@ impl<'a> Import<'a> {
         self.done_bytes = self.done_bytes.saturating_add(len);
         self.finished.done = self.finished.done.saturating_add(new_len);
         self.show(0);
-        self.blobs.insert(digest.clone(), repository.to_owned());
+        self.blobs.insert(*digest, repository.to_owned());
         Ok(())
     }
 
@@ -353,8 +346,4 @@ impl<'a> Import<'a> {
 
 fn digest_of(descriptor: &Descriptor) -> Result<Digest, CliError> {
     descriptor.digest().ok_or_else(|| CopyError::Mismatch { what: plain(&descriptor.digest) }.into())
-}
-
-fn read(digest: &Digest, bytes: &[u8]) -> Result<Manifest, CliError> {
-    serde_json::from_slice(bytes).map_err(|source| CopyError::Manifest { what: digest.to_string(), source }.into())
 }

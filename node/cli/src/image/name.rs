@@ -1,4 +1,5 @@
-use super::digest::Digest;
+use flotilla_oci::Digest;
+
 use crate::error::CliError;
 
 /// A repository name with an optional tag and an optional digest.
@@ -20,7 +21,7 @@ impl ImageName {
     /// Parses a name without a host. Returns `None` if it is invalid.
     pub(super) fn read(name: &str) -> Option<Self> {
         let (name, digest) = match name.split_once('@') {
-            Some((name, digest)) => (name, Some(Digest::parse(digest)?)),
+            Some((name, digest)) => (name, Some(digest.parse().ok()?)),
             None => (name, None),
         };
         let (repository, tag) = match name.rsplit_once(':') {
@@ -37,9 +38,9 @@ impl ImageName {
     }
 
     /// Returns the reference for a manifest request: the digest, or else the tag, or else `latest`.
-    pub(super) fn reference(&self) -> &str {
+    pub(super) fn reference(&self) -> String {
         let tag = self.tag.as_deref().unwrap_or("latest");
-        self.digest.as_ref().map_or(tag, Digest::as_str)
+        self.digest.map_or_else(|| tag.to_owned(), |digest| digest.to_string())
     }
 
     /// Formats the name for an archive: `repository:tag`, or `repository@digest` if there is only a digest.

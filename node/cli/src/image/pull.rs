@@ -37,7 +37,7 @@ impl Puller {
     /// did not answer.
     pub async fn pull(&self, repository: &str, digest: &str, skipped: impl Fn(&str) -> bool) -> Result<(), CliError> {
         let found = self.0.manifest(repository, digest).await?;
-        let blobs: Vec<_> = found.manifest.blobs().filter(|blob| !skipped(&blob.digest)).collect();
+        let blobs: Vec<_> = found.manifest.blobs.iter().filter(|blob| !skipped(&blob.digest.to_string())).collect();
         for some in blobs.chunks(BLOBS_AT_ONCE) {
             try_join_all(some.iter().map(|blob| self.0.first_byte(repository, blob))).await?;
         }

@@ -85,9 +85,7 @@ fn input(options: PullsOptions, session: &Session) -> Result<ListPullsInput, Cli
         options.image.map(|image| ImageName::parse(&image, session.client.endpoint().authority())).transpose()?;
     let (repository_name, image_tag, image_digest) = match image {
         // As in a pull, a digest overrides the tag.
-        Some(ImageName { repository, digest: Some(digest), .. }) => {
-            (Some(repository), None, Some(digest.as_str().to_owned()))
-        }
+        Some(ImageName { repository, digest: Some(digest), .. }) => (Some(repository), None, Some(digest.to_string())),
         Some(ImageName { repository, tag, .. }) => (Some(repository), tag, None),
         None => (None, None, options.digest),
     };

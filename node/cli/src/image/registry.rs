@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_aws::ecr::{GetAuthorizationToken, GetAuthorizationTokenInput};
+use flotilla_oci::{Digest, Manifest, Tag};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header, uri::PathAndQuery};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    digest::Digest,
+    digest::has_digest,
     error::CopyError,
-    layout::{Descriptor, Manifest},
+    layout::{Descriptor, Entries},
 };
 use crate::{access::login, client::transport::Transport, error::CliError, output::plain, session::Session};
 
@@ -36,7 +38,7 @@ pub(super) struct RegistryClient {
 #[derive(Clone, Debug)]
 pub(super) struct FetchedManifest {
     pub(super) digest: Digest,
-    pub(super) media_type: String,
+
     pub(super) bytes: Bytes,
     pub(super) manifest: Manifest,
 }
@@ -65,22 +67,12 @@ impl RegistryClient {
         let target = format!("/v2/{repository}/manifests/{reference}");
         let reply = self.send_with_retries(Method::GET, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
         let (head, bytes) = expect(&what, &[StatusCode::OK], reply)?.into_parts();
-        let named = Digest::parse(reference).or_else(|| Digest::parse(text(&head.headers, "docker-content-digest")));
-        let digest = named.filter(|digest| digest.matches(&bytes));
+        let named = reference.parse().ok().or_else(|| text(&head.headers, "docker-content-digest").parse().ok());
+        let digest = named.filter(|digest| has_digest(&bytes, digest));
         let digest = digest.ok_or_else(|| CopyError::Mismatch { what: what.clone() })?;
-        let manifest = serde_json::from_slice(&bytes).map_err(|source| CopyError::Manifest { what, source })?;
-        let media_type = text(&head.headers, "content-type").to_owned();
-        Ok(FetchedManifest { digest, media_type, bytes, manifest })
-    }
-
-    /// Fetches the manifest that `descriptor` refers to.
-    pub(super) async fn manifest_by_descriptor(
-        &self,
-        repository: &str,
-        descriptor: &Descriptor,
-    ) -> Result<FetchedManifest, CliError> {
-        let digest = descriptor.digest().ok_or_else(|| CopyError::Mismatch { what: descriptor.digest.clone() })?;
-        self.manifest(repository, digest.as_str()).await
+        let manifest = Manifest::parse(Some(text(&head.headers, "content-type")), &bytes)
+            .map_err(|source| CopyError::Manifest { what, source })?;
+        Ok(FetchedManifest { digest, bytes, manifest })
     }
 
     /// Returns whether the repository has the manifest or can fetch it from its upstream.
@@ -112,15 +104,32 @@ impl RegistryClient {
 
     /// Lists the referrers of an image, such as signatures and attestations.
     pub(super) async fn referrers(&self, repository: &str, digest: &Digest) -> Result<Vec<Descriptor>, CliError> {
-        let what = format!("referrers of {repository}@{digest}");
-        let mut target: PathAndQuery = path(&format!("/v2/{repository}/referrers/{digest}"))?;
+        let pages = self
+            .pages::<Entries>(
+                format!("referrers of {repository}@{digest}"),
+                &format!("/v2/{repository}/referrers/{digest}"),
+            )
+            .await?;
+        Ok(pages.into_iter().filter_map(|page| page.manifests).flatten().collect())
+    }
+
+    pub(super) async fn tags(&self, repository: &str) -> Result<Vec<Tag>, CliError> {
+        #[derive(Deserialize)]
+        struct Page {
+            tags: Option<Vec<Tag>>,
+        }
+        let pages = self.pages::<Page>(format!("tags of {repository}"), &format!("/v2/{repository}/tags/list")).await?;
+        Ok(pages.into_iter().filter_map(|page| page.tags).flatten().collect())
+    }
+
+    async fn pages<T: DeserializeOwned>(&self, what: String, first: &str) -> Result<Vec<T>, CliError> {
+        let mut target = path(first)?;
         let mut all = Vec::new();
         loop {
             let reply = self.send_with_retries(Method::GET, target.as_str(), &[], Bytes::new()).await?;
             let (head, bytes) = expect(&what, &[StatusCode::OK], reply)?.into_parts();
-            let index: Manifest =
-                serde_json::from_slice(&bytes).map_err(|source| CopyError::Manifest { what: what.clone(), source })?;
-            all.extend_from_slice(index.children());
+            let malformed = |error| CliError::Outcome(format!("the list of {what} is malformed: {error}"));
+            all.push(serde_json::from_slice(&bytes).map_err(malformed)?);
             let next = text(&head.headers, "link").split_once('<').and_then(|(_, rest)| rest.split_once('>'));
             match next.and_then(|(next, _)| path(next).ok()).filter(|next| *next != target) {
                 Some(next) => target = next,
@@ -162,11 +171,11 @@ impl RegistryClient {
     }
 
     /// Checks that the node serves a blob by fetching its first byte. An empty blob is fetched without a range.
-    pub(super) async fn first_byte(&self, repository: &str, blob: &Descriptor) -> Result<(), CliError> {
-        let digest = blob.digest().ok_or_else(|| CopyError::Mismatch { what: blob.digest.clone() })?;
+    pub(super) async fn first_byte(&self, repository: &str, blob: &flotilla_oci::Descriptor) -> Result<(), CliError> {
+        let digest = blob.digest;
         let range = [(header::RANGE, "bytes=0-0")];
         let (headers, status) =
-            if blob.size == 0 { (&range[..0], StatusCode::OK) } else { (&range[..], StatusCode::PARTIAL_CONTENT) };
+            if blob.size.0 == 0 { (&range[..0], StatusCode::OK) } else { (&range[..], StatusCode::PARTIAL_CONTENT) };
         let target = format!("/v2/{repository}/blobs/{digest}");
         let reply = self.send_with_retries(Method::GET, &target, headers, Bytes::new()).await?;
         expect(&format!("blob {digest} of {repository}"), &[status], reply).map(drop)

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, path::Path, sync::Arc};
 
 use bytes::Bytes;
+use flotilla_oci::{Digest, MediaType};
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -12,10 +13,8 @@ use serde_json::{Value, json};
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use super::{
-    digest::Digest,
     export::{self, ExportOptions},
     import::{self, ImportOptions},
-    layout::{IMAGE_TYPE, INDEX_TYPE},
     tar,
 };
 use crate::{
@@ -98,17 +97,18 @@ impl FakeRegistry {
         let platform = |architecture: &str, layer: Vec<u8>| {
             let config = self.blob(repository, format!(r#"{{"architecture": "{architecture}"}}"#).into_bytes());
             let layers = [self.blob(repository, layer), self.blob(repository, b"shared".to_vec())];
-            let image = json!({ "schemaVersion": 2, "mediaType": IMAGE_TYPE, "config": config, "layers": layers });
+            let image =
+                json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": layers });
             let mut descriptor = self.manifest(repository, None, &image);
             descriptor["platform"] = json!({ "os": "linux", "architecture": architecture });
             descriptor
         };
         let manifests = [platform("amd64", vec![7; LARGE]), platform("arm64", b"small".to_vec())];
-        let list = json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests });
+        let list = json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": manifests });
         let list = self.manifest(repository, Some(tag), &list);
         let config = self.blob(repository, b"{}".to_vec());
         let signature = json!({
-            "schemaVersion": 2, "mediaType": IMAGE_TYPE, "config": config, "layers": [], "subject": list,
+            "schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": [], "subject": list,
         });
         self.manifest(repository, None, &signature);
         list
@@ -202,8 +202,7 @@ impl Contents {
             let all = self.manifests.iter().filter(|((of, reference), _)| of == repository && reference.contains(':'));
             let all = all.map(|((_, digest), bytes)| (digest, serde_json::from_slice::<Value>(bytes).unwrap()));
             let refers = all.filter(|(_, manifest)| manifest["subject"]["digest"] == subject);
-            let describe =
-                |(digest, _): (&String, Value)| json!({ "mediaType": IMAGE_TYPE, "digest": digest, "size": 1 });
+            let describe = |(digest, _): (&String, Value)| json!({ "mediaType": MediaType::OCI_MANIFEST, "digest": digest, "size": 1 });
             let manifests: Vec<Value> = refers.map(describe).collect();
             return Some(status(200, json!({ "schemaVersion": 2, "manifests": manifests }).to_string()));
         }
@@ -260,9 +259,9 @@ async fn a_foreign_layer_is_exported_and_imported_if_the_registry_has_it() {
     let mut layers = [one.blob("team/app", b"uploaded".to_vec()), one.blob("elsewhere", b"absent".to_vec())];
     layers.iter_mut().for_each(|layer| layer["urls"] = json!(["https://vendor.example.test/base"]));
     let config = one.blob("team/app", b"{}".to_vec());
-    let image = json!({ "schemaVersion": 2, "mediaType": IMAGE_TYPE, "config": config, "layers": layers });
+    let image = json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": layers });
     let child = one.manifest("team/app", Some("single"), &image);
-    let index = json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": [child] });
+    let index = json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": [child] });
     one.manifest("team/app", Some("index"), &index);
     for tag in ["single", "index"] {
         let exported = one.export(&format!("team/app:{tag}"), None, &file).await.unwrap();

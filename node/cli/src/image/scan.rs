@@ -86,7 +86,7 @@ impl Paged for DescribeImageScanFindings {
 /// Parses an image name. Without a tag or a digest, it means the tag `latest`.
 pub(super) fn image_input(image: &str, session: &Session) -> Result<ImageInput, CliError> {
     let name = ImageName::parse(image, session.client.endpoint().authority())?;
-    let image_tag = name.digest.is_none().then(|| name.reference().to_owned());
+    let image_tag = name.digest.is_none().then(|| name.reference());
     let image_id = Some(ImageIdentifier { image_digest: name.digest.map(|digest| digest.to_string()), image_tag });
     Ok(ImageInput { repository_name: name.repository, image_id, registry_id: None })
 }
