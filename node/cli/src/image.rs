@@ -10,6 +10,7 @@ mod error;
 mod export;
 mod import;
 mod layout;
+mod leftovers;
 mod list;
 pub(crate) mod name;
 mod packages;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_aws::ecr::{BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, ImageIdentifier};
 use serde::Serialize;
 
-use super::name::ImageName;
+use super::{leftovers::Relations, name::ImageName};
 use crate::{
     error::CliError,
     in_use,
@@ -62,6 +62,8 @@ async fn delete(
 ) -> Result<(), CliError> {
     for (name, ids) in by_repository {
         let has_uses = !in_use::first_uses(session, &name, &ImageIdentifier::default()).await.is_empty();
+        // A caller may delete images without being allowed to list them.
+        let relations = Relations::read(&name, session).await.unwrap_or_default();
         for ids in ids.chunks(BATCH) {
             let mut uses = Vec::new();
             for id in ids.iter().filter(|_| has_uses) {
@@ -81,6 +83,8 @@ async fn delete(
                 None => done.repositories.push(Deletion { repository_name: name.clone(), output }),
             }
         }
+        done.warnings
+            .extend(done.repositories.last().and_then(|last| relations.warning(&name, &last.output.image_ids)));
     }
     Ok(())
 }
@@ -122,6 +126,7 @@ mod tests {
     };
 
     const NO_USES: (u16, &str) = (200, "{}");
+    const NO_IMAGES: (u16, &str) = (200, r#"{"imageDetails": []}"#);
     const DELETED: &str = r#"{"imageIds": [{"imageDigest": "sha256:ab", "imageTag": "v1"}]}"#;
 
     #[tokio::test]
@@ -130,14 +135,14 @@ mod tests {
         let missing = r#"{"failures": [{"imageId": {"imageTag": "v2"}, "failureCode": "ImageNotFound",
             "failureReason": "Requested image not found"}]}"#;
         let older_node = (400, r#"{"__type": "UnknownOperationException"}"#);
-        let node = FakeNode::start(&[older_node, (200, DELETED), NO_USES, (200, missing)]).await;
+        let node = FakeNode::start(&[older_node, NO_IMAGES, (200, DELETED), NO_USES, NO_IMAGES, (200, missing)]).await;
         let line = ["image", "delete", "ab:v1", "cd:v2", &format!("ab@{digest}"), "ab:v1"];
         let report = execute_line(&node, &line).await.unwrap();
         assert_eq!(report.text, "deleted ab:v1@sha256:ab\n");
         let error = report.outcome.unwrap_err();
         assert_eq!(error.to_string(), "cannot delete cd:v2: Requested image not found (ImageNotFound)");
         assert_eq!(error.code(), 1);
-        let sent: Value = serde_json::from_str(&calls(&node)[1].1).unwrap();
+        let sent: Value = serde_json::from_str(&calls(&node)[2].1).unwrap();
         assert_eq!(sent, json!({"repositoryName": "ab", "imageIds": [{"imageTag": "v1"}, {"imageDigest": digest}]}));
     }
 
@@ -151,7 +156,8 @@ mod tests {
     #[tokio::test]
     async fn batches_are_merged_and_reported_even_if_a_later_call_fails() {
         let unknown = (400, r#"{"__type": "RepositoryNotFoundException", "message": "no cd"}"#);
-        let node = FakeNode::start(&[NO_USES, (200, DELETED), (200, DELETED), unknown, unknown]).await;
+        let node =
+            FakeNode::start(&[NO_USES, NO_IMAGES, (200, DELETED), (200, DELETED), unknown, unknown, unknown]).await;
         let images: Vec<String> = (0..101).map(|tag| format!("ab:{tag}")).collect();
         let line = ["image", "delete", "--json", "cd:v1"].into_iter().chain(images.iter().map(String::as_str));
         let report = execute_line(&node, &line.collect::<Vec<_>>()).await.unwrap();

@@ -1,0 +1,67 @@
+//! Names the images that stay when their index is deleted, as they do in ECR. A workload may run one by its digest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_aws::{
+    ecr::{DescribeImages, DescribeImagesInput, ImageIdentifier},
+    flotilla::{CheckImages, CheckImagesInput, MAX_CHECKED_IMAGES},
+};
+use flotilla_oci::{Digest, MediaType, Walk};
+
+use crate::{
+    error::CliError,
+    session::{Session, WARNING},
+};
+
+/// The tags and the children of a repository's images before a deletion.
+#[derive(Default)]
+pub(super) struct Relations {
+    tags: BTreeMap<Digest, Vec<String>>,
+    children: BTreeMap<Digest, Vec<Digest>>,
+}
+
+impl Relations {
+    pub(super) async fn read(repository: &str, session: &Session) -> Result<Self, CliError> {
+        let (mut found, mut indexes) = (Self::default(), Vec::new());
+        let input = DescribeImagesInput { repository_name: repository.to_owned(), ..Default::default() };
+        for image in session.call_all::<DescribeImages>(input).await?.image_details {
+            found.tags.extend(image.image_digest.parse().ok().zip(Some(image.image_tags.unwrap_or_default())));
+            indexes.extend(
+                image
+                    .image_manifest_media_type
+                    .is_some_and(|it| MediaType(it).is_index())
+                    .then_some(image.image_digest),
+            );
+        }
+        for page in indexes.chunks(MAX_CHECKED_IMAGES) {
+            let input = CheckImagesInput { repository_name: repository.to_owned(), image_digests: page.to_vec() };
+            for (index, listed) in session.call::<CheckImages>(&input).await?.children {
+                let listed = listed.iter().filter_map(|child| child.image_digest.parse().ok()).collect();
+                found.children.extend(index.parse().ok().zip(Some(listed)));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns a warning about the untagged images that only the `deleted` ones listed.
+    pub(super) fn warning(&self, repository: &str, deleted: &[ImageIdentifier]) -> Option<String> {
+        let is_untagged = |image: &Digest| {
+            self.tags
+                .get(image)
+                .is_some_and(|tags| tags.iter().all(|tag| deleted.iter().any(|id| id.image_tag.as_ref() == Some(tag))))
+        };
+        let gone: BTreeSet<_> =
+            deleted.iter().filter_map(|id| id.image_digest.as_ref()?.parse().ok()).filter(is_untagged).collect();
+        let below = |roots: Vec<Digest>| {
+            Walk::reach(roots, |index| Ok::<_, ()>(self.children.get(index).cloned().unwrap_or_default())).ok()
+        };
+        let parts = below(gone.iter().copied().collect())?;
+        let needed = below(self.tags.keys().filter(|it| !parts.contains(it) || !is_untagged(it)).copied().collect())?;
+        let mut left = Vec::from_iter(parts.difference(&needed).filter(|it| is_untagged(it) && !gone.contains(it)));
+        // An index must be deleted before its images.
+        left.sort_by_cached_key(|image| std::cmp::Reverse(below(vec![**image]).map(|parts| parts.len())));
+        let names: String = left.iter().map(|image| format!(" {repository}@{image}")).collect();
+        let text = "the images of a deleted index stay, and still count towards quotas. To free their bytes, run";
+        (!left.is_empty()).then(|| format!("{WARNING}{text}: flotilla image delete{names}"))
+    }
+}
