@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{AttachmentKind, Digest, Manifest, Reference, SIGNATURE_ENDING, Tag};
 use flotilla_registry::{Refusal, cache_rule::Target, image::Provenance};
-use flotilla_signature::{MAX_ENVELOPE_BYTES, PREDICATE, PREDICATE_ANNOTATION};
+use flotilla_signature::{MAX_ENVELOPE_BYTES, MAX_ENVELOPES, PREDICATE, PREDICATE_ANNOTATION};
 use flotilla_state::{KeepSignatures, Op, View};
 use flotilla_transfer::Availability;
 use flotilla_upstream::{FetchedManifest, Priority, SharedPriority, Upstream, UpstreamError};
@@ -226,20 +226,22 @@ impl<'a> Download<'a> {
         Ok(true)
     }
 
-    /// Stores and links the manifest's blobs. Returns `false` if they exceed the limits.
+    /// Stores and links the manifest's blobs, or else those of its last signatures. Returns `false` if not even one fits
+    /// the limits.
     async fn fetch_blobs(&mut self, manifest: &Manifest) -> Result<bool, Failure> {
-        let mut all = self.blobs.clone();
-        for blob in &manifest.blobs {
-            all.entry(blob.digest).or_insert(blob.size);
-        }
-        // The size of a single blob keeps out the SBOMs that are not annotated as attestations.
-        if all.len() > MAX_BLOBS
-            || all.values().any(|len| len.0 > MAX_ENVELOPE_BYTES)
-            || all.values().map(|len| len.0).sum::<u64>() > MAX_BYTES.0
-        {
-            self.is_partial = true;
-            return Ok(false);
-        }
+        let Some((config, layers)) = manifest.blobs.split_first() else { return Ok(false) };
+        let with_last = |count: usize| {
+            let new = layers.iter().rev().take(count).chain([config]).map(|blob| (blob.digest, blob.size));
+            let all: BTreeMap<_, _> = new.chain(self.blobs.clone()).collect();
+            // The size of a single blob keeps out the SBOMs that are not annotated as attestations.
+            let fits = all.len() <= MAX_BLOBS
+                && all.values().all(|len| len.0 <= MAX_ENVELOPE_BYTES)
+                && all.values().map(|len| len.0).sum::<u64>() <= MAX_BYTES.0;
+            fits.then_some(all)
+        };
+        let whole = with_last(layers.len());
+        self.is_partial |= whole.is_none();
+        let Some(all) = whole.or_else(|| (1..=MAX_ENVELOPES).rev().find_map(with_last)) else { return Ok(false) };
         for (digest, len) in all.iter().filter(|(digest, _)| !self.blobs.contains_key(digest)) {
             match self.fetch_blob(digest, *len).await {
                 Ok(true) => {}
