@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_aws::Operation;
-use flotilla_oci::{Digest, MediaType, Name, Reference};
+use flotilla_oci::{Algorithm, Digest, MediaType, Name, Reference, Tag};
 use http::{HeaderValue, Method, StatusCode};
 
 pub use self::upload::BlobPut;
@@ -103,6 +103,35 @@ impl Writer {
         &self,
         name: &Name,
         reference: &Reference,
+        media_type: &MediaType,
+        bytes: Bytes,
+    ) -> Result<Stored, WriteError> {
+        self.put_manifest_at(name, &reference.to_string(), media_type, bytes).await
+    }
+
+    /// Like [`Writer::put_manifest`] under a tag, but keeps the algorithm of `digest` if the registry can.
+    pub async fn put_tag(
+        &self,
+        name: &Name,
+        (tag, digest): (&Tag, &Digest),
+        media_type: &MediaType,
+        bytes: Bytes,
+    ) -> Result<Stored, WriteError> {
+        let reference = Reference::Tag(tag.clone());
+        if digest.algorithm() != Algorithm::Sha256 {
+            let stored = self.put_manifest_at(name, &format!("{digest}?tag={tag}"), media_type, bytes.clone()).await?;
+            // Older registries ignore the parameter.
+            if self.head(name, &reference).await?.is_some_and(|head| head.digest == Some(*digest)) {
+                return Ok(stored);
+            }
+        }
+        self.put_manifest(name, &reference, media_type, bytes).await
+    }
+
+    async fn put_manifest_at(
+        &self,
+        name: &Name,
+        reference: &str,
         media_type: &MediaType,
         bytes: Bytes,
     ) -> Result<Stored, WriteError> {

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use flotilla_aws::ecr::{CreateRepository, CreateRepositoryInput};
-use flotilla_oci::{Digest, Name, Reference, Tag};
+use flotilla_oci::{Digest, Name, Reference, Tag, Walk};
 use flotilla_registry::{ReplicationFailure, document::Remote};
 use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
 use flotilla_service::{OutboundBlob, OutboundImage};
@@ -14,8 +14,6 @@ use super::{Remotes, fault::Fault};
 
 /// Maximum number of blobs, or of children, of one manifest that are sent at once.
 const MAX_CONCURRENT_PARTS: usize = 4;
-/// Maximum depth of indexes within indexes.
-const MAX_DEPTH: usize = 4;
 /// Maximum number of entries in each memory of the remote's content.
 const CACHE_CAPACITY: usize = 4_096;
 /// For this long, content that the remote had is assumed to be still there.
@@ -70,14 +68,14 @@ impl Sender {
     pub(super) async fn send(&self, repository: &Name, digest: &Digest) -> Result<(), Fault> {
         self.job.confirm_leadership().await?;
         let attempt = self.attempt(repository)?;
-        let Err(fault) = attempt.image(*digest, 0).await else { return Ok(()) };
+        let Err(fault) = attempt.image(*digest, true).await else { return Ok(()) };
         match fault.refusal {
             Some(WriteRefusal::NoRepository) if attempt.writer.has_ecr_api() => attempt.create_repository().await?,
             // The remote may have collected content that it had a moment ago.
             Some(WriteRefusal::MissingContent) => {}
             _ => return Err(fault),
         }
-        Attempt { trusts_memory: false, ..attempt }.image(*digest, 0).await
+        Attempt { trusts_memory: false, ..attempt }.image(*digest, true).await
     }
 
     pub(super) fn attempt<'a>(&'a self, here: &'a Name) -> Result<Attempt<'a>, Fault> {
@@ -109,39 +107,49 @@ impl Sender {
 impl Attempt<'_> {
     /// Sends an image that the remote has lost, without touching a tag.
     pub(super) async fn restore(self, digest: Digest) -> Result<(), Fault> {
-        Self { trusts_memory: false, ..self }.image(digest, 1).await
+        Self { trusts_memory: false, ..self }.image(digest, false).await
     }
 
-    /// Sends an image with all its parts. Only the image at `depth` 0 gets tags.
-    fn image(&self, digest: Digest, depth: usize) -> BoxFuture<'_, Result<(), Fault>> {
+    /// Sends an image with all its parts. Its children get no tags.
+    fn image(&self, root: Digest, with_tags: bool) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
-            let Sender { job, remote, present, .. } = self.sender;
-            if depth > MAX_DEPTH {
-                let text = format!("indexes are nested more than {MAX_DEPTH} deep");
-                return Err(Fault::new(Some(ReplicationFailure::Rejected), text));
-            }
-            let item = Item::Manifest(self.there.clone(), digest);
-            let _lock = self.sender.lock(&item).await?;
+            let Sender { job, remote, .. } = self.sender;
+            let item = |digest| Item::Manifest(self.there.clone(), digest);
+            let _lock = self.sender.lock(&item(root)).await?;
             // Reading a deleted image of a cache rule would import it again.
-            if depth == 0 && job.view.load().tables().image(self.here, &digest)?.is_none() {
+            if with_tags && job.view.load().tables().image(self.here, &root)?.is_none() {
                 return Ok(());
             }
-            let image = job.outbound.image(remote, self.here, &digest).await?;
-            if depth > 0 && self.remembers(&item) {
-                return Ok(());
+            let mut walk = Walk::new([root]);
+            while let Some(digest) = walk.next() {
+                walk.descend(digest, &job.outbound.image(remote, self.here, &digest).await?.manifest);
+                tokio::task::yield_now().await;
             }
-            each(image.blobs.clone(), |blob| Box::pin(self.blob(blob))).await?;
-            let children = image.manifest.children.iter().map(|child| child.digest).collect();
-            each(children, |child| self.image(child, depth + 1)).await?;
-            // A large upload takes long enough for a block, a deletion or a revoked permission to come in between.
+            let send_child = |child| async move {
+                let _lock = self.sender.lock(&item(child)).await?;
+                if self.remembers(&item(child)) { Ok(()) } else { self.part(child, false).await }
+            };
+            for round in walk.children_first().into_iter().filter(|round| *round != [root]) {
+                each(round, |child| Box::pin(send_child(child))).await?;
+            }
+            self.part(root, with_tags).await
+        })
+    }
+
+    /// Sends one manifest with its blobs.
+    async fn part(&self, digest: Digest, with_tags: bool) -> Result<(), Fault> {
+        let Sender { job, remote, present, .. } = self.sender;
+        let read = || async {
             if job.view.load().tables().image(self.here, &digest)?.is_none() {
                 return Err(Fault::new(None, "the image was deleted while it was sent"));
             }
-            job.outbound.image(remote, self.here, &digest).await?;
-            self.manifest(&digest, &image, depth == 0).await?;
-            present.put(item, (), PRESENCE_TTL);
-            Ok(())
-        })
+            Ok(job.outbound.image(remote, self.here, &digest).await?)
+        };
+        each(read().await?.blobs, |blob| Box::pin(self.blob(blob))).await?;
+        // A large upload takes long enough for a block, a deletion or a revoked permission to come in between.
+        self.manifest(&digest, &read().await?, with_tags).await?;
+        present.put(Item::Manifest(self.there.clone(), digest), (), PRESENCE_TTL);
+        Ok(())
     }
 
     async fn manifest(&self, digest: &Digest, image: &OutboundImage, with_tags: bool) -> Result<(), Fault> {

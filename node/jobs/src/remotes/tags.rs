@@ -5,7 +5,7 @@
 //! attempt never overwrites a newer value.
 
 use flotilla_oci::{Digest, MediaType, Reference, Tag};
-use flotilla_service::{Outbound, OutboundImage};
+use flotilla_service::OutboundImage;
 use flotilla_upstream::{Stored, WriteRefusal};
 use serde_json::{Value, json};
 
@@ -34,8 +34,8 @@ impl Attempt<'_> {
             if job.view.load().tables().tag(self.here, &tag)?.is_none_or(|record| record.digest != *digest) {
                 continue;
             }
-            let (reference, media_type) = (Reference::Tag(tag.clone()), &image.manifest.media_type);
-            match self.writer.put_manifest(&self.there, &reference, media_type, image.bytes.clone()).await {
+            let media_type = &image.manifest.media_type;
+            match self.writer.put_tag(&self.there, (&tag, digest), media_type, image.bytes.clone()).await {
                 Ok(answer) => stored = Some(answer),
                 Err(error) if error.refusal() == Some(WriteRefusal::ImmutableTag) => continue,
                 Err(error) => return Err(error.into()),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Digest, Manifest};
+use flotilla_oci::{Digest, Manifest, Walk};
 use flotilla_state::Op;
 
 /// A manifest found in the log, as raw bytes and parsed.
@@ -64,18 +64,13 @@ impl Manifests {
     /// Only manifests found in the old Raft log are returned. A missing child is skipped, because the cluster may have
     /// it from an earlier push. If the image's own manifest is missing, the result is empty.
     pub(super) fn in_push_order(&self, image: &Digest) -> Vec<&LoggedManifest> {
-        let (mut open, mut done, mut ordered) = (vec![(*image, false)], BTreeSet::new(), Vec::new());
-        while let Some((digest, is_ready)) = open.pop() {
-            let Some(manifest) = self.by_digest.get(&digest).filter(|_| !done.contains(&digest)) else { continue };
-            if is_ready || manifest.content.children.is_empty() {
-                done.insert(digest);
-                ordered.push(manifest);
-            } else {
-                open.push((digest, true));
-                open.extend(manifest.content.children.iter().map(|child| (child.digest, false)));
+        let mut walk = Walk::new([*image]);
+        while let Some(digest) = walk.next() {
+            if let Some(manifest) = self.by_digest.get(&digest) {
+                walk.descend(digest, &manifest.content);
             }
         }
-        ordered
+        walk.children_first().iter().flatten().map(|digest| &self.by_digest[digest]).collect()
     }
 
     /// Returns the config and layer digests of the image and its child images, or `None` if its manifest is not in the

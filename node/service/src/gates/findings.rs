@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, causes, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::{
     document::{Acceptance, FindingsCondition, ScanType},
     scan::{Finding, Severity, SeverityCounts, might_run, unscannable_type},
@@ -16,7 +16,7 @@ use super::{CACHE_CAPACITY, Objection, ObjectionKind, Subject};
 use crate::{
     Parts, ServiceError,
     proposer::Proposer,
-    scans::{SCANNER_WAIT, blobs::ScanBlobs, missing_scanner, scan_type, status::MAX_MANIFESTS},
+    scans::{SCANNER_WAIT, blobs::ScanBlobs, missing_scanner, scan_type},
 };
 
 /// Maximum number of vulnerabilities that a refusal names.
@@ -258,9 +258,8 @@ impl Evidence {
 /// signature or a chart, has none. Also returns whether those are all its images.
 fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError> {
     let (tables, scan_type) = (subject.view.tables(), scan_type(&subject.view));
-    let (mut waiting, mut seen, mut images) = (vec![subject.digest], BTreeSet::new(), Vec::new());
-    let mut is_whole = true;
-    while let Some(digest) = waiting.pop() {
+    let (mut walk, mut images, mut is_whole) = (Walk::new([subject.digest]), Vec::new(), true);
+    while let Some(digest) = walk.next() {
         let mut stored = Vec::new();
         for name in &subject.names {
             if let Some(image) = tables.image(name, &digest)? {
@@ -283,10 +282,7 @@ fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError>
         };
         let unscannable = manifest.as_ref().and_then(unscannable_type).map(|media_type| media_type.0.clone());
         match manifest {
-            Some(index) if index.media_type.is_index() => {
-                let children = index.children.iter().map(|child| child.digest);
-                waiting.extend(children.filter(|child| seen.len() < MAX_MANIFESTS && seen.insert(*child)));
-            }
+            Some(index) if index.media_type.is_index() => walk.follow(index.child_digests()),
             Some(artifact) if unscannable.is_some() && !might_run(&artifact) => {}
             _ => {
                 let (result, other_counts) = match tables.scan(&digest)?.and_then(|record| record.result) {
@@ -307,5 +303,5 @@ fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError>
             }
         }
     }
-    Ok((images, is_whole && seen.len() < MAX_MANIFESTS))
+    Ok((images, is_whole))
 }

@@ -14,7 +14,7 @@ use flotilla_upstream::UpstreamError;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
 
-use super::{repository::Walk, source::Content, trouble::Trouble};
+use super::{repository::Visit, source::Content, trouble::Trouble};
 use crate::{OwnedPermit, Push, PushError, ServiceError};
 
 const READS: [Action; 2] = [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:GetDownloadUrlForLayer")];
@@ -41,7 +41,7 @@ impl Drop for Upload {
     }
 }
 
-impl Walk<'_> {
+impl Visit<'_> {
     /// Returns whether the repository here has a link to the blob, and the blob can be read now.
     pub(super) async fn has_blob(&self, digest: &Digest) -> Result<bool, Trouble> {
         let servable = &self.run.migrations.services.servable;

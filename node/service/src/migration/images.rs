@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotilla_oci::{Descriptor, Digest, Manifest, Reference, Tag};
+use flotilla_oci::{Descriptor, Digest, Manifest, Reference, Tag, Walk};
 use flotilla_registry::{
     document::{RunMode, RunNoteKind},
     image::Provenance,
@@ -17,16 +17,11 @@ use flotilla_upstream::FetchedManifest;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
-use super::{repository::Walk, source::Content, trouble::Trouble, window::Window};
+use super::{repository::Visit, source::Content, trouble::Trouble, window::Window};
 use crate::NewManifest;
 
 /// Maximum attempts to bring an image whose parts are removed or changed meanwhile.
 const MAX_ATTEMPTS: usize = 4;
-/// Maximum number of indexes above a manifest.
-const MAX_DEPTH: usize = 8;
-/// Maximum number of manifests in one image, and of their bytes.
-const MAX_MANIFESTS: usize = 4096;
-const MAX_MANIFEST_BYTES: usize = 16 << 20;
 /// Maximum number of manifests or blobs of one image that are fetched or stored at once.
 const MAX_PARTS: usize = 8;
 
@@ -70,7 +65,7 @@ impl TagState {
     }
 }
 
-impl Walk<'_> {
+impl Visit<'_> {
     /// Brings or compares an image of the source. Returns the manifests that the walk has not reached before.
     pub(super) async fn bring(&self, reference: &Reference) -> Result<Vec<Digest>, Trouble> {
         let (source, mut attempts) = (&self.run.source, 0);
@@ -144,32 +139,34 @@ impl Walk<'_> {
             && view.tables().migrated(self.here, &Reference::Digest(digest))?.is_some())
     }
 
-    async fn read_parts(&self, root: Digest, fetched: Option<FetchedManifest>) -> Result<Parts, Trouble> {
-        let first = self.read_part(root, fetched).await?;
-        let read = Mutex::new((first.bytes.len(), Parts::from([(root, first)])));
-        for depth in 0.. {
-            let unread = unread_children(&read.lock().1, depth)?;
+    async fn read_parts(&self, root: Digest, mut fetched: Option<FetchedManifest>) -> Result<Parts, Trouble> {
+        let read = Mutex::new((Walk::new([root]), Parts::new()));
+        loop {
+            let unread = Vec::from_iter(&mut read.lock().0);
             if unread.is_empty() {
-                break;
+                return Ok(read.into_inner().1);
             }
             let mut window = Window::new(MAX_PARTS);
-            for child in unread {
-                window.add(self.read_child(child, &read)).await?;
+            for digest in unread {
+                window.add(self.add_part(digest, digest == root, fetched.take(), &read)).await?;
             }
             window.finish().await?;
         }
-        Ok(read.into_inner().1)
     }
 
-    /// Adds a child to the manifests that are read, and its bytes to their sum.
-    async fn read_child(&self, child: Digest, read: &Mutex<(usize, Parts)>) -> Result<(), Trouble> {
-        let part = self.read_part(child, None).await.map_err(|it| it.of_part(format_args!("its child {child}")))?;
-        let (bytes, parts) = &mut *read.lock();
-        *bytes += part.bytes.len();
-        parts.insert(child, part);
-        if *bytes > MAX_MANIFEST_BYTES {
-            return Err(Trouble::Unsupported(format!("its manifests have more than {MAX_MANIFEST_BYTES} bytes")));
-        }
+    async fn add_part(
+        &self,
+        digest: Digest,
+        is_root: bool,
+        fetched: Option<FetchedManifest>,
+        read: &Mutex<(Walk, Parts)>,
+    ) -> Result<(), Trouble> {
+        let name_child = |it: Trouble| if is_root { it } else { it.of_part(format_args!("its child {digest}")) };
+        let part = self.read_part(digest, fetched).await.map_err(name_child)?;
+        let (walk, parts) = &mut *read.lock();
+        walk.follow(part.manifest.child_digests());
+        walk.check_limits(part.bytes.len()).map_err(|error| Trouble::Unsupported(error.to_string()))?;
+        parts.insert(digest, part);
         Ok(())
     }
 
@@ -265,7 +262,7 @@ impl Walk<'_> {
         let blobs = self.missing_blobs(parts).await?;
         let tag_of = |digest: Digest| tag.filter(|_| digest == root);
         let is_due = |digest: Digest, part: &Part| !part.is_here || tag_of(digest).is_some();
-        let mut due: BTreeSet<Digest> = parts.iter().filter(|(at, part)| is_due(**at, part)).map(|it| *it.0).collect();
+        let due: BTreeSet<Digest> = parts.iter().filter(|(at, part)| is_due(**at, part)).map(|it| *it.0).collect();
         if blobs.is_empty() && due.is_empty() {
             return Ok(());
         }
@@ -279,14 +276,12 @@ impl Walk<'_> {
             window.add(self.bring_blob(blob)).await?;
         }
         window.finish().await?;
-        // Digests cannot form a cycle, so each round has a manifest that waits for no child.
-        while !due.is_empty() {
-            let waits = |part: &Part| part.manifest.children.iter().any(|child| due.contains(&child.digest));
-            let ready: Vec<_> = parts.iter().filter(|(digest, part)| due.contains(digest) && !waits(part)).collect();
+        let mut walk = Walk::default();
+        due.iter().for_each(|digest| walk.descend(*digest, &parts[digest].manifest));
+        for round in walk.children_first() {
             let mut window = Window::new(MAX_PARTS);
-            for (digest, part) in ready {
-                due.remove(digest);
-                window.add(self.store_manifest(*digest, tag_of(*digest), part)).await?;
+            for digest in round {
+                window.add(self.store_manifest(digest, tag_of(digest), &parts[&digest])).await?;
             }
             window.finish().await?;
         }
@@ -319,19 +314,6 @@ impl Walk<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns the children that are not among `parts`, whose deepest ones have `depth` indexes above them.
-fn unread_children(parts: &Parts, depth: usize) -> Result<BTreeSet<Digest>, Trouble> {
-    let children = parts.values().flat_map(|part| &part.manifest.children).map(|child| child.digest);
-    let unread: BTreeSet<_> = children.filter(|child| !parts.contains_key(child)).collect();
-    if parts.len() + unread.len() > MAX_MANIFESTS {
-        return Err(Trouble::Unsupported(format!("the image has more than {MAX_MANIFESTS} manifests")));
-    }
-    if depth >= MAX_DEPTH && !unread.is_empty() {
-        return Err(Trouble::Unsupported(format!("the image has more than {MAX_DEPTH} nested indexes")));
-    }
-    Ok(unread)
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const MAX_ATTACHMENTS: usize = 10_000;
 const PULL_TIMES_PER_CHANGE: usize = 128;
 
 /// The state of the walk through one repository.
-pub(super) struct Walk<'a> {
+pub(super) struct Visit<'a> {
     pub(super) run: &'a Run<'a>,
     /// The repository's name at the source.
     pub(super) name: &'a Name,
@@ -50,7 +50,7 @@ enum Root {
     Orphans(ShortDigest),
 }
 
-impl<'a> Walk<'a> {
+impl<'a> Visit<'a> {
     /// Brings or compares a repository with its settings. An error concerns the whole repository, or the run.
     pub(super) async fn all(
         run: &'a Run<'a>,

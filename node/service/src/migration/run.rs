@@ -18,7 +18,7 @@ use super::{
     Migrations,
     ecr::{self, Brought, SettingsJob, SourceSettings},
     journal::Journal,
-    repository::Walk,
+    repository::Visit,
     source::{Content, Source},
     trouble::Trouble,
     window::{DigestLocks, DigestSet, Window},
@@ -172,7 +172,7 @@ impl<'a> Run<'a> {
         let here = here.parse::<Name>().ok();
         let scope = Scope { listed: Some(&listed), here: here.as_ref() };
         let walked = match (listed.parse::<Name>(), &here) {
-            (Ok(name), Some(here)) => Walk::all(self, &name, here, settings).boxed().await,
+            (Ok(name), Some(here)) => Visit::all(self, &name, here, settings).boxed().await,
             (Ok(_), None) => Err(Trouble::Repository("the name is too long with the prefix".to_owned())),
             (Err(_), _) => Err(Trouble::Repository("the name is not a valid repository name here".to_owned())),
         };

@@ -10,7 +10,7 @@ use flotilla_registry::{
 };
 use flotilla_state::Op;
 
-use super::{repository::Walk, run::Run, trouble::Trouble};
+use super::{repository::Visit, run::Run, trouble::Trouble};
 use crate::{NewRepository, Permit, ServiceError};
 
 const UPLOADS: [Action; 3] =
@@ -39,7 +39,7 @@ impl Run<'_> {
     }
 }
 
-impl Walk<'_> {
+impl Visit<'_> {
     /// Returns the permit for one write, and the repository's incarnation. Creates the repository if necessary, and
     /// closes it to anonymous callers if the content is fetched with a credential. A dry run makes only the checks.
     pub(super) async fn open(&self) -> Result<(Permit<'_>, u64), Trouble> {

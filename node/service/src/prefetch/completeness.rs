@@ -3,14 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Descriptor, Digest, Name, Platform};
+use flotilla_oci::{Descriptor, Digest, MAX_IMAGE_MANIFESTS, Name, Platform, Walk};
 
 use super::{Prefetch, options};
 use crate::{Permit, ServiceError};
-
-/// Maximum number of children of one index that are prefetched. Also the maximum number of manifests that are read to
-/// check whether an image is complete.
-const MAX_MANIFESTS: usize = 256;
 
 /// The blobs and child manifests that one manifest references.
 pub(super) struct Contents {
@@ -31,14 +27,14 @@ impl Prefetch {
         let Some(manifest) = tables.parsed_manifest(&image)? else { return Ok(None) };
         let (mut blobs, mut seen) = (tables.blobs_of(repository, &manifest)?, BTreeSet::new());
         blobs.retain(|blob| seen.insert(blob.digest));
-        let children: Vec<Digest> = manifest.children.iter().map(|child| child.digest).collect();
+        let children: Vec<Digest> = manifest.child_digests().filter(|child| seen.insert(*child)).collect();
         let mut wanted_children = Vec::new();
         if let Some(rule) = view.rules.rule_of(repository).filter(|_| !children.is_empty()) {
             let (document, own) = (options::of_rule(&view, &rule.prefix), options::own_platform());
             let offered = Platform::of_index(&tables.manifest_bytes(digest)?.unwrap_or_default());
             let offered: BTreeMap<Digest, Platform> = offered.into_iter().collect();
             let is_wanted = |child: &&Digest| document.wants(offered.get(*child), &own, self.host.clock.now());
-            wanted_children.extend(children.iter().filter(is_wanted).take(MAX_MANIFESTS));
+            wanted_children.extend(children.iter().filter(is_wanted).take(MAX_IMAGE_MANIFESTS));
         }
         Ok(Some(Contents { blobs, children, wanted_children }))
     }
@@ -49,11 +45,8 @@ impl Prefetch {
     /// For an index, only some child images have to be complete: those that the cache rule prefetches, and those that
     /// are already imported. If the index has children but none of them is of these kinds, it is incomplete.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
-        let (mut waiting, mut seen, mut blobs) = (vec![*digest], BTreeSet::new(), Vec::new());
-        while let Some(digest) = waiting.pop().filter(|_| seen.len() < MAX_MANIFESTS) {
-            if !seen.insert(digest) {
-                continue;
-            }
+        let (mut walk, mut blobs) = (Walk::new([*digest]), Vec::new());
+        while let Some(digest) = walk.next() {
             let Some(contents) = self.contents(repository, &digest)? else { return Ok(None) };
             for blob in &contents.blobs {
                 if self.view.load().tables().link(repository, &blob.digest)?.is_none() {
@@ -68,7 +61,10 @@ impl Prefetch {
             if needed.is_empty() && !contents.children.is_empty() {
                 return Ok(None);
             }
-            waiting.append(&mut needed);
+            walk.follow(needed);
+            if walk.check_limits(0).is_err() {
+                return Ok(None);
+            }
         }
         Ok(Some(blobs))
     }

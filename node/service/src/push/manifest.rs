@@ -1,11 +1,11 @@
 //! Stores pushed manifests. Every blob and image that a manifest references must already be in the repository.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Algorithm, Digest, Manifest, MediaType, Name, Reference, Tag};
+use flotilla_oci::{Algorithm, Digest, ImageTooLarge, Manifest, MediaType, Name, Reference, Tag, Walk};
 use flotilla_registry::{Refusal, access::Action, image::Provenance};
 use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
@@ -99,41 +99,44 @@ impl Push {
         arrival: Option<Arrival>,
     ) -> Result<Pushed, ServiceError> {
         let index = Manifest::parse(new.media_type.as_deref(), &new.bytes).ok().filter(|it| !it.children.is_empty());
-        let (mut open, mut seen) = (Vec::new(), BTreeSet::new());
         if let Some(index) = index {
             if !self.knows_content(repository, &index)? {
                 self.proposer.barrier().await?;
             }
-            open.extend(index.children.iter().map(|child| child.digest));
-        }
-        while let Some(digest) = open.pop() {
-            if !seen.insert(digest) {
-                continue;
-            }
-            let (cached, children) = self.look_at_child(repository, digest)?;
-            open.extend(children);
-            if let Some(image) = cached {
+            for image in self.cached_below(repository, &index, &new.bytes).await? {
                 Box::pin(self.store_one_manifest(permit, repository, image, arrival.clone())).await?;
             }
-            tokio::task::yield_now().await;
         }
         self.store_one_manifest(permit, repository, new, arrival).await
     }
 
-    /// Returns the push that the image needs if it is only cached, and the image's own children.
-    fn look_at_child(
+    /// Returns the images below an index that are only cached, children first. Fails if the image is too large.
+    async fn cached_below(
         &self,
         repository: &Name,
-        digest: Digest,
-    ) -> Result<(Option<NewManifest>, Vec<Digest>), ServiceError> {
-        let view = self.view.load();
-        let tables = view.tables();
-        let Some(image) = tables.image(repository, &digest)? else { return Ok((None, Vec::new())) };
-        let children = tables.parsed_manifest(&image)?.into_iter().flat_map(|manifest| manifest.children);
-        let bytes = if image.provenance == Provenance::Cached { tables.manifest_bytes(&digest)? } else { None };
-        let (reference, media_type) = (Some(Reference::Digest(digest)), Some(image.media_type.0));
-        let push = bytes.map(|bytes| NewManifest { reference, tags: Vec::new(), media_type, bytes });
-        Ok((push, children.map(|child| child.digest).collect()))
+        index: &Manifest,
+        bytes: &[u8],
+    ) -> Result<Vec<NewManifest>, ServiceError> {
+        let too_large = |error: ImageTooLarge| PushError::BadManifest(error.to_string());
+        // The index itself counts towards the limits.
+        let (mut walk, mut cached) = (Walk::new(digest_of(Algorithm::Sha256, bytes)), BTreeMap::new());
+        walk.next();
+        walk.follow(index.child_digests());
+        walk.check_limits(bytes.len()).map_err(too_large)?;
+        while let Some(digest) = walk.next() {
+            tokio::task::yield_now().await;
+            let view = self.view.load();
+            let Some(image) = view.tables().image(repository, &digest)? else { continue };
+            let bytes = view.tables().manifest_bytes(&digest)?.unwrap_or_default();
+            let Ok(manifest) = Manifest::parse(Some(&image.media_type.0), &bytes) else { continue };
+            walk.descend(digest, &manifest);
+            walk.check_limits(bytes.len()).map_err(too_large)?;
+            if image.provenance == Provenance::Cached {
+                let (reference, media_type) = (Some(Reference::Digest(digest)), Some(image.media_type.0));
+                cached.insert(digest, NewManifest { reference, tags: Vec::new(), media_type, bytes });
+            }
+        }
+        Ok(walk.children_first().iter().flatten().filter_map(|digest| cached.remove(digest)).collect())
     }
 
     async fn store_one_manifest(

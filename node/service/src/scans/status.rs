@@ -1,9 +1,9 @@
 //! Derives the status that callers see from the records of a scan.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::Name;
+use flotilla_oci::{MAX_IMAGE_MANIFESTS, Name, Walk};
 use flotilla_registry::{
     document::{ScanFrequency, ScanType, Scanning},
     image::ImageRecord,
@@ -16,9 +16,6 @@ use super::missing_scanner;
 /// How long the scan of an index waits for a pull to import one of its images. The `aws` CLI's waiter gives up after
 /// five minutes, and should get a reason before that.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(4 * 60);
-
-/// Maximum number of manifests that are read for one index.
-pub(crate) const MAX_MANIFESTS: usize = 256;
 
 /// The state of a scan. An index has the first of these that one of its images has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,7 +174,7 @@ impl Context<'_> {
             None => return self.without_request(index),
         };
         let Some((images, is_whole)) = self.images_of(index)? else {
-            let reason = format!("UnsupportedImageError: The index lists more than {MAX_MANIFESTS} manifests.");
+            let reason = format!("UnsupportedImageError: The index lists more than {MAX_IMAGE_MANIFESTS} manifests.");
             return Ok(Some(self.status(ScanState::Unsupported, reason)));
         };
         let mut statuses = Vec::new();
@@ -211,12 +208,9 @@ impl Context<'_> {
     /// Returns `None` if there are too many.
     fn images_of(&self, index: &ImageRecord) -> Result<Option<(Vec<ImageRecord>, bool)>, StoreError> {
         let tables = self.view.tables();
-        let (mut waiting, mut seen) = (BTreeSet::from([index.digest]), BTreeSet::new());
-        let (mut images, mut is_whole) = (Vec::new(), true);
-        while let Some(digest) = waiting.pop_first() {
-            if !seen.insert(digest) {
-                continue;
-            } else if seen.len() > MAX_MANIFESTS {
+        let (mut walk, mut images, mut is_whole) = (Walk::new([index.digest]), Vec::new(), true);
+        while let Some(digest) = walk.next() {
+            if walk.check_limits(0).is_err() {
                 return Ok(None);
             }
             let image = tables.image(self.repository, &digest)?;
@@ -229,9 +223,7 @@ impl Context<'_> {
             let manifest = image.as_ref().map(|image| tables.parsed_manifest(image)).transpose()?.flatten();
             match image.zip(manifest) {
                 None => is_whole = false,
-                Some((image, manifest)) if image.media_type.is_index() => {
-                    waiting.extend(manifest.children.iter().map(|child| child.digest));
-                }
+                Some((image, manifest)) if image.media_type.is_index() => walk.follow(manifest.child_digests()),
                 Some((image, manifest)) => images.extend(unscannable_type(&manifest).is_none().then_some(image)),
             }
         }

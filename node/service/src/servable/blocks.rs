@@ -8,15 +8,10 @@
 //! - A child of a blocked index stays available if it has a tag, or belongs to an index that is not blocked.
 //! - A blob stays available if an image that is not blocked refers to it.
 
-use std::{
-    collections::{HashMap, hash_map::Entry},
-    iter::repeat,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, iter::repeat, sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name, Reference, Tag};
+use flotilla_oci::{Digest, Manifest, Name, Reference, Tag, Walk};
 use flotilla_registry::document::{Block, Documents};
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::View;
@@ -172,7 +167,7 @@ impl BlockedSet {
 
     fn compute(view: &View, computed_at: Timestamp) -> Result<Self, StoreError> {
         let tables = view.tables();
-        let (mut found, mut manifests) = (Vec::new(), HashMap::new());
+        let mut manifests = HashMap::new();
         for (_, block) in view.documents.all::<Block>() {
             let block = Arc::new(block.clone());
             for name in [view.rules.spellings(&block.repository), view.rules.caches_of(&block.repository)].concat() {
@@ -182,21 +177,19 @@ impl BlockedSet {
                     None => None,
                 };
                 let Some(digest) = digest else { continue };
-                if manifests.insert(digest, BlockedManifest { block: block.clone(), via_index: false }).is_none() {
-                    found.push((digest, block.clone()));
-                }
+                manifests.insert(digest, BlockedManifest { block: block.clone(), via_index: false });
             }
         }
         let mut blobs: HashMap<Digest, BlockedBlob> = HashMap::new();
-        while let Some((digest, block)) = found.pop() {
+        let mut walk = Walk::new(manifests.keys().copied());
+        while let Some(digest) = walk.next() {
+            let block = manifests[&digest].block.clone();
             let Some(record) = tables.manifest(&digest)? else { continue };
             let bytes = tables.manifest_bytes(&digest)?.unwrap_or_default();
             let Ok(manifest) = Manifest::parse(Some(&record.media_type.0), &bytes) else { continue };
-            for child in &manifest.children {
-                if let Entry::Vacant(entry) = manifests.entry(child.digest) {
-                    entry.insert(BlockedManifest { block: block.clone(), via_index: true });
-                    found.push((child.digest, block.clone()));
-                }
+            walk.follow(manifest.child_digests());
+            for child in manifest.child_digests() {
+                manifests.entry(child).or_insert_with(|| BlockedManifest { block: block.clone(), via_index: true });
             }
             let foreign_layers = manifest.foreign_layers.iter().filter(|_| view.meta.counts_foreign_layers());
             for (blob, is_foreign) in manifest.blobs.iter().zip(repeat(false)).chain(foreign_layers.zip(repeat(true))) {

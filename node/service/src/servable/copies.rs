@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_base::{ByteLen, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::{Refusal, image::Provenance};
 use flotilla_transfer::Availability;
 
@@ -52,7 +52,7 @@ impl Servable {
     /// Returns whether every blob of a stored image can be read now. A cached image always passes, because its blobs
     /// are fetched when they are pulled.
     pub(crate) async fn is_readable(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
-        let blobs = self.blobs_below(repository, vec![*image]).await?;
+        let blobs = self.blobs_below(repository, Walk::new([*image])).await?;
         Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
     }
 
@@ -64,7 +64,7 @@ impl Servable {
         if self.view.load().tables().deleted_image(repository, image)?.is_none() {
             return Ok(());
         }
-        let digests = Vec::from_iter(self.blobs_below(repository, vec![*image]).await?);
+        let digests = Vec::from_iter(self.blobs_below(repository, Walk::new([*image])).await?);
         let found = Box::pin(self.transfer.availability(&digests, Availability::Redundant)).await;
         let with = |wanted| digests.iter().zip(&found).filter(move |(_, it)| **it == wanted).map(|(digest, _)| *digest);
         let (unreadable, single) =
@@ -82,20 +82,17 @@ impl Servable {
 
     /// Returns the blobs that a pull of `manifest` needs: its own, and those of the pushed images that it lists.
     pub(crate) async fn blobs_of(&self, repository: &Name, manifest: &Manifest) -> Result<Vec<Digest>, StoreError> {
-        let children = manifest.children.iter().map(|child| child.digest).collect();
-        let mut blobs = self.blobs_below(repository, children).await?;
+        let mut blobs = self.blobs_below(repository, Walk::new(manifest.child_digests())).await?;
         blobs.extend(self.view.load().tables().blobs_of(repository, manifest)?.iter().map(|blob| blob.digest));
         Ok(Vec::from_iter(blobs))
     }
 
     /// Returns the blobs of those `images` that were pushed, even if they are deleted now, and of their children.
-    async fn blobs_below(&self, repository: &Name, mut images: Vec<Digest>) -> Result<BTreeSet<Digest>, StoreError> {
-        let (mut blobs, mut seen) = (BTreeSet::new(), BTreeSet::new());
-        while let Some(digest) = images.pop() {
-            if !seen.insert(digest) {
-                continue;
-            }
-            if seen.len() % MANIFESTS_PER_TURN == 0 {
+    async fn blobs_below(&self, repository: &Name, mut images: Walk) -> Result<BTreeSet<Digest>, StoreError> {
+        let (mut blobs, mut visited) = (BTreeSet::new(), 0);
+        while let Some(digest) = images.next() {
+            visited += 1;
+            if visited % MANIFESTS_PER_TURN == 0 {
                 tokio::task::yield_now().await;
             }
             let view = self.view.load();
@@ -107,7 +104,7 @@ impl Servable {
             let Some(image) = image.filter(|image| image.provenance == Provenance::Pushed) else { continue };
             let Some(manifest) = tables.parsed_manifest(&image)? else { continue };
             blobs.extend(tables.blobs_of(repository, &manifest)?.iter().map(|blob| blob.digest));
-            images.extend(manifest.children.iter().map(|child| child.digest));
+            images.follow(manifest.child_digests());
         }
         Ok(blobs)
     }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use flotilla_base::{ByteLen, NodeId};
-use flotilla_oci::{Digest, Manifest, Name, Platform, Reference};
+use flotilla_oci::{Digest, Manifest, Name, Platform, Reference, Walk};
 use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Published, panics};
@@ -38,10 +38,6 @@ const MIN_TIME_PER_CALL: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_FILLS: usize = 4;
 /// Maximum number of concurrent copies to other nodes.
 const MAX_CONCURRENT_COPIES: usize = 8;
-/// Maximum number of manifests that one index may reference, directly or through nested indexes. `MAX_BLOBS` limits
-/// their blobs.
-const MAX_MANIFESTS: usize = 256;
-const MAX_BLOBS: usize = 16_384;
 
 /// Warms one image at a time for a caller, by pulling it with that caller's permissions.
 pub struct Warmer {
@@ -195,20 +191,23 @@ impl Warmer {
         platforms: &[Platform],
         contents: &mut Contents,
     ) -> Result<(), ServiceError> {
-        let (mut image, mut waiting, mut seen) = (image, Vec::new(), BTreeSet::new());
+        let (mut image, mut walk) = (image, Walk::default());
         loop {
             let manifest = Manifest::parse(Some(&image.media_type.0), &image.bytes)
                 .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
             contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
+            // A layer with `urls` belongs to the image if the repository or its upstream has it.
+            for layer in &manifest.foreign_layers {
+                if self.pull.blob_len(permit, target, &layer.digest).await.is_ok() {
+                    contents.insert(layer.digest, layer.size);
+                }
+            }
             let wanted = of_platforms(&image, platforms)?;
             let is_wanted = |digest: &Digest| wanted.as_ref().is_none_or(|wanted| wanted.contains(digest));
-            let children = manifest.children.iter().map(|child| child.digest);
-            waiting.extend(children.filter(|digest| is_wanted(digest) && seen.insert(*digest)));
-            if seen.len() > MAX_MANIFESTS || contents.len() > MAX_BLOBS {
-                let why = format!("names more than {MAX_MANIFESTS} images or {MAX_BLOBS} blobs");
-                return Err(ServiceError::Invalid { member: "image", why });
-            }
-            let Some(next) = waiting.pop() else { return Ok(()) };
+            walk.follow(manifest.child_digests().filter(is_wanted));
+            walk.check_limits(image.bytes.len())
+                .map_err(|why| ServiceError::Invalid { member: "image", why: why.to_string() })?;
+            let Some(next) = walk.next() else { return Ok(()) };
             image = self.pull.manifest_within(permit, target, &Reference::Digest(next), Duration::ZERO).await?;
         }
     }
