@@ -37,6 +37,7 @@ use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
 
+pub(crate) use self::resolve::foreign_account;
 pub(crate) use self::{
     authorizer::Authorizer,
     console::{AttemptLimiter, CONSOLE_SIGN_IN},

@@ -2,11 +2,9 @@
 //! repositories whose key cannot be used, and [`ExternalKeys`] talks to an external key service. See
 //! `docs/design/encryption.md`.
 
-mod data_keys;
+pub(crate) mod data_keys;
 mod external;
 mod key_copies;
-mod keys;
 
 pub use data_keys::DataKeys;
 pub use external::{ExternalKeys, KmsConfig};
-pub use keys::{EncryptionOverview, Keys, new_local_key};

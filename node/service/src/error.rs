@@ -1,3 +1,7 @@
+mod limit;
+mod objection;
+mod push;
+
 use std::time::Duration;
 
 use flotilla_base::store::StoreError;
@@ -13,12 +17,13 @@ use flotilla_storage::KeyringError;
 use flotilla_transfer::{OriginError, TransferError};
 use flotilla_upstream::UpstreamError;
 
-use crate::{
-    PushError,
-    limits::{Limit, Limited},
+pub use self::{
+    limit::Limit,
+    objection::{Objection, ObjectionKind},
+    push::PushError,
 };
 
-/// The error type of all services in this crate. Each API maps it to its own error codes in one table.
+/// The error type of all services. Each API maps it to its own error codes in one table.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error(transparent)]
@@ -57,7 +62,7 @@ pub enum ServiceError {
     Blocked { what: String, reason: String },
     /// A gate objects to the image.
     #[error("{}", .0.reason)]
-    Gated(Box<crate::Objection>),
+    Gated(Box<Objection>),
     /// A KMS key is disabled, deleted or unknown. The text names it, and is shown to the caller.
     #[error("{0}")]
     KeyUnusable(String),
@@ -102,12 +107,6 @@ pub enum ServiceError {
     /// An internal bug, reported as an error instead of a panic.
     #[error("unexpected outcome of {0}")]
     Unexpected(&'static str),
-}
-
-impl From<Limited> for ServiceError {
-    fn from(Limited { what, retry_after }: Limited) -> Self {
-        Self::Limited { what, retry_after }
-    }
 }
 
 impl From<ProposeError> for ServiceError {

@@ -14,14 +14,17 @@ mod access;
 mod agents;
 mod audit;
 mod batch;
+mod blocks;
 mod caller;
 mod content;
 mod encryption;
 mod error;
 mod events;
 mod explain;
+mod explanation;
 mod gates;
 mod iam;
+mod keys;
 mod limits;
 mod log_search;
 mod migration;
@@ -33,8 +36,11 @@ mod pull;
 mod pull_counts;
 mod pull_log;
 mod push;
+mod referrers;
+mod scan_inputs;
 mod scans;
 mod servable;
+mod served;
 mod services;
 mod settings;
 mod signing_profiles;
@@ -59,20 +65,20 @@ pub use content::{
     inspect::{InspectedChild, InspectedImage, Inspector},
     layers::StoredLayer,
     lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy},
-    referrers::{Referrer, ReferrerFilter},
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
     repositories::{
         Largest, ListPosition, ListedRepository, NewRepository, PrefixUsage, Repositories, RepositoryQuery,
         RepositorySort,
     },
 };
-pub use encryption::{DataKeys, EncryptionOverview, ExternalKeys, Keys, KmsConfig, new_local_key};
-pub use error::ServiceError;
+pub use encryption::{DataKeys, ExternalKeys, KmsConfig};
+pub use error::{Limit, Objection, ObjectionKind, PushError, ServiceError};
 pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
-pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
+pub use explain::{Explain, ExplainRequest};
+pub use explanation::{BlobState, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
 pub use flotilla_consensus::DisasterRecoveryError;
 pub use flotilla_fleet::FleetOverview;
-pub use gates::{Decision, DescribedSignature, DescribedSignatures, Gates, Objection, ObjectionKind, SignatureStatus};
+pub use gates::{Decision, DescribedSignature, DescribedSignatures, Gates, SignatureStatus};
 pub use iam::{
     policies::PolicyTexts,
     principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
@@ -81,7 +87,8 @@ pub use iam::{
         SignedOn, WebIdentity, WebIdentityError,
     },
 };
-pub use limits::{CallerLimits, Limit, LimitsConfig, Rate};
+pub use keys::{EncryptionOverview, Keys, new_local_key};
+pub use limits::{CallerLimits, LimitsConfig, Rate};
 pub use log_search::LogPosition;
 pub use migration::{
     Migrations,
@@ -91,23 +98,22 @@ pub use outbound::{Outbound, OutboundBlob, OutboundImage};
 pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
 pub use proposer::Proposer;
-pub use pull::{
-    Freshness, IsolatedPulls, ListedReferrers, ListedTags, Lookup, Pull, PullConfig, Refreshed, ServedBlob,
-    ServedManifest, Source, Validation,
-};
+pub use pull::{IsolatedPulls, ListedReferrers, ListedTags, Lookup, Pull, PullConfig};
 pub use pull_counts::PullCounter;
 pub use pull_log::{LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull};
-pub use push::{ManagedSigning, NewManifest, Push, PushError, Pushed};
+pub use push::{ManagedSigning, NewManifest, Push, Pushed};
+pub use referrers::{Referrer, ReferrerFilter};
+pub use scan_inputs::ScanInputs;
 pub use scans::{
-    NotStarted, SCANNER_WAIT, Scans,
+    DATABASE_PREFIX, NotStarted, SCANNER_WAIT, Scans,
     blobs::ScanBlobs,
     findings::{ImageFinding, ImageFindings, ScannedImage},
-    inputs::{DATABASE_PREFIX, ScanInputs},
     listing::{ScanSummary, ScanSummaryPage},
     overview::ScanningOverview,
     search::{AffectedByVulnerability, SearchPage},
     status::{ScanState, ScanStatus},
 };
+pub use served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation};
 pub use services::{Services, ServicesConfig};
 pub use settings::{
     configuration::Configuration,

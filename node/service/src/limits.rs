@@ -31,7 +31,7 @@ use tokio::time::Instant;
 pub use self::config::{CallerLimits, LimitsConfig, Rate};
 pub(crate) use self::payer::Payer;
 use self::{bucket::Bucket, metrics::Metrics, table::Table};
-use crate::Caller;
+use crate::{Caller, Limit, ServiceError};
 
 /// Maximum number of source networks that get their own token buckets. Further networks share buckets. A full table
 /// takes less than 3 MiB.
@@ -43,20 +43,6 @@ const MAX_PRINCIPALS: usize = 8_192;
 
 /// Minimum time between two warnings about the same limit.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The kinds of upstream work that are rate-limited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Limit {
-    /// Manifests and blobs that have to be requested from an upstream.
-    Misses,
-    /// Pulls from repositories that do not exist yet.
-    NewRepositories,
-    /// Requests that ask an upstream whether a cached tag has changed. They count against the caller whose pull causes
-    /// them.
-    Revalidations,
-    /// Bytes of blobs that upstreams send for this caller.
-    UpstreamBytes,
-}
 
 /// The error for a caller who has reached a rate limit. The same call will succeed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,20 +59,6 @@ pub(crate) struct Limits {
     metrics: Metrics,
     /// When each limit was last warned about, in nanoseconds since `begun`; zero for never.
     warned: [AtomicU64; Limit::ALL.len()],
-}
-
-impl Limit {
-    const ALL: [Self; 4] = [Self::Misses, Self::NewRepositories, Self::Revalidations, Self::UpstreamBytes];
-
-    /// Returns the name used in metrics and in the configuration.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Misses => "misses",
-            Self::NewRepositories => "new_repositories",
-            Self::Revalidations => "revalidations",
-            Self::UpstreamBytes => "upstream_bytes",
-        }
-    }
 }
 
 impl Limits {
@@ -212,5 +184,11 @@ impl Limits {
             tracing::warn!(what = what.as_str(), who = %payer, retry_after_seconds, "caller reached a rate limit");
         }
         Limited { what, retry_after: wait }
+    }
+}
+
+impl From<Limited> for ServiceError {
+    fn from(Limited { what, retry_after }: Limited) -> Self {
+        Self::Limited { what, retry_after }
     }
 }

@@ -33,7 +33,7 @@ use crate::{
     Caller, Parts, Pull, ServiceError,
     proposer::Proposer,
     pull::{PullEvent, PullEventKind},
-    warming::warm::wait_until_stored,
+    served::wait_until_stored,
 };
 
 /// Maximum number of images that this node is prefetching or waiting to retry. Further images are skipped until the

@@ -2,8 +2,14 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, Timestamp, causes};
 use flotilla_consensus::{Consensus, ProposeError};
-use flotilla_registry::access::{Action, PrincipalArn, Resource};
-use flotilla_state::{IdempotencyKey, Op, Outcome, Promotion};
+use flotilla_oci::Name;
+use flotilla_registry::{
+    Refusal,
+    access::{Action, PrincipalArn, Resource},
+    repository::Repository,
+};
+use flotilla_runtime::Published;
+use flotilla_state::{IdempotencyKey, Op, Outcome, Promotion, View};
 
 use crate::{Audit, Caller, Parts, Permit, ServiceError};
 
@@ -127,6 +133,21 @@ impl Proposer {
         if let Err(error) = self.consensus.left_behind(promotion).await {
             tracing::error!(error = causes(&error), "failed to persist that this node was left behind by a promotion");
         }
+    }
+
+    /// Finds a repository. Before reporting it as missing, this node catches up with the leader, because the repository may
+    /// have just been created (invariant 13 in `docs/invariants.md`).
+    pub(crate) async fn find_repository(
+        &self,
+        view: &Published<View>,
+        name: &Name,
+    ) -> Result<Repository, ServiceError> {
+        if let Some(repository) = view.load().tables().repository(name)? {
+            return Ok(repository);
+        }
+        self.barrier().await?;
+        let repository = view.load().tables().repository(name)?;
+        Ok(repository.ok_or_else(|| Refusal::NoRepository(name.clone()))?)
     }
 
     /// Performs a read barrier: waits until this node has applied every change that any node acknowledged before the

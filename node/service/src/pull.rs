@@ -36,7 +36,7 @@ mod prefetching;
 mod priority;
 mod provisional;
 mod refresh;
-mod served;
+
 mod signatures;
 #[cfg(test)]
 mod tests;
@@ -65,11 +65,10 @@ pub use self::{
     config::{IsolatedPulls, PullConfig},
     lists::{ListedReferrers, ListedTags},
     lookup::Lookup,
-    served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
 };
 pub(crate) use self::{
     manifest::{PullEvent, PullEventKind},
-    signatures::{Occasion, SignatureFetch, SignatureFetcher},
+    signatures::{Occasion, SignatureFetcher},
 };
 use crate::{
     Parts, Permit, PullCounter, RequestedContent, ServiceError,
@@ -77,6 +76,7 @@ use crate::{
     limits::Limits,
     proposer::Proposer,
     servable::{Servable, unless_offline},
+    served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
 };
 
 /// Capacity of each in-memory cache of upstream answers, such as "not found" or a blob's length. An evicted entry costs

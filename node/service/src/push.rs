@@ -15,7 +15,7 @@
 //! - No part of an upload is visible before its digest has matched.
 
 mod adopt;
-mod error;
+
 mod forward;
 mod manifest;
 mod owner;
@@ -39,9 +39,7 @@ use flotilla_runtime::{ByteStream, Clock, Published};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_transfer::Availability;
 
-pub(crate) use self::owner::write_quorum_error;
 pub use self::{
-    error::PushError,
     manifest::{NewManifest, Pushed},
     signatures::ManagedSigning,
 };
@@ -50,7 +48,8 @@ use self::{
     second_copy::CopyUpload,
 };
 use crate::{
-    Access, DataKeys, Parts, Permit, Pull, ServiceError, access::UploadClaims, proposer::Proposer, servable::Servable,
+    Access, DataKeys, Parts, Permit, Pull, PushError, ServiceError, access::UploadClaims, proposer::Proposer,
+    servable::Servable,
 };
 
 /// The account setting that lets clients mount blobs from other repositories.

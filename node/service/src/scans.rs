@@ -3,7 +3,7 @@
 
 pub(crate) mod blobs;
 pub(crate) mod findings;
-pub(crate) mod inputs;
+
 pub(crate) mod listing;
 pub(crate) mod overview;
 pub(crate) mod search;
@@ -27,10 +27,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{
     blobs::ScanBlobs,
-    findings::{ImageFindings, ScannedImage},
+    findings::{Acceptances, ImageFindings, ScannedImage},
     status::{ScanState, ScanStatus},
 };
-use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, gates::Acceptances, proposer::Proposer};
+use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+
+/// The prefix of the repositories that hold Trivy's databases, and of the cache rule that fills them.
+pub const DATABASE_PREFIX: &str = "flotilla-scanning";
 
 pub(crate) const READ_FINDINGS: Action = Action("ecr:DescribeImageScanFindings");
 

@@ -1,8 +1,7 @@
 //! Decides what a repository may serve.
 
-mod blocks;
 mod copies;
-pub(crate) mod coverage;
+
 mod lost;
 
 use std::{sync::Arc, time::Duration};
@@ -15,8 +14,8 @@ use flotilla_runtime::{Clock, Published, TtlCache};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 
-pub(crate) use self::{blocks::Blocks, copies::refuse_unreadable};
-use crate::{DataKeys, Gates, Parts, ServiceError};
+pub(crate) use self::copies::refuse_unreadable;
+use crate::{DataKeys, Gates, Parts, ServiceError, blocks::Blocks};
 
 const NAMED_LINKS_CAPACITY: usize = 16_384;
 const NAMED_LINKS_TTL: Duration = Duration::from_secs(3600);

@@ -9,8 +9,6 @@ use flotilla_registry::{
 };
 use flotilla_state::View;
 
-use crate::settings::secrets::foreign_account;
-
 /// Returns the resource under its only name: a secret's name, a key's id, or an ARN.
 pub(super) fn resolve(view: &View, caller: &PrincipalArn, resource: &Resource) -> Result<Resource, StoreError> {
     let resolved = match resource {
@@ -91,4 +89,9 @@ pub(super) fn arn_with_id(view: &View, arn: &str) -> Option<String> {
         _ => return None,
     };
     Some(format!("{arn}/{}", stored.and_then(|stored| stored.rsplit('/').next()).unwrap_or_default()))
+}
+
+/// Returns the AWS account id in the secret ARN `id`, if it differs from this cluster's account id.
+pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
+    id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
 }

@@ -14,7 +14,6 @@ use flotilla_state::{ImageMark, MAX_REPORTER_SILENCE, MarkChanges, Op, Reporter,
 use prometheus_client::registry::Registry;
 
 pub use self::names::{PodImage, PodImageName};
-use super::repositories;
 use crate::{Parts, Permit, Pull, ServiceError, access::PolicyEngine, proposer::Proposer};
 
 const LIST_USES: Action = Action("flotilla:ListImageUses");
@@ -123,7 +122,7 @@ impl ImageUses {
         image: Option<&Reference>,
         page: UsePage,
     ) -> Result<Vec<FoundUse>, ServiceError> {
-        repositories::find(&self.view, &self.proposer, repository).await?;
+        self.proposer.find_repository(&self.view, repository).await?;
         let view = self.view.load();
         let image = match image {
             Some(Reference::Tag(tag)) => match view.tables().tag(repository, tag)? {

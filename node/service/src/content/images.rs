@@ -13,9 +13,7 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, Op, Outcome, Tables, View};
 
-use crate::{
-    Parts, Permit, Pull, PullCounter, ServiceError, content::repositories, proposer::Proposer, servable::Servable,
-};
+use crate::{Parts, Permit, Pull, PullCounter, ServiceError, proposer::Proposer, servable::Servable};
 
 pub struct Images {
     pub(crate) view: Published<View>,
@@ -88,7 +86,7 @@ impl Images {
         after: Option<&Digest>,
         limit: usize,
     ) -> Result<(Vec<ImageView>, Option<Digest>), ServiceError> {
-        repositories::find(&self.view, &self.proposer, repository).await?;
+        self.proposer.find_repository(&self.view, repository).await?;
         let view = self.view.load();
         let tables = view.tables();
         let mut found: Vec<ImageView> = Vec::new();
@@ -121,7 +119,7 @@ impl Images {
         repository: &Name,
         ids: &[ImageId],
     ) -> Result<Vec<ImageView>, ServiceError> {
-        repositories::find(&self.view, &self.proposer, repository).await?;
+        self.proposer.find_repository(&self.view, repository).await?;
         let find_image = |id: &ImageId| lookup(&self.view.load().tables(), repository, id);
         let mut found: Vec<ImageView> = Vec::with_capacity(ids.len());
         for id in ids {
@@ -221,7 +219,7 @@ impl Images {
         after: Option<&Digest>,
         limit: usize,
     ) -> Result<Vec<DeletedImage>, ServiceError> {
-        repositories::find(&self.view, &self.proposer, repository).await?;
+        self.proposer.find_repository(&self.view, repository).await?;
         let deleted = self.view.load().tables().deleted_images(repository, after, limit)?;
         Ok(deleted)
     }

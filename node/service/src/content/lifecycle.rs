@@ -17,7 +17,7 @@ use flotilla_state::{
     ArchiveRecord, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
 };
 
-use crate::{Configuration, Parts, Permit, ServiceError, content::repositories, proposer::Proposer};
+use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer};
 
 /// Number of rows read from the state at a time.
 const PAGE_SIZE: usize = 256;
@@ -145,7 +145,7 @@ impl Lifecycle {
         let (repository, text) = match text {
             Some(text) => {
                 self.check(&text)?;
-                (repositories::find(&self.view, &self.proposer, name).await?, text)
+                (self.proposer.find_repository(&self.view, name).await?, text)
             }
             None => self.stored_policy(name).await?,
         };
@@ -168,7 +168,7 @@ impl Lifecycle {
         name: &Name,
         is_later_page: bool,
     ) -> Result<Arc<PreviewResult>, ServiceError> {
-        let repository = repositories::find(&self.view, &self.proposer, name).await?;
+        let repository = self.proposer.find_repository(&self.view, name).await?;
         let (record, preview) = self.configuration.find_record::<LifecyclePreview>(permit, name.as_str()).await?;
         if preview.incarnation != repository.incarnation {
             return Err(Refusal::NoDocument(DocumentId::of::<LifecyclePreview>(name.as_str())).into());
@@ -228,10 +228,10 @@ impl Lifecycle {
     }
 
     async fn stored_policy(&self, name: &Name) -> Result<(Repository, String), ServiceError> {
-        let mut repository = repositories::find(&self.view, &self.proposer, name).await?;
+        let mut repository = self.proposer.find_repository(&self.view, name).await?;
         if repository.settings.lifecycle.is_none() {
             self.proposer.barrier().await?;
-            repository = repositories::find(&self.view, &self.proposer, name).await?;
+            repository = self.proposer.find_repository(&self.view, name).await?;
         }
         let text = repository.settings.lifecycle.clone();
         let text = text.ok_or_else(|| Refusal::NoLifecyclePolicy(name.clone()))?;

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Refusal, Repository,
+    Repository,
     image::ImageId,
     repository::{Encryption, Mutability},
     template::Scenario,
@@ -89,7 +89,7 @@ impl Repositories {
     /// # Errors
     /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<Repository, ServiceError> {
-        find(&self.view, &self.proposer, name).await
+        self.proposer.find_repository(&self.view, name).await
     }
 
     /// Lists at most `limit` repositories that the caller may see, in name order, starting after `after`. If there may
@@ -196,15 +196,4 @@ impl Repositories {
             _ => Err(ServiceError::Unexpected("a change of a repository")),
         }
     }
-}
-
-/// Finds a repository. Before reporting it as missing, this node catches up with the leader, because the repository may
-/// have just been created (invariant 13 in `docs/invariants.md`).
-pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, name: &Name) -> Result<Repository, ServiceError> {
-    if let Some(repository) = view.load().tables().repository(name)? {
-        return Ok(repository);
-    }
-    proposer.barrier().await?;
-    let repository = view.load().tables().repository(name)?;
-    Ok(repository.ok_or_else(|| Refusal::NoRepository(name.clone()))?)
 }

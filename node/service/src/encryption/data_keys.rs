@@ -33,7 +33,7 @@ const CACHE_TTL: Duration = Duration::from_secs(600);
 pub struct DataKeys {
     view: Published<View>,
     keyring: Arc<Keyring>,
-    pub(super) external: Option<ExternalKeys>,
+    pub(crate) external: Option<ExternalKeys>,
     /// Each entry is valid while the view's `repositories_since` equals its index.
     repositories: TtlCache<Name, (LogIndex, Option<KeyId>)>,
     copying: OnceLock<Copying>,
@@ -104,7 +104,7 @@ impl DataKeys {
     }
 
     /// Checks that a key can be used. `explain` completes a text such as "KMS key … is disabled".
-    pub(super) async fn check_key(
+    pub(crate) async fn check_key(
         &self,
         view: &View,
         id: KeyId,
@@ -156,7 +156,7 @@ impl DataKeys {
     }
 }
 
-pub(super) fn from_service(error: &KeyServiceError, subject: String) -> ServiceError {
+pub(crate) fn from_service(error: &KeyServiceError, subject: String) -> ServiceError {
     match error {
         KeyServiceError::Refused(_) | KeyServiceError::Credentials(_) => {
             ServiceError::KeyUnusable(format!("{subject}: {error}"))

@@ -95,7 +95,7 @@ impl ExternalKeys {
     }
 
     /// Has the service generate a key pair under its key `reference`. Returns that key's ARN too.
-    pub(super) async fn generate(&self, reference: &str) -> Result<(String, PublicKey, Vec<u8>), KeyServiceError> {
+    pub(crate) async fn generate(&self, reference: &str) -> Result<(String, PublicKey, Vec<u8>), KeyServiceError> {
         let input = DataKeyInput { number_of_bytes: Some(32), ..input(reference) };
         let DataKeyOutput { key_id: arn, ciphertext_blob, .. } = self.service.call::<GenerateDataKey>(&input).await?;
         // Blobs must never be encrypted with a key that this node is not allowed to decrypt.
@@ -117,7 +117,7 @@ impl ExternalKeys {
     }
 
     /// Returns why the latest call about a key failed, even if the key is still cached.
-    pub(super) fn last_error(&self, id: KeyId) -> Option<KeyServiceError> {
+    pub(crate) fn last_error(&self, id: KeyId) -> Option<KeyServiceError> {
         self.cache.borrow().get(&id)?.last_error.clone()
     }
 

@@ -4,14 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::cache_rule::Target;
+use flotilla_runtime::BoxFuture;
 use flotilla_state::View;
 use tokio::time::{Instant, timeout_at};
 
 use super::{DECISION_TTL, Decision, Gates, Objection, ObjectionKind, PULL_WAIT, Subject};
-use crate::{
-    Caller, ServedManifest, ServiceError,
-    pull::{SignatureFetch, SignatureFetcher},
-};
+use crate::{Caller, ServedManifest, ServiceError};
 
 /// A gate that only reports logs each image at most once in this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
@@ -21,6 +19,32 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 /// Even a request that does not wait for pending checks gives the stored signatures this long to be verified.
 const MIN_VERIFY_WAIT: Duration = Duration::from_secs(1);
+
+/// The state of the fetch of an image's signatures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SignatureFetch {
+    /// The repository has the upstream's signatures, or the image has no upstream.
+    Done,
+    UnderWay,
+    /// The upstream could not be asked, or its answer could not be stored. The clause gives the reason.
+    Failed(String),
+}
+
+/// Gets from a repository's upstream what a gate needs.
+pub(crate) trait Fetcher: Sync {
+    /// Fetches the signatures of an image that a gate would refuse, and of the indexes that list it. Waits until
+    /// `deadline`. Cancel safe: the fetches continue.
+    fn ensure<'a>(
+        &'a self,
+        caller: &'a Caller,
+        target: &'a Target,
+        digest: &'a Digest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, SignatureFetch>;
+
+    /// Starts the same for an image that a gate has reported.
+    fn begin(&self, caller: &Caller, target: &Target, digest: &Digest);
+}
 
 impl Gates {
     /// Returns whether the image is known to pass, without reading the state's tables.
@@ -40,7 +64,7 @@ impl Gates {
         target: &Target,
         reference: &Reference,
         served: &ServedManifest,
-        fetcher: &Arc<SignatureFetcher>,
+        fetcher: &dyn Fetcher,
         deadline: Instant,
     ) -> Result<(), ServiceError> {
         let (repository, mut fetch) = (&target.repository, None);
@@ -83,7 +107,7 @@ impl Gates {
                     }
                     continue;
                 };
-                objection.add_fetch(fetch);
+                fetch.add_to(&mut objection);
             }
             if !is_pending || !self.wait_for_progress(&view, &objection, deadline).await {
                 self.metrics.count(if objection.is_temporary() { "postponed" } else { "refused" });
@@ -176,15 +200,15 @@ impl Gates {
     }
 }
 
-impl Objection {
+impl SignatureFetch {
     /// Adds the result of asking the upstream for signatures.
-    fn add_fetch(&mut self, fetch: &SignatureFetch) {
-        match fetch {
+    fn add_to(&self, objection: &mut Objection) {
+        match self {
             SignatureFetch::Done => {}
-            SignatureFetch::Failed(why) => self.reason += &format!("; the upstream could not be asked: {why}"),
+            SignatureFetch::Failed(why) => objection.reason += &format!("; the upstream could not be asked: {why}"),
             SignatureFetch::UnderWay => {
-                self.reason += "; the upstream is being asked";
-                self.kind = ObjectionKind::Pending;
+                objection.reason += "; the upstream is being asked";
+                objection.kind = ObjectionKind::Pending;
             }
         }
     }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::{Timestamp, causes, store::StoreError};
+use flotilla_base::{causes, store::StoreError};
 use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::{
     document::{Acceptance, FindingsCondition, ScanType},
-    scan::{Finding, Severity, SeverityCounts, might_run, unscannable_type},
+    scan::{Severity, SeverityCounts, might_run, unscannable_type},
 };
 use flotilla_runtime::{Tasks, TtlCache};
 use flotilla_state::{ImageScan, Op, ScanPriority, ScanResult, View};
@@ -16,7 +16,7 @@ use super::{CACHE_CAPACITY, Objection, ObjectionKind, Subject};
 use crate::{
     Parts, ServiceError,
     proposer::Proposer,
-    scans::{SCANNER_WAIT, blobs::ScanBlobs, missing_scanner, scan_type},
+    scans::{SCANNER_WAIT, blobs::ScanBlobs, findings::Acceptances, missing_scanner, scan_type},
 };
 
 /// Maximum number of vulnerabilities that a refusal names.
@@ -55,27 +55,6 @@ struct Evidence {
     other_counts: SeverityCounts,
     /// The media type that prevents a scan.
     unscannable: Option<String>,
-}
-
-/// The conditions of all gates of a repository as they are in effect, each with whether its gate only reports.
-pub(crate) struct Acceptances(Vec<(FindingsCondition, bool)>);
-
-impl Acceptances {
-    pub(crate) fn new(view: &View, repository: &Name, now: Timestamp) -> Self {
-        let names = view.names_of(repository);
-        let gates = view.documents.gates_of(&names);
-        Self(gates.iter().filter_map(|it| Some((it.findings()?.in_effect(&names, now), it.is_report_only))).collect())
-    }
-
-    /// Returns a gate's acceptance of the finding, unless another gate still refuses it.
-    pub(crate) fn of(&self, finding: &Finding) -> Option<&Acceptance> {
-        let acceptance = self.0.iter().find_map(|(condition, _)| condition.acceptance(&finding.id))?;
-        self.enforced().all(|condition| !condition.refuses(finding)).then_some(acceptance)
-    }
-
-    fn enforced(&self) -> impl Iterator<Item = &FindingsCondition> {
-        self.0.iter().filter(|(_, is_report_only)| !is_report_only).map(|(condition, _)| condition)
-    }
 }
 
 impl FindingsCheck {

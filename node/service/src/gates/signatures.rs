@@ -18,7 +18,7 @@ use self::{
     verifier::{Verdict, Verifier, VersionedTrust},
 };
 use super::{Objection, ObjectionKind, Subject};
-use crate::{Parts, ServiceError, servable::Blocks};
+use crate::{Parts, ServiceError, blocks::Blocks};
 
 /// Maximum number of signatures, and of trusted signers, that a refusal names.
 const MAX_NAMED: usize = 3;

@@ -11,9 +11,7 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{Op, Outcome, View};
 
-use crate::{
-    Access, Parts, Permit, ServiceError, access::V1_SCOPE_ACTIONS, content::repositories::find, proposer::Proposer,
-};
+use crate::{Access, Parts, Permit, ServiceError, access::V1_SCOPE_ACTIONS, proposer::Proposer};
 
 /// Maximum attempts to change the registry policy while it is being changed concurrently.
 const MAX_ATTEMPTS: usize = 4;
@@ -41,7 +39,7 @@ impl PolicyTexts {
         text: String,
         force: bool,
     ) -> Result<Repository, ServiceError> {
-        let mut repository = find(&self.view, &self.proposer, name).await?;
+        let mut repository = self.proposer.find_repository(&self.view, name).await?;
         repository.settings.policy = Some(text.clone());
         if !force && self.access.would_lock_out(permit, &repository)? {
             let why = "The policy would keep you from setting another one; force it if that is what you want";
@@ -55,10 +53,10 @@ impl PolicyTexts {
     /// # Errors
     /// `Refused(NoRepository)` if the repository does not exist, or `Refused(NoRepositoryPolicy)` if it has no policy.
     pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<String, ServiceError> {
-        let mut repository = find(&self.view, &self.proposer, name).await?;
+        let mut repository = self.proposer.find_repository(&self.view, name).await?;
         if repository.settings.policy.is_none() {
             self.proposer.barrier().await?;
-            repository = find(&self.view, &self.proposer, name).await?;
+            repository = self.proposer.find_repository(&self.view, name).await?;
         }
         Ok(repository.settings.policy.ok_or_else(|| Refusal::NoRepositoryPolicy(name.clone()))?)
     }

@@ -7,10 +7,7 @@ use flotilla_oci::{Digest, Name};
 use flotilla_runtime::Flight;
 
 use super::{MAX_IMAGES, Prefetch, SWEEP_COOLDOWN};
-use crate::{
-    Caller,
-    pull::{Occasion, SignatureFetch},
-};
+use crate::{Caller, gates::SignatureFetch, pull::Occasion};
 
 /// The pauses before the attempts. The attempts are few, because failures count towards the upstream's circuit breaker.
 const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(15), Duration::from_secs(120)];

@@ -8,10 +8,7 @@ use flotilla_transfer::Presence;
 use flotilla_upstream::{Priority, UpstreamError};
 
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
-use crate::{
-    ServiceError,
-    explain::{BlobState, ExplainedBlob, ExplainedStep, Explanation, Step},
-};
+use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, ServiceError, Step};
 
 /// The cache state of a reference.
 enum CacheState {

@@ -1,8 +1,8 @@
 use flotilla_oci::Tag;
 use flotilla_registry::cache_rule::Target;
 
-use super::{Occasion, Pull, Refreshed, SignatureFetch, Validation, failure::Failure, lists::ListKey};
-use crate::{Caller, ServiceError};
+use super::{Occasion, Pull, Refreshed, Validation, failure::Failure, lists::ListKey};
+use crate::{Caller, ServiceError, gates::SignatureFetch};
 
 /// Number of tags read from the state at a time.
 const PAGE_SIZE: usize = 100;

@@ -14,7 +14,7 @@ use flotilla_registry::{
     cache_rule::Target,
     image::{ImageRecord, Provenance},
 };
-use flotilla_runtime::{Flight, Lead, SingleFlight, TtlCache};
+use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
 use flotilla_state::FetchedSignatures;
 use flotilla_transfer::LeaseKey;
 use flotilla_upstream::{Priority, SharedPriority, UpstreamError};
@@ -34,7 +34,10 @@ use super::{
     lists::ListFetcher,
     priority::PriorityTable,
 };
-use crate::{Caller, Parts};
+use crate::{
+    Caller, Parts,
+    gates::{Fetcher, SignatureFetch},
+};
 
 /// Maximum number of fetches that run on this node. Half of them are reserved for callers that wait.
 const MAX_FETCHES: usize = 1_024;
@@ -48,16 +51,6 @@ const MAX_REFUSAL_AGE: Duration = Duration::from_secs(60);
 /// How long a gate waits for an upstream that has answered about the image before.
 const REPEAT_WAIT: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_hours(24);
-
-/// The state of the fetch of an image's signatures.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SignatureFetch {
-    /// The repository has the upstream's signatures, or the image has no upstream.
-    Done,
-    UnderWay,
-    /// The upstream could not be asked, or its answer could not be stored. The clause gives the reason.
-    Failed(String),
-}
 
 /// The reason for a fetch. It decides the fetch's priority, and whether an earlier fetch is recent enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +86,36 @@ pub(crate) struct SignatureFetcher {
     left_out: TtlCache<(Digest, Digest), bool>,
 }
 
+impl Fetcher for Arc<SignatureFetcher> {
+    fn ensure<'a>(
+        &'a self,
+        caller: &'a Caller,
+        target: &'a Target,
+        digest: &'a Digest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, SignatureFetch> {
+        Box::pin(async move {
+            let images = match self.with_indexes(&target.repository, digest) {
+                Ok(images) => images,
+                Err(error) => return SignatureFetch::Failed(explain(&error.into())),
+            };
+            let fetches =
+                images.iter().map(|image| self.fetch(caller, target, image, Occasion::Refusal, Some(deadline)));
+            let ends = join_all(fetches).await;
+            if ends.contains(&SignatureFetch::UnderWay) {
+                return SignatureFetch::UnderWay;
+            }
+            ends.into_iter().find(|end| *end != SignatureFetch::Done).unwrap_or(SignatureFetch::Done)
+        })
+    }
+
+    fn begin(&self, caller: &Caller, target: &Target, digest: &Digest) {
+        for image in self.with_indexes(&target.repository, digest).unwrap_or_default() {
+            drop(self.start(caller, target, &image, Occasion::Report));
+        }
+    }
+}
+
 impl SignatureFetcher {
     pub(super) fn new(
         parts: &Parts,
@@ -112,34 +135,6 @@ impl SignatureFetcher {
             recent: TtlCache::new(CACHE_CAPACITY),
             left_out: TtlCache::new(CACHE_CAPACITY),
         })
-    }
-
-    /// Fetches the signatures of an image that a gate would refuse, and of the indexes that list it. Waits until
-    /// `deadline`. Cancel safe: the fetches continue.
-    pub(crate) async fn ensure(
-        self: &Arc<Self>,
-        caller: &Caller,
-        target: &Target,
-        digest: &Digest,
-        deadline: Instant,
-    ) -> SignatureFetch {
-        let images = match self.with_indexes(&target.repository, digest) {
-            Ok(images) => images,
-            Err(error) => return SignatureFetch::Failed(explain(&error.into())),
-        };
-        let fetches = images.iter().map(|image| self.fetch(caller, target, image, Occasion::Refusal, Some(deadline)));
-        let ends = join_all(fetches).await;
-        if ends.contains(&SignatureFetch::UnderWay) {
-            return SignatureFetch::UnderWay;
-        }
-        ends.into_iter().find(|end| *end != SignatureFetch::Done).unwrap_or(SignatureFetch::Done)
-    }
-
-    /// Starts fetching the signatures of an image that a gate has reported, and of the indexes that list it.
-    pub(crate) fn begin(self: &Arc<Self>, caller: &Caller, target: &Target, digest: &Digest) {
-        for image in self.with_indexes(&target.repository, digest).unwrap_or_default() {
-            drop(self.start(caller, target, &image, Occasion::Report));
-        }
     }
 
     /// Fetches the signatures of one image if that is due, and waits for the end or for `deadline`.

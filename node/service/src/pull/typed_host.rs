@@ -6,7 +6,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{Prefix, document::Block, upstream};
 
 use super::Pull;
-use crate::{ServiceError, servable::coverage};
+use crate::{ServiceError, blocks::coverage};
 
 impl Pull {
     /// Returns whether `host/name` is an image of another registry, rather than of this cluster. `host` must be in

@@ -6,8 +6,8 @@
 use flotilla_oci::{Digest, Name};
 use flotilla_transfer::Availability;
 
-use super::{Push, owner::write_quorum_error};
-use crate::{Permit, ServiceError};
+use super::Push;
+use crate::{Permit, PushError, ServiceError};
 
 impl Push {
     /// Returns the digests that neither a reachable node nor the bucket has. No blobs are copied.
@@ -48,7 +48,7 @@ impl Push {
             return Ok(true);
         }
         let stray = self.owner.transfer.copy_unrecorded(digest).await;
-        let Some(len) = stray.map_err(|error| write_quorum_error(&error))? else { return Ok(false) };
+        let Some(len) = stray.map_err(|error| PushError::from(&error))? else { return Ok(false) };
         self.owner.link(repository, incarnation, digest, len, None).await?;
         Ok(true)
     }

@@ -11,7 +11,7 @@ use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
 
 use super::{Push, PushError};
-use crate::{Permit, RequestedContent, ServiceError, warming::warm::wait_until_stored};
+use crate::{Permit, RequestedContent, ServiceError, served::wait_until_stored};
 
 /// Maximum attempts to store a manifest.
 ///

@@ -10,7 +10,7 @@ use flotilla_registry::{Refusal, kms::PublicKey};
 use flotilla_runtime::{ByteStream, Published, SingleFlight, Tasks, TtlCache};
 use flotilla_state::{Op, PushBlob, View};
 use flotilla_storage::{self as storage, BlobStore, UploadError, UploadId};
-use flotilla_transfer::{Transfer, TransferError};
+use flotilla_transfer::Transfer;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -305,7 +305,7 @@ impl UploadOwner {
         from: Option<&Name>,
     ) -> Result<(), PushError> {
         let quorum = self.transfer.reach_write_quorum_with(digest, size, second).await;
-        let copies = quorum.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
+        let copies = quorum.map_err(|error| PushError::from(&error))?.ok_or(PushError::OneCopy)?;
         let push = PushBlob {
             repository: repository.clone(),
             incarnation,
@@ -343,14 +343,6 @@ impl UploadOwner {
             true => Ok(()),
             false => Err(PushError::Apart(DisasterRecoveryError::Behind)),
         }
-    }
-}
-
-pub(crate) fn write_quorum_error(error: &TransferError) -> PushError {
-    match error {
-        error if error.is_disk_full() => PushError::Full,
-        TransferError::Busy | TransferError::Stopping => PushError::Busy,
-        error => PushError::Failed(causes(error)),
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::{Push, PushError};
-use crate::{Permit, ServiceError, servable::refuse_unreadable, warming::warm::wait_until_stored};
+use crate::{Permit, ServiceError, servable::refuse_unreadable, served::wait_until_stored};
 
 /// Maximum number of blobs of one manifest that are copied at once.
 const MAX_CONCURRENT_COPIES: usize = 4;

@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_oci::Tag;
+use flotilla_base::Timestamp;
+use flotilla_oci::{Name, Tag};
 use flotilla_registry::{
+    document::{Acceptance, FindingsCondition},
     image::ImageRecord,
     scan::{Finding, Report, SeverityCounts},
 };
-use flotilla_state::ScanResult;
+use flotilla_state::{ScanResult, View};
 
 use super::status::ScanStatus;
-use crate::gates::Acceptances;
 
 /// The status and the findings of an image, or of the images of an index.
 pub struct ImageFindings {
@@ -80,5 +81,26 @@ impl ImageFindings {
         let acceptance = self.acceptances.of(listed.finding)?;
         let until = acceptance.expires_at.map_or_else(String::new, |at| format!(" until {}", at.to_rfc3339()));
         Some(format!("Accepted{until}: {}", acceptance.reason.as_deref().unwrap_or("no reason was given")))
+    }
+}
+
+/// The conditions of all gates of a repository as they are in effect, each with whether its gate only reports.
+pub(crate) struct Acceptances(pub Vec<(FindingsCondition, bool)>);
+
+impl Acceptances {
+    pub(crate) fn new(view: &View, repository: &Name, now: Timestamp) -> Self {
+        let names = view.names_of(repository);
+        let gates = view.documents.gates_of(&names);
+        Self(gates.iter().filter_map(|it| Some((it.findings()?.in_effect(&names, now), it.is_report_only))).collect())
+    }
+
+    /// Returns a gate's acceptance of the finding, unless another gate still refuses it.
+    pub(crate) fn of(&self, finding: &Finding) -> Option<&Acceptance> {
+        let acceptance = self.0.iter().find_map(|(condition, _)| condition.acceptance(&finding.id))?;
+        self.enforced().all(|condition| !condition.refuses(finding)).then_some(acceptance)
+    }
+
+    pub(crate) fn enforced(&self) -> impl Iterator<Item = &FindingsCondition> {
+        self.0.iter().filter(|(_, is_report_only)| !is_report_only).map(|(condition, _)| condition)
     }
 }

@@ -9,7 +9,7 @@ use flotilla_registry::{Refusal, image::Provenance};
 use flotilla_transfer::Availability;
 
 use super::Servable;
-use crate::{PushError, ServiceError, push::write_quorum_error, settings::rules::content::allows_push};
+use crate::{PushError, ServiceError, settings::rules::content::allows_push};
 
 /// Number of manifests to read before yielding to other tasks.
 const MANIFESTS_PER_TURN: usize = 50;
@@ -75,7 +75,7 @@ impl Servable {
         for digest in single {
             let Some(len) = self.view.load().tables().blob(&digest)?.and_then(|blob| blob.size) else { continue };
             let copies = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await;
-            copies.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
+            copies.map_err(|error| PushError::from(&error))?.ok_or(PushError::OneCopy)?;
         }
         Ok(())
     }

@@ -349,7 +349,7 @@ impl Rules {
     /// must not be tied to another upstream host.
     async fn usable_secret(&self, caller: &Caller, id: &str) -> Result<Secret, ServiceError> {
         let invalid = |why: String| ServiceError::Invalid { member: "credentialArn", why };
-        if let Some(account) = secrets::foreign_account(&self.view.load(), id) {
+        if let Some(account) = crate::access::foreign_account(&self.view.load(), id) {
             let own = self.view.load().settings.account_id.clone();
             return Err(invalid(format!("the secret must be in the registry's account {own}, not in {account}")));
         }

@@ -19,7 +19,7 @@ use flotilla_runtime::{Clock, Entropy, Published};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_storage::Keyring;
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Parts, Permit, ServiceError, access::foreign_account, proposer::Proposer};
 
 /// Maximum attempts to change a secret that is being changed concurrently.
 const MAX_ATTEMPTS: u32 = 8;
@@ -411,11 +411,6 @@ impl Secrets {
         let random: [u8; secret::SUFFIX_LEN] = self.entropy.bytes();
         random.iter().map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()])).collect()
     }
-}
-
-/// Returns the AWS account id in the secret ARN `id`, if it differs from this cluster's account id.
-pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
-    id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
 }
 
 /// Finds a secret by name or ARN. Before reporting it as missing, this node catches up with the leader.

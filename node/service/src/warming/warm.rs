@@ -18,16 +18,15 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
-use flotilla_transfer::{Blob, Presence, StoreOutcome, Transfer};
+use flotilla_transfer::{StoreOutcome, Transfer};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout_at},
 };
 
 use crate::{
-    Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError,
-    access::PULL,
-    pull::{Occasion, SignatureFetch},
+    Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, access::PULL,
+    gates::SignatureFetch, pull::Occasion, served::wait_until_stored,
 };
 
 /// How long one call works before it reports its progress, unless the caller asks for less.
@@ -305,33 +304,6 @@ impl Warmer {
     fn name(&self, node: NodeId) -> String {
         let view = self.view.load();
         view.cluster.get(node).map_or_else(|| node.to_string(), |node| node.record.name.clone())
-    }
-}
-
-/// Waits until an opened blob has been fetched. Returns whether it ended up in the local store.
-pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &Digest) -> Result<bool, ServiceError> {
-    match blob {
-        Blob::Local(reader) => {
-            let is_stored = transfer.wait_for_fill(digest).await;
-            // Keep the reader open until here, because a fill that has no readers may be abandoned.
-            drop(reader);
-            Ok(is_stored)
-        }
-        // The blob arrives as a plain stream, for one of two reasons:
-        // - The disk has no room for it. Give up.
-        // - It is already stored, but an operator-added host is sending it as a proof. Read the stream to its end, to
-        //   complete that proof.
-        Blob::PassThrough { mut body, .. } => {
-            if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
-                return Ok(false);
-            }
-            while let Some(chunk) = body.chunk().await {
-                if chunk.is_err() {
-                    return Ok(false);
-                }
-            }
-            Ok(transfer.wait_for_fill(digest).await)
-        }
     }
 }
 

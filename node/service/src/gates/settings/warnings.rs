@@ -10,7 +10,7 @@ use flotilla_registry::{
 use flotilla_signature::{describe, validity};
 use flotilla_state::View;
 
-use crate::{scans::missing_scanner, servable::coverage::unmatched};
+use crate::{blocks::coverage::unmatched, scans::missing_scanner};
 
 pub(super) fn of(gate: &Gate, view: &View, account_id: &str, now: Timestamp) -> Vec<String> {
     let missing = gate.findings().and_then(|_| missing_scanner(view).ok().flatten());

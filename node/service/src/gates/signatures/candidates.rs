@@ -7,7 +7,7 @@ use flotilla_oci::{Digest, Name, SIGNATURE_ENDING, Walk};
 use flotilla_registry::image::Provenance;
 use flotilla_state::{SigningState, Tables, View};
 
-use crate::{ServiceError, servable::Blocks};
+use crate::{ServiceError, blocks::Blocks};
 
 /// Maximum number of indexes from which an image inherits, and of attachments besides the managed signatures.
 pub(super) const MAX_CANDIDATES: usize = 1_000;

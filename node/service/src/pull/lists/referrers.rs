@@ -21,8 +21,8 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{List, ListFetcher, ListKey, ListOptions, digest_of};
 use crate::{
-    Caller, Permit, ServiceError,
-    pull::{Freshness, failure::Failure, import::VerifiedManifest},
+    Caller, Freshness, Permit, ServiceError,
+    pull::{failure::Failure, import::VerifiedManifest},
 };
 
 /// An empty list of referrers. The OCI distribution API represents it as an image index without manifests.
@@ -149,7 +149,7 @@ impl ListFetcher {
             return Ok(Some(list.bytes));
         }
         if let Some(alias) = alias
-            && let Some(index) = crate::content::referrers::index_of_cached(&tables, alias, subject)?
+            && let Some(index) = crate::referrers::index_of_cached(&tables, alias, subject)?
         {
             return Ok(Some(index));
         }

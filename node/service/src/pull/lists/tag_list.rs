@@ -18,9 +18,8 @@ use flotilla_upstream::{Upstream, UpstreamError};
 
 use super::{List, ListFetcher, ListKey, ListOptions};
 use crate::{
-    Caller, Permit, ServiceError,
-    content::repositories,
-    pull::{Freshness, context::shares, failure::Failure},
+    Caller, Freshness, Permit, ServiceError,
+    pull::{context::shares, failure::Failure},
 };
 
 /// The longest time for which an upstream's tag list is served from memory. If the cache rule has a shorter interval
@@ -63,7 +62,7 @@ impl ListFetcher {
         let alias = self.context.usable_alias(target).filter(|_| !matches!(failure, Some(Failure::Absent)));
         let freshness = if failure.is_some() { Freshness::Stale } else { Freshness::Hit };
         if alias.is_none()
-            && let Err(no_repository) = repositories::find(&self.context.view, &self.context.proposer, repository).await
+            && let Err(no_repository) = self.context.proposer.find_repository(&self.context.view, repository).await
         {
             let failure = failure.filter(|failure| !matches!(failure, Failure::Absent | Failure::Filtered(_)));
             return Err(failure.map_or(no_repository, Failure::into_error));

@@ -7,10 +7,7 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Trail, TtlCache};
 use tokio::sync::mpsc;
 
-use crate::{
-    Caller,
-    pull::{CACHE_CAPACITY, Freshness, ServedManifest},
-};
+use crate::{Caller, Freshness, ServedManifest, pull::CACHE_CAPACITY};
 
 /// Maximum number of pull events queued for the prefetcher. Further events are dropped. A newly imported image is still
 /// prefetched later, because the prefetcher also scans all images periodically.

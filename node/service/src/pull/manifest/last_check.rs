@@ -13,7 +13,10 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::ByteStream;
 
 use super::{ManifestResolver, validate::CheckResult};
-use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
+use crate::{
+    Freshness,
+    pull::{Validation, context::CLOCK_SKEW},
+};
 
 /// Asks another node when it last checked a tag against the upstream, and which version of the tag was confirmed.
 ///

@@ -21,7 +21,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{ManifestResolver, last_check::LastCheck, validate::CheckResult};
-use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
+use crate::{
+    Freshness, ServedManifest,
+    pull::{Source, Validation, failure::Failure},
+};
 
 /// Maximum attempts to get a manifest's lease. If another node holds it, an attempt asks that node for its result
 /// instead. There are enough attempts for a dead node's lease to expire meanwhile.

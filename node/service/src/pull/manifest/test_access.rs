@@ -6,7 +6,10 @@ use flotilla_runtime::Flight;
 use flotilla_transfer::LeaseKey;
 
 use super::{ManifestResolver, validate::CheckResult};
-use crate::pull::{ServedManifest, failure::Failure, import::Importer, provisional::Provisional};
+use crate::{
+    ServedManifest,
+    pull::{failure::Failure, import::Importer, provisional::Provisional},
+};
 
 impl ManifestResolver {
     pub(in crate::pull) fn importer(&self) -> &Importer {

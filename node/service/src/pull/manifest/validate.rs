@@ -16,11 +16,14 @@ use flotilla_state::{TagRecord, View};
 use flotilla_upstream::{Priority, SharedPriority};
 
 use super::ManifestResolver;
-use crate::pull::{
-    Freshness, ServedManifest, Validation,
-    context::CLOCK_SKEW,
-    failure::Failure,
-    import::{ImportBasis, ImportOutcome, Importer},
+use crate::{
+    Freshness, ServedManifest,
+    pull::{
+        Validation,
+        context::CLOCK_SKEW,
+        failure::Failure,
+        import::{ImportBasis, ImportOutcome, Importer},
+    },
 };
 
 /// How long to wait before checking a tag again after the first failed check. The wait doubles with each further

@@ -26,7 +26,7 @@ use crate::{
         failure::Failure,
         import::{ImportBasis, ImportOutcome, Importer},
     },
-    warming::warm::wait_until_stored,
+    served::wait_until_stored,
 };
 
 /// Maximum number of referrers that are kept for one image, and that one fetch downloads.

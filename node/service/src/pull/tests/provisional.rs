@@ -8,7 +8,10 @@ use super::{
     bench::{self, Bench, TEST_TIMEOUT, TRUSTED, UNTRUSTED, digest_of, manifest},
     is_absent,
 };
-use crate::pull::{Freshness, Source, import::ImportBasis};
+use crate::{
+    Freshness,
+    pull::{Source, import::ImportBasis},
+};
 
 /// Pulls the tag as if the pull's barrier had gone unanswered.
 async fn pull_without_majority(bench: &Bench, name: &str, tag: &str) {

@@ -18,7 +18,7 @@ use super::{
     is_absent,
     upstream::FORGED_HOP,
 };
-use crate::pull::Freshness;
+use crate::Freshness;
 
 const SHORT: Duration = Duration::from_millis(5);
 

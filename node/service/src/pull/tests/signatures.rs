@@ -11,9 +11,12 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::*;
-use crate::pull::{
-    Occasion,
-    SignatureFetch::{self, Done, Failed, UnderWay},
+use crate::{
+    gates::{
+        Fetcher,
+        SignatureFetch::{self, Done, Failed, UnderWay},
+    },
+    pull::Occasion,
 };
 
 const APP: &str = "dh/library/app";

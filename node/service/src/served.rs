@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, MediaType, Tag};
-use flotilla_transfer::{Blob, Supplier};
+use flotilla_transfer::{Blob, Presence, Supplier, Transfer};
+
+use crate::ServiceError;
 
 /// A manifest of the repository, with its original bytes.
 #[derive(Clone, Debug)]
@@ -87,6 +89,33 @@ impl From<Supplier> for Source {
             Supplier::Node => Self::Peer,
             Supplier::Region => Self::Region,
             Supplier::Bucket => Self::Bucket,
+        }
+    }
+}
+
+/// Waits until an opened blob has been fetched. Returns whether it ended up in the local store.
+pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &Digest) -> Result<bool, ServiceError> {
+    match blob {
+        Blob::Local(reader) => {
+            let is_stored = transfer.wait_for_fill(digest).await;
+            // Keep the reader open until here, because a fill that has no readers may be abandoned.
+            drop(reader);
+            Ok(is_stored)
+        }
+        // The blob arrives as a plain stream, for one of two reasons:
+        // - The disk has no room for it. Give up.
+        // - It is already stored, but an operator-added host is sending it as a proof. Read the stream to its end, to
+        //   complete that proof.
+        Blob::PassThrough { mut body, .. } => {
+            if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
+                return Ok(false);
+            }
+            while let Some(chunk) = body.chunk().await {
+                if chunk.is_err() {
+                    return Ok(false);
+                }
+            }
+            Ok(transfer.wait_for_fill(digest).await)
         }
     }
 }

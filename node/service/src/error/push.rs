@@ -4,6 +4,7 @@ use flotilla_base::{ByteLen, causes};
 use flotilla_consensus::DisasterRecoveryError;
 use flotilla_registry::{Prefix, Refusal};
 use flotilla_storage::UploadError;
+use flotilla_transfer::TransferError;
 use serde::{Deserialize, Serialize};
 
 use crate::ServiceError;
@@ -84,6 +85,16 @@ impl From<PushError> for ServiceError {
             PushError::Unavailable { retry_after } => Self::Unavailable { retry_after },
             PushError::Apart(apart) => Self::Apart(apart),
             error => Self::Push(error),
+        }
+    }
+}
+
+impl From<&TransferError> for PushError {
+    fn from(error: &TransferError) -> Self {
+        match error {
+            error if error.is_disk_full() => Self::Full,
+            TransferError::Busy | TransferError::Stopping => Self::Busy,
+            error => Self::Failed(causes(error)),
         }
     }
 }

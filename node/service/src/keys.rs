@@ -16,8 +16,11 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, View};
 use flotilla_storage::{Keyring, public_key_of};
 
-use super::{DataKeys, data_keys::from_service};
-use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{
+    Access, Parts, Permit, ServiceError,
+    encryption::{DataKeys, data_keys::from_service},
+    proposer::Proposer,
+};
 
 /// The permissions that a caller needs on a key in order to assign it, as in ECR.
 const ASSIGN_ACTIONS: [Action; 2] = [Action("kms:DescribeKey"), Action("kms:CreateGrant")];

@@ -12,14 +12,10 @@ use flotilla_registry::{
 use flotilla_runtime::{ByteStream, Published};
 use flotilla_state::{Op, View};
 
-use super::blobs::ScanBlobs;
 use crate::{
-    CacheRuleOptionsUpdate, Caller, DataKeys, Freshness, NewCacheRule, Parts, Pull, Rules, ServiceError,
-    proposer::Proposer,
+    CacheRuleOptionsUpdate, Caller, DATABASE_PREFIX, DataKeys, Freshness, NewCacheRule, Parts, Pull, Rules,
+    ServiceError, proposer::Proposer, scans::blobs::ScanBlobs,
 };
-
-/// The prefix of the repositories that hold Trivy's databases, and of the cache rule that fills them.
-pub const DATABASE_PREFIX: &str = "flotilla-scanning";
 
 /// The prefix and the upstream of each cache rule for the databases. The second is used when the first fails.
 const SOURCES: [(&str, &str); 2] = [(DATABASE_PREFIX, "public.ecr.aws"), ("flotilla-scanning/fallback", "ghcr.io")];

@@ -8,6 +8,8 @@
 //! - A child of a blocked index stays available if it has a tag, or belongs to an index that is not blocked.
 //! - A blob stays available if an image that is not blocked refers to it.
 
+pub(crate) mod coverage;
+
 use std::{collections::HashMap, iter::repeat, sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, Timestamp, store::StoreError};
