@@ -28,7 +28,7 @@ impl Admin {
     /// Creates the administration services. They record their changes in `audit`.
     pub fn new(parts: &Parts, audit: &Arc<Audit>, registry: &mut Registry) -> Self {
         let node = parts.node.node;
-        let proposer = Proposer::new(parts).with_audit(audit);
+        let proposer = Proposer::from_consensus(parts.consensus.clone()).with_audit(audit);
         let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
         let authorities = Authorities { proposer: proposer.clone(), ..authorities };
         let local = Arc::new(LocalNode {

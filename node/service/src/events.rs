@@ -14,7 +14,7 @@ use flotilla_state::{Op, View};
 use flotilla_storage::Keyring;
 use flotilla_upstream::{WebhookAuth, Webhooks};
 
-use crate::{Parts, Permit, ServiceError, Visibility, access::PolicyEngine, proposer::Proposer, scans::READ_FINDINGS};
+use crate::{Parts, Permit, PolicyEngine, Proposer, ServiceError, Visibility, scans::READ_FINDINGS};
 
 /// Maximum attempts to change a rule that is being changed concurrently.
 const MAX_ATTEMPTS: u32 = 8;

@@ -7,10 +7,8 @@ use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 
 use crate::{
-    Access, Caller, Decision, DescribedSignatures, ExplainedStep, Explanation, Permit, Prefetch, Pull, ServiceError,
-    Step, StepResult,
-    access::{MissingPermission, PULL, RequestedContent},
-    servable::Servable,
+    Access, Caller, Decision, DescribedSignatures, ExplainedStep, Explanation, MissingPermission, PULL, Permit,
+    Prefetch, Pull, RequestedContent, ServiceError, Step, StepResult, servable::Servable,
 };
 
 /// The pull to explain.

@@ -28,8 +28,8 @@ use self::{
     signatures::{Answer, DESCRIBE_WAIT, SignatureCheck},
 };
 use crate::{
-    Caller, Configuration, Objection, ObjectionKind, Parts, Permit, ServedManifest, ServiceError, access::PolicyEngine,
-    proposer::Proposer, scans::blobs::ScanBlobs,
+    Caller, Configuration, Objection, ObjectionKind, Parts, Permit, PolicyEngine, Proposer, ServedManifest,
+    ServiceError, scans::blobs::ScanBlobs,
 };
 
 /// How long after its start a pull still waits for a scan or a signature. containerd gives up after 30 s.

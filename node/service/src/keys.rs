@@ -17,9 +17,8 @@ use flotilla_state::{Op, View};
 use flotilla_storage::{Keyring, public_key_of};
 
 use crate::{
-    Access, Parts, Permit, ServiceError,
+    Access, Parts, Permit, Proposer, ServiceError,
     encryption::{DataKeys, data_keys::from_service},
-    proposer::Proposer,
 };
 
 /// The permissions that a caller needs on a key in order to assign it, as in ECR.

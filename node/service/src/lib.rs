@@ -1,6 +1,5 @@
-//! The registry's application logic: pulls, pushes, cache rules, secrets, templates, repositories, images and access
-//! control. The APIs and the background jobs call it. Start reading at [`Services`], which holds all services, then at
-//! [`Pull`].
+//! The registry's application logic: pulls, pushes, cache rules, secrets, templates, repositories and images. The APIs
+//! and the background jobs call it. Start reading at [`Services`], which holds all services, then at [`Pull`].
 //!
 //! Invariants:
 //! - A function that serves a caller takes a [`Permit`], the result of a successful permission check. Only [`Access`]
@@ -10,28 +9,22 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
-mod access;
 mod agents;
-mod audit;
-mod batch;
+#[cfg(test)]
+mod audit_tests;
 mod blocks;
-mod caller;
 mod content;
 mod encryption;
-mod error;
 mod events;
 mod explain;
 mod explanation;
 mod gates;
-mod iam;
 mod keys;
 mod limits;
-mod log_search;
 mod migration;
 mod outbound;
 mod parts;
 mod prefetch;
-mod proposer;
 mod pull;
 mod pull_counts;
 mod pull_log;
@@ -49,16 +42,7 @@ pub mod test_machine;
 mod traffic;
 mod warming;
 
-pub use access::{
-    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, ConsoleForms, ConsoleSessions, ConsoleSignInError, Credential,
-    Demand, Grant, Handover, IssuedToken, Need, OwnedPermit, Permit, RequestedContent, RequiredScope, Scope,
-    SessionKeys, SignInError, SignInFailure, SignedIn, SimulatedDecision, Simulation, TooManyScopes, Visibility,
-};
 pub use agents::Agents;
-pub use audit::{
-    Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, SearchAuditLog, subject_of,
-};
-pub use caller::Caller;
 pub use content::{
     image_uses::{FoundUse, ImageUses, PodImage, PodImageName, Reported, UsePage},
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
@@ -72,24 +56,15 @@ pub use content::{
     },
 };
 pub use encryption::{DataKeys, ExternalKeys, KmsConfig};
-pub use error::{Limit, Objection, ObjectionKind, PushError, ServiceError};
 pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
 pub use explain::{Explain, ExplainRequest};
 pub use explanation::{BlobState, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
+pub use flotilla_access::*;
 pub use flotilla_consensus::DisasterRecoveryError;
 pub use flotilla_fleet::FleetOverview;
 pub use gates::{Decision, DescribedSignature, DescribedSignatures, Gates, SignatureStatus};
-pub use iam::{
-    policies::PolicyTexts,
-    principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
-    sessions::{
-        AssumeRoleOptions, AssumedRoleSession, OidcIssuer, RoleOffer, Sessions, SignOnAnswer, SignOnError, SignOnStart,
-        SignedOn, WebIdentity, WebIdentityError,
-    },
-};
 pub use keys::{EncryptionOverview, Keys, new_local_key};
 pub use limits::{CallerLimits, LimitsConfig, Rate};
-pub use log_search::LogPosition;
 pub use migration::{
     Migrations,
     ecr::{Brought, NameFilter, SettingsJob, SourceSettings},
@@ -97,7 +72,6 @@ pub use migration::{
 pub use outbound::{Outbound, OutboundBlob, OutboundImage};
 pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
-pub use proposer::Proposer;
 pub use pull::{IsolatedPulls, ListedReferrers, ListedTags, Lookup, Pull, PullConfig};
 pub use pull_counts::PullCounter;
 pub use pull_log::{LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull};

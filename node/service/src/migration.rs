@@ -38,9 +38,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 
 use self::ecr::SourceSettings;
-use crate::{
-    Access, Caller, Parts, Permit, Push, Repositories, Rules, ServiceError, proposer::Proposer, servable::Servable,
-};
+use crate::{Access, Caller, Parts, Permit, Proposer, Push, Repositories, Rules, ServiceError, servable::Servable};
 
 /// Maximum number of blobs that all migrations receive at once. The rest of the node's uploads is left to clients.
 const MAX_DOWNLOADS: usize = 40;

@@ -21,11 +21,7 @@ use flotilla_state::View;
 use flotilla_transfer::{BlobRequest, CredentialError, Origins, Transfer};
 use flotilla_upstream::{Priority, Writer};
 
-use crate::{
-    Access, Caller, Parts, Pull, RequestedContent, ServiceError,
-    access::{MissingPermission, PULL},
-    servable::Servable,
-};
+use crate::{Access, Caller, MissingPermission, PULL, Parts, Pull, RequestedContent, ServiceError, servable::Servable};
 
 const READ_BLOB: [Action; 3] = [Action("ecr:GetDownloadUrlForLayer"), PULL[1], PULL[2]];
 

@@ -9,7 +9,7 @@ use flotilla_storage::{BlobStore, Keyring};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
 
-use crate::DataKeys;
+use crate::{AccessParts, DataKeys};
 
 /// The lower-layer components that the services of this crate depend on.
 #[derive(Clone)]
@@ -28,6 +28,13 @@ pub struct Parts {
     pub peers: Peers,
     /// The health of the other nodes, as seen by the failure detector.
     pub health: Published<Health>,
+}
+
+impl Parts {
+    pub(crate) fn for_access(&self) -> AccessParts {
+        let Self { node, host, view, upstreams, keyring, peers, health, .. } = self.clone();
+        AccessParts { node: node.node, name: node.name, host, view, upstreams, keyring, peers, health }
+    }
 }
 
 #[derive(Clone, Debug)]

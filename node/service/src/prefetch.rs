@@ -30,8 +30,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use self::{admission::Admission, metrics::Metrics};
 use crate::{
-    Caller, Parts, Pull, ServiceError,
-    proposer::Proposer,
+    Caller, Parts, Proposer, Pull, ServiceError,
     pull::{PullEvent, PullEventKind},
     served::wait_until_stored,
 };

@@ -71,10 +71,9 @@ pub(crate) use self::{
     signatures::{Occasion, SignatureFetcher},
 };
 use crate::{
-    Parts, Permit, PullCounter, RequestedContent, ServiceError,
+    Parts, Permit, Proposer, PullCounter, RequestedContent, ServiceError,
     gates::PULL_WAIT,
     limits::Limits,
-    proposer::Proposer,
     servable::{Servable, unless_offline},
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
 };

@@ -12,7 +12,7 @@ use flotilla_runtime::{Clock, Published};
 use flotilla_state::{HOUR_MS, MAX_PULL_COUNTS, Op, PART_LIMIT, View};
 use parking_lot::Mutex;
 
-use crate::{Parts, Permit, ServiceError, TrafficCounter, batch::Batch, proposer::Proposer};
+use crate::{Batch, Parts, Permit, Proposer, ServiceError, TrafficCounter};
 
 /// Maximum number of counts that wait on one node, as new ones and again as the backlog. Further pulls are not counted.
 const MAX_WAITING: usize = 250_000;

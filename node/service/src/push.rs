@@ -48,8 +48,7 @@ use self::{
     second_copy::CopyUpload,
 };
 use crate::{
-    Access, DataKeys, Parts, Permit, Pull, PushError, ServiceError, access::UploadClaims, proposer::Proposer,
-    servable::Servable,
+    Access, DataKeys, Parts, Permit, Proposer, Pull, PushError, ServiceError, UploadClaims, servable::Servable,
 };
 
 /// The account setting that lets clients mount blobs from other repositories.

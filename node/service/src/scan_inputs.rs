@@ -13,8 +13,8 @@ use flotilla_runtime::{ByteStream, Published};
 use flotilla_state::{Op, View};
 
 use crate::{
-    CacheRuleOptionsUpdate, Caller, DATABASE_PREFIX, DataKeys, Freshness, NewCacheRule, Parts, Pull, Rules,
-    ServiceError, proposer::Proposer, scans::blobs::ScanBlobs,
+    CacheRuleOptionsUpdate, Caller, DATABASE_PREFIX, DataKeys, Freshness, NewCacheRule, Parts, Proposer, Pull, Rules,
+    ServiceError, scans::blobs::ScanBlobs,
 };
 
 /// The prefix and the upstream of each cache rule for the databases. The second is used when the first fails.

@@ -30,7 +30,7 @@ use self::{
     findings::{Acceptances, ImageFindings, ScannedImage},
     status::{ScanState, ScanStatus},
 };
-use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{DataKeys, Parts, Permit, PolicyEngine, Proposer, ServiceError};
 
 /// The prefix of the repositories that hold Trivy's databases, and of the cache rule that fills them.
 pub const DATABASE_PREFIX: &str = "flotilla-scanning";

@@ -6,9 +6,9 @@ use prometheus_client::registry::Registry;
 use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
     Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning,
-    Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Pull, PullConfig, PullCounter, PullLog,
-    PullLogConfig, Push, Remotes, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans,
-    Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices, proposer::Proposer,
+    Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Proposer, Pull, PullConfig, PullCounter,
+    PullLog, PullLogConfig, Push, Remotes, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs,
+    Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices,
     servable::Servable,
 };
 
@@ -71,12 +71,13 @@ pub struct ServicesConfig {
 
 impl Services {
     pub fn new(parts: &Parts, config: ServicesConfig, registry: &mut Registry) -> Arc<Self> {
-        let audit = Audit::start(parts, &config.audit, config.audit_dir, registry);
-        let proposer = Proposer::new(parts).with_audit(&audit);
+        let for_access = &parts.for_access();
+        let audit = Audit::start(for_access, &config.audit, config.audit_dir, registry);
+        let proposer = Proposer::from_consensus(parts.consensus.clone()).with_audit(&audit);
         let limits = Limits::new(config.limits, registry);
         let key_uses = KeyUses::start(&parts.host, proposer.clone());
         let issuers = config.access.oidc.clone();
-        let access = Arc::new(Access::new(parts, config.access, proposer.clone(), key_uses.clone(), registry));
+        let access = Arc::new(Access::new(for_access, config.access, proposer.clone(), key_uses.clone(), registry));
         let pull_counts = PullCounter::start(parts, proposer.clone());
         let scan_blobs = Arc::new(ScanBlobs::new(parts));
         let gates = Arc::new(Gates::new(parts, access.policy_engine(), scan_blobs.clone(), proposer.clone(), registry));
@@ -103,11 +104,11 @@ impl Services {
             gates,
             remotes: Remotes::new(parts, rules.clone(), configuration.clone()),
             agents: Agents::new(parts, pull.clone(), servable.clone(), registry),
-            principals: Principals::new(parts, proposer.clone()),
+            principals: Principals::new(for_access, proposer.clone()),
             key_uses: key_uses.clone(),
-            sessions: Sessions::new(parts, access.clone(), issuers, audit.clone(), key_uses, proposer.clone()),
+            sessions: Sessions::new(for_access, access.clone(), issuers, audit.clone(), key_uses, proposer.clone()),
             console_forms: ConsoleForms::new(access.clone()),
-            console: ConsoleSessions::new(parts, access.clone(), audit.clone()),
+            console: ConsoleSessions::new(for_access, access.clone(), audit.clone()),
             scans: Scans::new(parts, access.policy_engine(), scan_blobs.clone(), proposer.clone()),
             scan_inputs: Arc::new(ScanInputs::new(parts, scan_blobs, pull.clone(), rules.clone(), proposer.clone())),
             rules,
@@ -131,7 +132,7 @@ impl Services {
             configuration,
             replications: Replications::new(parts, proposer.clone()),
             stacks: Stacks::new(parts, proposer.clone()),
-            policies: PolicyTexts::new(parts, access.clone(), proposer.clone()),
+            policies: PolicyTexts::new(for_access, access.clone(), proposer.clone()),
             events: Events::new(parts, access.policy_engine(), proposer),
             audit,
             pull,

@@ -21,7 +21,7 @@ use flotilla_signature::{Artifact, NewKey};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_storage::Keyring;
 
-use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
 /// Maximum bytes of a profile's tags and permissions. The rest of the document is kept free for a revocation.
 const MAX_TEXT_BYTES: usize = 32 << 10;

@@ -93,7 +93,8 @@ impl NetworkedMachine {
             peers: Peers::new(hub.port(id), view),
             health: heard,
         };
-        let audit = Audit::start(&parts, &AuditConfig::default(), Some(dir.path().join("audit")), &mut registry);
+        let audit =
+            Audit::start(&parts.for_access(), &AuditConfig::default(), Some(dir.path().join("audit")), &mut registry);
         Self { parts, audit, health, _dir: dir }
     }
 

@@ -12,7 +12,7 @@ use flotilla_state::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, Op, TRAFFIC_BUCK
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::{Freshness, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Freshness, Parts, Permit, Proposer, ServiceError};
 
 pub struct TrafficCounter {
     clock: Clock,

@@ -1,6 +1,11 @@
 //! Checks the crates' dependencies against the layer table in `docs/architecture.md`. Cargo itself only rejects cycles.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    process::Command,
+};
 
 use serde_json::Value;
 
@@ -22,6 +27,7 @@ const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-scanner", 4, false),
     ("flotilla-consensus", 5, false),
     ("flotilla-transfer", 5, false),
+    ("flotilla-access", 6, false),
     ("flotilla-fleet", 6, false),
     ("flotilla-agent", 7, false),
     ("flotilla-service", 7, false),
@@ -63,6 +69,53 @@ fn crates_depend_only_on_lower_layers_and_pure_crates_stay_pure() {
         }
     }
     assert_eq!(seen, LAYERS.len(), "a crate in the table no longer exists");
+}
+
+/// Returns the first name of each path that follows `prefix`, also within braces.
+fn names_after<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
+    let word = |text: &'a str| text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
+    let mut names = Vec::new();
+    for (start, _) in code.match_indices(prefix) {
+        let (rest, mut depth) = (&code[start + prefix.len()..], 0);
+        names.push(word(rest));
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (depth, c) {
+                (0, _) => break,
+                (1, '{' | ',') => names.push(word(&rest[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
+}
+
+#[test]
+fn the_modules_of_service_import_each_other_without_a_circle() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/service/src");
+    let (root, mut owners) = (fs::read_to_string(folder.join("lib.rs")).unwrap(), BTreeMap::new());
+    for export in root.split("pub use ").skip(1) {
+        let (module, items) = export.split_once("::").unwrap();
+        owners.extend(items.split([',', ';', '{', '}']).map(|item| (item.rsplit(':').next().unwrap().trim(), module)));
+    }
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+    for path in cluster_tests::process::files_below(&folder) {
+        let name = path.strip_prefix(&folder).unwrap().to_str().unwrap();
+        if name.contains("test") {
+            continue;
+        }
+        let (module, text) = (name.split(['/', '.']).next().unwrap(), fs::read_to_string(&path).unwrap());
+        let lines = text.split("#[cfg(test)]\nmod tests {").next().unwrap().lines();
+        let code: String = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
+        let used = names_after(&code, "crate::").into_iter().map(|name| owners.get(name).copied().unwrap_or(name));
+        imports.entry(module.to_owned()).or_default().extend(used.filter(|it| *it != module).map(str::to_owned));
+    }
+    assert!(imports["push"].contains("pull") && imports["pull"].contains("servable"), "{imports:?}");
+    while let Some((lowest, _)) = imports.iter().find(|(_, used)| !used.iter().any(|it| imports.contains_key(it))) {
+        imports.remove(&lowest.clone());
+    }
+    assert!(imports.is_empty(), "these modules are in or above a circle: {imports:?}");
 }
 
 /// Source patterns that open network connections. Clippy bans the direct tokio and std calls, but cannot see HTTP

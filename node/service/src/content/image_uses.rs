@@ -14,7 +14,7 @@ use flotilla_state::{ImageMark, MAX_REPORTER_SILENCE, MarkChanges, Op, Reporter,
 use prometheus_client::registry::Registry;
 
 pub use self::names::{PodImage, PodImageName};
-use crate::{Parts, Permit, Pull, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{Parts, Permit, PolicyEngine, Proposer, Pull, ServiceError};
 
 const LIST_USES: Action = Action("flotilla:ListImageUses");
 /// How often a report is recorded if it changes nothing.

@@ -13,7 +13,7 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, Op, Outcome, Tables, View};
 
-use crate::{Parts, Permit, Pull, PullCounter, ServiceError, proposer::Proposer, servable::Servable};
+use crate::{Parts, Permit, Proposer, Pull, PullCounter, ServiceError, servable::Servable};
 
 pub struct Images {
     pub(crate) view: Published<View>,

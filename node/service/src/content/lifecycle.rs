@@ -17,7 +17,7 @@ use flotilla_state::{
     ArchiveRecord, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
 };
 
-use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
 /// Number of rows read from the state at a time.
 const PAGE_SIZE: usize = 256;

@@ -14,7 +14,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage};
 
-use crate::{Configuration, Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
 /// Number of rows read at a time when counting the images that wait to be replicated to a region. Counting stops after
 /// `MAX_PAGES` pages, so that it takes at most about a second.

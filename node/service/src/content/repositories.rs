@@ -21,7 +21,7 @@ pub use self::{
     search::{ListPosition, ListedRepository, RepositoryQuery, RepositorySort},
     usage::PrefixUsage,
 };
-use crate::{Keys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{Keys, Parts, Permit, PolicyEngine, Proposer, ServiceError};
 
 /// Maximum number of images that one Raft command deletes. A command of this size takes a few milliseconds to apply.
 const DELETE_BATCH_SIZE: usize = 200;

@@ -14,8 +14,7 @@ use tokio::time::Instant;
 
 use super::{CACHE_CAPACITY, Objection, ObjectionKind, Subject};
 use crate::{
-    Parts, ServiceError,
-    proposer::Proposer,
+    Parts, Proposer, ServiceError,
     scans::{SCANNER_WAIT, blobs::ScanBlobs, findings::Acceptances, missing_scanner, scan_type},
 };
 

@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 
 pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
-use crate::{Parts, ServiceError, access::CREATE, limits::Limits, proposer::Proposer, servable::Servable};
+use crate::{CREATE, Parts, Proposer, ServiceError, limits::Limits, servable::Servable};
 
 /// The tolerated difference between the nodes' clocks. Timestamps in the replicated state come from other nodes, so
 /// they can lie slightly in this node's future. A timestamp that is further ahead than this is not trusted (invariant

@@ -43,7 +43,7 @@ use super::{
     priority::{PriorityTable, WorkPriority},
     provisional::Provisional,
 };
-use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
+use crate::{Caller, Parts, ServiceError, flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
 const STATUS_OK: u16 = 200;

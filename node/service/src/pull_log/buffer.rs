@@ -13,7 +13,7 @@ use rustc_hash::{FxHashMap, FxHasher};
 use serde::{Deserialize, Serialize};
 
 use super::ServedPull;
-use crate::{Caller, audit::client_network};
+use crate::{Caller, client_network};
 
 /// Number of records in a lane at which it is written without waiting for the window's end.
 pub(super) const BATCH_RECORDS: usize = 4_096;

@@ -18,10 +18,7 @@ use super::{
     line::Line,
     scan::{Coverage, scan},
 };
-use crate::{
-    LogPosition, Permit,
-    log_search::{Answered, Unanswered, ask_nodes},
-};
+use crate::{Answered, LogPosition, Permit, Unanswered, ask_nodes};
 
 /// A node returns what it has found when it has searched for this long.
 const TIME_PER_CALL: Duration = Duration::from_secs(2);

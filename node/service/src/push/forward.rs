@@ -13,7 +13,7 @@ use super::{
     Push, PushError,
     owner::{Upload, UploadRequest, UploadStep},
 };
-use crate::{Permit, ServiceError, access::UploadClaims};
+use crate::{Permit, ServiceError, UploadClaims};
 
 /// How long a node must be silent before it counts as down. The failure detector alone cannot decide this, because it
 /// also briefly suspects a node that is only reconnecting.

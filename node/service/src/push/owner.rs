@@ -19,7 +19,7 @@ use super::{
     quota::check_layer,
     second_copy::{SEGMENT_BYTES, SecondCopies},
 };
-use crate::{Parts, ServiceError, proposer::Proposer};
+use crate::{Parts, Proposer, ServiceError};
 
 /// Maximum number of request bodies received at once. Each may buffer 2 MiB.
 const MAX_CONCURRENT_BODIES: usize = 64;

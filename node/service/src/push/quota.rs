@@ -12,7 +12,7 @@ use futures_util::stream;
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{Push, owner::UploadStep};
-use crate::{ServiceError, access::UploadClaims, proposer::Proposer};
+use crate::{Proposer, ServiceError, UploadClaims};
 
 /// How long the rest of a refused layer is read and dropped. A client reads the refusal only after it has sent
 /// everything, and takes a closed connection for a reason to try again.

@@ -11,7 +11,7 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{Op, Outcome, View};
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Parts, Permit, Proposer, ServiceError};
 
 /// Maximum number of attempts to change a stored document. A retry is needed only if someone else changed it at the
 /// same time.

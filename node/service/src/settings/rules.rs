@@ -24,7 +24,7 @@ use flotilla_transfer::{CredentialError, Origins};
 use serde::Deserialize;
 
 pub use self::content::CacheRuleContentUpdate;
-use crate::{Access, Caller, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
+use crate::{Access, Caller, Parts, Permit, Proposer, ServiceError, settings::secrets};
 
 /// The permission needed to attach a secret to a cache rule. It is the same as for reading the secret, because pulling
 /// through the rule gives access to the private images that the secret protects.
@@ -349,7 +349,7 @@ impl Rules {
     /// must not be tied to another upstream host.
     async fn usable_secret(&self, caller: &Caller, id: &str) -> Result<Secret, ServiceError> {
         let invalid = |why: String| ServiceError::Invalid { member: "credentialArn", why };
-        if let Some(account) = crate::access::foreign_account(&self.view.load(), id) {
+        if let Some(account) = crate::foreign_account(&self.view.load(), id) {
             let own = self.view.load().settings.account_id.clone();
             return Err(invalid(format!("the secret must be in the registry's account {own}, not in {account}")));
         }

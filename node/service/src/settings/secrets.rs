@@ -19,7 +19,7 @@ use flotilla_runtime::{Clock, Entropy, Published};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_storage::Keyring;
 
-use crate::{Parts, Permit, ServiceError, access::foreign_account, proposer::Proposer};
+use crate::{Parts, Permit, Proposer, ServiceError, foreign_account};
 
 /// Maximum attempts to change a secret that is being changed concurrently.
 const MAX_ATTEMPTS: u32 = 8;

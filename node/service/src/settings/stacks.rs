@@ -10,7 +10,7 @@ use flotilla_registry::document::{Document, DocumentId, DocumentRecord, Family, 
 use flotilla_runtime::Published;
 use flotilla_state::{Op, View};
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Parts, Permit, Proposer, ServiceError};
 
 /// A stack's resource list is stored in parts, one per record. This is the maximum total size of the strings in one
 /// part. It leaves room for encoding overhead, because a record holds at most 56 KiB.

@@ -4,7 +4,7 @@ use flotilla_registry::{Prefix, template::Template};
 use flotilla_runtime::Published;
 use flotilla_state::{Op, Outcome, TemplateUpdate, View};
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Parts, Permit, Proposer, ServiceError};
 
 pub struct Templates {
     view: Published<View>,

@@ -22,7 +22,7 @@ use flotilla_runtime::{Host, Published, panics};
 use flotilla_state::{Op, Outcome, View};
 use tokio::{task::JoinSet, time::Instant};
 
-use crate::{Access, Caller, Parts, Permit, ServiceError, WarmProgress, WarmRequest, Warmer, proposer::Proposer};
+use crate::{Access, Caller, Parts, Permit, Proposer, ServiceError, WarmProgress, WarmRequest, Warmer};
 
 const WARM: Action = Action("flotilla:WarmImage");
 /// Number of images fetched at once. `flotilla cache warm` uses the same number when it runs without `--background`.

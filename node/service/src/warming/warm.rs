@@ -25,8 +25,8 @@ use tokio::{
 };
 
 use crate::{
-    Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, access::PULL,
-    gates::SignatureFetch, pull::Occasion, served::wait_until_stored,
+    Access, Caller, PULL, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, gates::SignatureFetch,
+    pull::Occasion, served::wait_until_stored,
 };
 
 /// How long one call works before it reports its progress, unless the caller asks for less.

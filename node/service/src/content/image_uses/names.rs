@@ -6,7 +6,7 @@ use flotilla_registry::mapping::Namespace;
 use flotilla_state::{ImageMark, View, Workload};
 
 use super::changes::Marks;
-use crate::{Permit, Pull, ServiceError, access::PolicyEngine};
+use crate::{Permit, PolicyEngine, Pull, ServiceError};
 
 /// One image of a report. A part that could not be parsed is `None`.
 pub struct PodImage {

@@ -10,8 +10,7 @@ use flotilla_state::{RepositorySummary, View, WorstFinding};
 
 use super::{MAX_SCANNED, Repositories};
 use crate::{
-    Permit, ServiceError,
-    access::{Authorizer, Reach, Within},
+    Authorizer, Permit, Reach, ServiceError, Within,
     scans::{READ_FINDINGS, scan_type},
 };
 

@@ -8,7 +8,7 @@ use flotilla_registry::{ByteLimit, Prefix, Refusal, access::Action};
 use flotilla_state::{Usage, View};
 
 use super::Repositories;
-use crate::{Permit, ServiceError, access::Authorizer};
+use crate::{Authorizer, Permit, ServiceError};
 
 const READ_USAGE: Action = Action("flotilla:DescribeUsage");
 

@@ -13,8 +13,7 @@ use flotilla_upstream::UpstreamError;
 
 use super::ManifestResolver;
 use crate::{
-    batch::Batch,
-    proposer::Proposer,
+    Batch, Proposer,
     pull::{failure::Failure, import::ImportBasis},
 };
 

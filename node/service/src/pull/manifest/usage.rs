@@ -10,7 +10,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_state::{COMMAND_LIMIT, Op, UsageReport};
 
-use crate::{batch::Batch, proposer::Proposer};
+use crate::{Batch, Proposer};
 
 /// How often this node writes its recent pulls and tag revalidations to the replicated state.
 pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);

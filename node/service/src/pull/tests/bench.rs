@@ -29,8 +29,8 @@ use prometheus_client::registry::Registry;
 
 use super::upstream::Upstream;
 use crate::{
-    Caller, Gates, LimitsConfig, NodeIdentity, Parts, Permit, Pull, PullConfig, PullCounter, ScanBlobs, ServedBlob,
-    ServedManifest, ServiceError, access::PolicyEngine, proposer::Proposer, servable::Servable,
+    Caller, Gates, LimitsConfig, NodeIdentity, Parts, Permit, PolicyEngine, Proposer, Pull, PullConfig, PullCounter,
+    ScanBlobs, ServedBlob, ServedManifest, ServiceError, servable::Servable,
 };
 
 /// A built-in host. The rules `dh` and `dh2` use it.
@@ -192,7 +192,10 @@ impl Bench {
             peers: Peers::new(others.clone(), consensus.view()),
             health: Publisher::new(Health::default()).1,
         };
-        let (limits, proposer) = (crate::limits::Limits::new(limits.callers, &mut registry), Proposer::new(&parts));
+        let (limits, proposer) = (
+            crate::limits::Limits::new(limits.callers, &mut registry),
+            Proposer::from_consensus(parts.consensus.clone()),
+        );
         let policy =
             PolicyEngine::new(parts.host.clock.clone(), &parts.host.entropy, parts.view.clone(), Default::default());
         let counter = PullCounter::start(&parts, proposer.clone());
