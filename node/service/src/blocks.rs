@@ -89,12 +89,6 @@ impl Blocks {
         block.map_or(Ok(()), |block| Err(blocked_error(block)))
     }
 
-    /// Like [`Blocks::check`], for the tag or the digest that `reference` names.
-    pub(crate) fn check_reference(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
-        let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
-        self.check(repository, reference.tag(), digest)
-    }
-
     /// Checks that the blob may be served from this repository.
     ///
     /// # Errors

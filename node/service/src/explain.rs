@@ -61,19 +61,23 @@ impl Explain {
             return Ok(Explanation { repository: Some(target.repository), steps, ..Explanation::default() });
         }
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
-        let mut decision = self.decision(request, &target)?;
-        if decision.finding == StepResult::Ok {
-            match self.servable.check_key(&target.repository).await {
-                Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
-                    let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
-                    decision = ExplainedStep::failed(Step::Decision, why, hint);
-                }
-                checked => checked?,
+        let (reference, allowed) = (&request.reference, self.decision(request, &target)?);
+        let decision = match self
+            .servable
+            .check_manifest(&target.repository, reference.tag(), examined.digest.as_ref().or(reference.digest()))
+            .await
+        {
+            Err(blocked @ ServiceError::Blocked { .. }) => {
+                ExplainedStep::failed(Step::Decision, blocked.to_string(), "`flotilla image unblock` removes the block")
             }
-        }
-        if decision.finding == StepResult::Ok {
-            decision = self.with_gates(decision, &request.puller, &target.repository, examined.digest).await?;
-        }
+            _ if allowed.finding != StepResult::Ok => allowed,
+            Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
+                let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
+                ExplainedStep::failed(Step::Decision, why, hint)
+            }
+            Err(error) => return Err(error),
+            Ok(()) => self.with_gates(allowed, &request.puller, &target.repository, examined.digest).await?,
+        };
         // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
         // tag step.
         let after = examined.steps.iter().position(|step| step.step == Step::Tag).unwrap_or(examined.steps.len());
@@ -91,7 +95,7 @@ impl Explain {
             }
         }
         let signatures = match examined.digest {
-            Some(digest) if self.servable.check_key(&target.repository).await.is_ok() => {
+            Some(digest) if self.servable.check_open(&target.repository).await.is_ok() => {
                 self.signatures(permit, &target.repository, &digest).await?
             }
             _ => DescribedSignatures::default(),
@@ -109,7 +113,7 @@ impl Explain {
         repository: &Name,
         digest: &Digest,
     ) -> Result<DescribedSignatures, ServiceError> {
-        self.servable.check_key(repository).await?;
+        self.servable.check_open(repository).await?;
         let mut names = self.servable.spellings(repository);
         {
             let visibility = self.access.visibility(permit)?;
@@ -155,16 +159,8 @@ impl Explain {
         Ok(allowed)
     }
 
-    /// Checks that the image is not blocked and that the caller may pull it, just as a real pull would. This includes
-    /// the permissions to import the image and to create its repository, where those are needed.
+    /// Checks that the caller may pull the image, and may import it and create its repository where that is needed.
     fn decision(&self, request: &ExplainRequest<'_>, target: &Target) -> Result<ExplainedStep, ServiceError> {
-        match self.pull.check_stored_not_blocked(target, &request.reference) {
-            Err(blocked @ ServiceError::Blocked { .. }) => {
-                let hint = "`flotilla image unblock` removes the block";
-                return Ok(ExplainedStep::failed(Step::Decision, blocked.to_string(), hint));
-            }
-            checked => checked?,
-        }
         let actions = if target.origin.is_some() { &PULL[..] } else { &PULL[..1] };
         let Caller { principal, .. } = &request.puller;
         let may_not = |action: Action| format!("{principal} may not {} on '{}'", action.0, target.repository);

@@ -85,8 +85,7 @@ impl Outbound {
     ) -> Result<OutboundImage, ServiceError> {
         let reference = Reference::Digest(*digest);
         let (caller, target) = self.authorize(remote, repository, &PULL, RequestedContent::Manifest(&reference))?;
-        self.servable.blocks.check(repository, None, Some(digest))?;
-        self.servable.check_key(repository).await?;
+        self.servable.check_manifest(repository, None, Some(digest)).await?;
         if self.view.load().tables().image(repository, digest)?.is_none() {
             let import: BoxFuture<'_, _> = Box::pin(self.pull.prefetch_manifest(&caller, &target, digest));
             import.await?;
@@ -119,8 +118,7 @@ impl Outbound {
     /// As [`Outbound::image`].
     pub async fn blob(&self, remote: &Remote, repository: &Name, digest: &Digest) -> Result<ByteStream, ServiceError> {
         let (caller, target) = self.authorize(remote, repository, &READ_BLOB, RequestedContent::Blob(digest))?;
-        self.servable.blocks.check_blob(repository, digest)?;
-        self.servable.check_key(repository).await?;
+        self.servable.check_blob(repository, digest).await?;
         if let len @ Some(_) = self.servable.link(repository, digest)? {
             let priority = Priority::Background;
             let wanted = BlobRequest { digest: *digest, len, origin: None, priority, is_for_agent: false };

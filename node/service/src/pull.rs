@@ -175,14 +175,15 @@ impl Pull {
         }
     }
 
-    /// Checks the repository's key. If the content is stored only under the repository's alias, returns a target for
-    /// that, unless its key closes it.
-    async fn admit(&self, target: &Target, requested: RequestedContent<'_>) -> Result<Option<Target>, ServiceError> {
-        self.context.servable.check_key(&target.repository).await?;
-        match self.alias_holding(target, requested)? {
-            Some(alias) if self.context.servable.check_key(&alias.repository).await.is_ok() => Ok(Some(alias)),
-            _ => Ok(None),
-        }
+    /// Returns a target for the repository's alias if only that has the content, and if the keys of both are usable.
+    async fn open_alias(
+        &self,
+        target: &Target,
+        requested: RequestedContent<'_>,
+    ) -> Result<Option<Target>, ServiceError> {
+        let Some(alias) = self.alias_holding(target, requested)? else { return Ok(None) };
+        self.context.servable.check_open(&target.repository).await?;
+        Ok(self.context.servable.check_open(&alias.repository).await.is_ok().then_some(alias))
     }
 
     /// Exports the counters of upstreams and repositories that this node has not used yet, so that a scraper sees them
@@ -290,7 +291,7 @@ impl Pull {
         wait: Duration,
     ) -> Result<ServedManifest, ServiceError> {
         let deadline = Instant::now() + wait;
-        let served = match self.admit(target, RequestedContent::Manifest(reference)).await {
+        let served = match self.open_alias(target, RequestedContent::Manifest(reference)).await {
             Err(error) => Err(error),
             Ok(None) => self.manifests.serve_manifest(permit.caller(), target, reference).await,
             Ok(Some(alias)) => {
@@ -355,7 +356,7 @@ impl Pull {
         digest: &Digest,
         is_for_agent: bool,
     ) -> Result<ServedBlob, ServiceError> {
-        let alias = self.admit(target, RequestedContent::Blob(digest)).await?;
+        let alias = self.open_alias(target, RequestedContent::Blob(digest)).await?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest, is_for_agent);
         let served = match &alias {
             None => serve(target).await,
@@ -375,7 +376,7 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
-        let alias = self.admit(target, RequestedContent::Blob(digest)).await?;
+        let alias = self.open_alias(target, RequestedContent::Blob(digest)).await?;
         let serve = |target| self.blobs.serve_blob_len(permit.caller(), target, digest);
         match &alias {
             None => serve(target).await,

@@ -176,7 +176,7 @@ impl Push {
     ) -> Result<ByteLen, ServiceError> {
         let (upload, incarnation) = self.open(permit, repository, upload).await?;
         repository::check_rule(&self.view.load(), repository)?;
-        self.servable.check_key(repository).await?;
+        self.servable.check_open(repository).await?;
         let step = UploadStep::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
         self.send_within_limits(repository, &upload, step, body).await
     }
@@ -222,7 +222,7 @@ impl Push {
         if view.tables().is_private(from)? && !view.tables().is_private(repository)? {
             return Ok(false);
         }
-        if self.servable.blocks.check_blob(from, digest).is_err() || self.servable.check_key(from).await.is_err() {
+        if self.servable.check_blob(from, digest).await.is_err() {
             return Ok(false);
         }
         drop(view);

@@ -7,7 +7,7 @@ mod lost;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, store::StoreError};
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Name, Tag};
 use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Clock, Published, TtlCache};
@@ -25,7 +25,7 @@ const NAMED_LINKS_TTL: Duration = Duration::from_secs(3600);
 ///
 /// It never contacts an upstream. The caller's permissions are the concern of [`crate::Access`].
 pub(crate) struct Servable {
-    pub blocks: Blocks,
+    blocks: Blocks,
     pub gates: Arc<Gates>,
     clock: Clock,
     view: Published<View>,
@@ -62,9 +62,32 @@ impl Servable {
         self.view.load().rules.spellings(repository)
     }
 
-    /// Checks that the repository's KMS key, if it has one, allows pulls and pushes.
-    pub(crate) async fn check_key(&self, repository: &Name) -> Result<(), ServiceError> {
+    /// Checks that a manifest may be read or stored under this tag and digest, as far as they are known. A client's pull
+    /// must then also pass the gates.
+    pub(crate) async fn check_manifest(
+        &self,
+        repository: &Name,
+        tag: Option<&Tag>,
+        digest: Option<&Digest>,
+    ) -> Result<(), ServiceError> {
+        self.check_open(repository).await?;
+        self.blocks.check(repository, tag, digest)
+    }
+
+    /// Checks that a blob may be read.
+    pub(crate) async fn check_blob(&self, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
+        self.check_open(repository).await?;
+        self.blocks.check_blob(repository, digest)
+    }
+
+    /// Checks the repository's KMS key, for work that hands out no content: uploads, lookups and descriptions.
+    pub(crate) async fn check_open(&self, repository: &Name) -> Result<(), ServiceError> {
         self.keys.check_repository(repository).await
+    }
+
+    /// Returns whether the whole repository is blocked, so that its lists must not come from elsewhere.
+    pub(crate) fn is_blocked(&self, repository: &Name) -> bool {
+        self.blocks.check(repository, None, None).is_err()
     }
 
     /// Returns the blob's length if the repository has a valid link to it.

@@ -240,7 +240,7 @@ impl Images {
         digest: &Digest,
         tag: Option<Tag>,
     ) -> Result<RestoredImage, ServiceError> {
-        self.servable.blocks.check(repository, tag.as_ref(), Some(digest))?;
+        self.servable.check_manifest(repository, tag.as_ref(), Some(digest)).await?;
         // Another node may have just deleted the image.
         self.proposer.barrier().await?;
         Box::pin(self.servable.secure_deleted(repository, digest)).await?;

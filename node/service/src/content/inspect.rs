@@ -98,7 +98,7 @@ impl Inspector {
         digest: &Digest,
         may_read_blobs: bool,
     ) -> Result<InspectedImage, ServiceError> {
-        self.servable.check_key(repository).await?;
+        self.servable.check_open(repository).await?;
         let view = self.view.load();
         let missing = || Refusal::NoImage { repository: repository.clone(), digest: Some(*digest), tag: None };
         let record = view.tables().image(repository, digest)?.ok_or_else(missing)?;
@@ -107,7 +107,7 @@ impl Inspector {
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
         let (mut blobs, children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
         let decision = self.servable.gates.decide(repository, digest).await?;
-        let refusal = match self.servable.blocks.check(repository, None, Some(digest)) {
+        let refusal = match self.servable.check_manifest(repository, None, Some(digest)).await {
             Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
             checked => checked.map(|()| decision.refusal.map(|objection| objection.reason))?,
         };
@@ -160,7 +160,7 @@ impl Inspector {
         images: &[Digest],
     ) -> Result<Vec<(Digest, Vec<InspectedChild>)>, ServiceError> {
         let (view, mut indexes) = (self.view.load(), Vec::new());
-        if self.servable.check_key(repository).await.is_err() {
+        if self.servable.check_open(repository).await.is_err() {
             return Ok(indexes);
         }
         for digest in images {

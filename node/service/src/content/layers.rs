@@ -41,7 +41,7 @@ impl Images {
         repository: &Name,
         digests: &[Digest],
     ) -> Result<BTreeMap<Digest, ByteLen>, ServiceError> {
-        self.servable.check_key(repository).await?;
+        self.servable.check_open(repository).await?;
         let (mut sizes, mut has_caught_up) = (BTreeMap::new(), false);
         for digest in digests {
             if !has_caught_up && self.servable.link(repository, digest)?.is_none() {

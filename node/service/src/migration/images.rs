@@ -269,7 +269,7 @@ impl Visit<'_> {
         // Refuse before anything is downloaded.
         self.run.source.patiently(Content::Manifest, || self.open()).await?;
         for digest in &due {
-            self.run.migrations.services.servable.blocks.check(self.here, tag_of(*digest), Some(digest))?;
+            self.run.migrations.services.servable.check_manifest(self.here, tag_of(*digest), Some(digest)).await?;
         }
         let mut window = Window::new(MAX_PARTS);
         for blob in blobs {

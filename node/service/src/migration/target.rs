@@ -73,7 +73,7 @@ impl Visit<'_> {
             }
         }
         drop(preparing);
-        services.servable.check_key(name).await?;
+        services.servable.check_open(name).await?;
         Ok((permit, incarnation))
     }
 

@@ -123,7 +123,7 @@ impl BlobProver {
         is_for_agent: bool,
     ) -> Result<ServedBlob, ServiceError> {
         self.context.check_isolated()?;
-        self.context.servable.blocks.check_blob(&target.repository, digest)?;
+        self.context.servable.check_blob(&target.repository, digest).await?;
         let (origin, priority) = (target.origin.clone(), caller.priority());
         let blob =
             self.find(caller, target, BlobRequest { digest: *digest, len: None, origin, priority, is_for_agent }).await;
@@ -411,7 +411,7 @@ impl BlobProver {
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
         self.context.check_isolated()?;
-        self.context.servable.blocks.check_blob(&target.repository, digest)?;
+        self.context.servable.check_blob(&target.repository, digest).await?;
         let len = self.find_blob_len(caller, target, digest).await;
         len.map_err(|failure| {
             self.context.refine_not_found(target, failure.into_blob_error(&target.repository, digest))

@@ -64,18 +64,6 @@ impl Pull {
         Ok(cached.manifest().is_some())
     }
 
-    /// Checks that no operator has blocked the reference, or the stored manifest that it resolves to.
-    ///
-    /// # Errors
-    /// `Blocked` if either one is blocked.
-    pub(crate) fn check_stored_not_blocked(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
-        self.context.servable.blocks.check_reference(&target.repository, reference)?;
-        let view = self.context.view.load();
-        let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
-        let digest = cached.manifest().map(|manifest| &manifest.digest);
-        self.context.servable.blocks.check(&target.repository, reference.tag(), digest)
-    }
-
     fn cache_state(&self, view: &View, target: &Target, reference: &Reference) -> Result<CacheState, Failure> {
         let (digest, is_fresh) = match reference {
             Reference::Digest(digest) => (*digest, true),

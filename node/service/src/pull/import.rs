@@ -123,7 +123,7 @@ impl Importer {
         tag: Option<&Tag>,
         image: &VerifiedManifest,
     ) -> Result<ImportOutcome, Failure> {
-        self.context.servable.blocks.check(&target.repository, tag, Some(&image.digest))?;
+        self.context.servable.check_manifest(&target.repository, tag, Some(&image.digest)).await?;
         if !read.has_quorum {
             self.log_import_availability(false);
             return Ok(ImportOutcome::NotRecorded);

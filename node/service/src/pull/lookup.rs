@@ -56,7 +56,7 @@ impl Pull {
             Some(outcome) => return outcome,
             None => None,
         };
-        self.context.servable.check_key(&target.repository).await?;
+        self.context.servable.check_open(&target.repository).await?;
         self.context.check_isolated()?;
         match (self.stored_manifest(&target.repository, reference).await, refusal) {
             (Err(Failure::Absent), Some(refusal)) if lookup == Lookup::Subject => Err(refusal),
@@ -89,9 +89,9 @@ impl Pull {
         lookup: Lookup,
     ) -> Result<ByteLen, ServiceError> {
         let repository = &target.repository;
-        self.context.servable.check_key(repository).await?;
+
         self.context.check_isolated()?;
-        self.context.servable.blocks.check(repository, None, None)?;
+        self.context.servable.check_manifest(repository, None, None).await?;
         // Copies in another region count, because a client may check its upload there. The manifest brings them here.
         let wanted = if lookup == Lookup::Push { Availability::Redundant } else { Availability::Readable };
         let linked = self.context.servable.link(repository, digest)?;
@@ -99,7 +99,7 @@ impl Pull {
             return Ok(len);
         }
         let asks_upstream =
-            lookup != Lookup::Push && self.context.servable.blocks.check_blob(repository, digest).is_ok();
+            lookup != Lookup::Push && self.context.servable.check_blob(repository, digest).await.is_ok();
         // The cached lengths are not used. The client will skip its upload, so the upstream must be working now.
         if let Some(origin) = target.origin.as_ref().filter(|_| asks_upstream) {
             let caller = permit.caller();

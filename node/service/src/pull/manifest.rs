@@ -133,7 +133,7 @@ impl ManifestResolver {
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
         self.context.check_isolated()?;
-        self.context.servable.blocks.check_reference(&target.repository, reference)?;
+        self.context.servable.check_manifest(&target.repository, reference.tag(), reference.digest()).await?;
         let served = match reference {
             Reference::Tag(tag) => self.by_tag(caller, target, tag).await,
             Reference::Digest(digest) => self.by_digest(caller, target, digest).await,
@@ -149,10 +149,10 @@ impl ManifestResolver {
             }
             self.context.refine_not_found(target, failure.into_manifest_error(&target.repository, reference))
         })?;
-        let view = self.context.view.load();
         // Check again whether an operator has blocked the image, because the digest behind a tag is only known at this
         // point.
-        self.context.servable.blocks.check(&target.repository, reference.tag(), Some(&served.digest))?;
+        self.context.servable.check_manifest(&target.repository, reference.tag(), Some(&served.digest)).await?;
+        let view = self.context.view.load();
         // An archived image is not served, even if the upstream still has it.
         if view.tables().archive(&target.repository, &served.digest)?.is_some_and(|record| record.archived) {
             return Err(ServiceError::NoManifest {

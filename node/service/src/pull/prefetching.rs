@@ -51,7 +51,7 @@ impl Pull {
         digest: &Digest,
     ) -> Result<(), ServiceError> {
         let reference = Reference::Digest(*digest);
-        self.context.servable.blocks.check_reference(&target.repository, &reference)?;
+        self.context.servable.check_manifest(&target.repository, reference.tag(), reference.digest()).await?;
         let imported = self.manifests.by_digest(caller, target, digest).await;
         imported.map(drop).map_err(|failure| failure.into_manifest_error(&target.repository, &reference))
     }
@@ -74,10 +74,9 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<Blob, ServiceError> {
-        self.context.servable.check_key(&target.repository).await?;
         let priority =
             if self.context.view.load().meta.knows_prefetch() { Priority::Background } else { Priority::Anonymous };
-        self.context.servable.blocks.check_blob(&target.repository, digest)?;
+        self.context.servable.check_blob(&target.repository, digest).await?;
         let blob = self.blobs.find_blob(caller, priority, target, digest).await;
         blob.map_err(|failure| failure.into_blob_error(&target.repository, digest))
     }

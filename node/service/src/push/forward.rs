@@ -36,7 +36,7 @@ impl Push {
         if matches!(step, UploadStep::Cancel) {
             return self.send(&upload, step, body).await;
         }
-        self.servable.check_key(repository).await?;
+        self.servable.check_open(repository).await?;
         self.send_within_limits(repository, &upload, step, body).await
     }
 

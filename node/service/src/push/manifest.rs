@@ -164,7 +164,7 @@ impl Push {
         };
         let names = if tags.is_empty() { vec![None] } else { tags.iter().map(Some).collect() };
         for tag in names {
-            self.servable.blocks.check(repository, tag, Some(&digest))?;
+            self.servable.check_manifest(repository, tag, Some(&digest)).await?;
         }
         let incarnation = self.ensure_repository(permit, repository).await?;
         Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;

@@ -43,7 +43,7 @@ impl Push {
     /// Returns the repository's incarnation, a number that tells it apart from earlier repositories of the same name.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         let incarnation = self.find_or_create(permit, name).await?;
-        self.servable.check_key(name).await.map(|()| incarnation)
+        self.servable.check_open(name).await.map(|()| incarnation)
     }
 
     async fn find_or_create(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {

@@ -133,7 +133,7 @@ impl ManagedSigning {
         if self.push.proposer.is_isolated() {
             return Err(ServiceError::NotNow("this node reaches no majority".into()));
         }
-        self.push.servable.check_key(repository).await?;
+        self.push.servable.check_open(repository).await?;
         let artifacts = match self.profiles.sign(profile, subject) {
             Ok(artifacts) => artifacts,
             Err(SignError::NotActive) => return Ok(Err(SigningFailure::Canceled)),

@@ -22,7 +22,7 @@ impl PullContext {
     /// Returns the repository's alias, such as `hub/library/nginx` for `hub/nginx`, for use in listings. Unlike
     /// [`PullContext::alias`], it returns `None` if an operator has blocked either name.
     pub(in crate::pull) fn usable_alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
-        let is_open = |repository: &Name| self.servable.blocks.check(repository, None, None).is_ok();
+        let is_open = |repository: &Name| !self.servable.is_blocked(repository);
         self.alias(target).filter(|alias| is_open(alias) && is_open(&target.repository))
     }
 }

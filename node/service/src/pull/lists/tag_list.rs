@@ -46,7 +46,7 @@ impl ListFetcher {
         limit: usize,
     ) -> Result<ListedTags, ServiceError> {
         let repository = &target.repository;
-        let is_blocked = self.context.servable.blocks.check(repository, None, None).is_err();
+        let is_blocked = self.context.servable.is_blocked(repository);
         let failure = match target.origin.as_ref().filter(|_| !is_blocked) {
             Some(origin) => match self.upstream_tags(permit.caller(), target, origin, after.is_some()).await {
                 Ok((list, freshness)) => {

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::SignatureFetcher;
 use crate::{
-    Caller,
+    Caller, ServiceError,
     pull::{
         failure::Failure,
         import::{ImportBasis, ImportOutcome, Importer},
@@ -187,9 +187,15 @@ impl<'a> Download<'a> {
 
     /// Imports a manifest with its blobs, unless it is no signature of the image, too large, or blocked.
     async fn import(&mut self, read: &ImportBasis, reference: &Reference) -> Result<(), Failure> {
-        let blocks = &self.fetcher.context.servable.blocks;
-        if blocks.check_reference(&self.target.repository, reference).is_err() {
-            return Ok(());
+        match self
+            .fetcher
+            .context
+            .servable
+            .check_manifest(&self.target.repository, reference.tag(), reference.digest())
+            .await
+        {
+            Err(ServiceError::Blocked { .. }) => return Ok(()),
+            checked => checked?,
         }
         let Some(fetched) = self.manifest(reference).await? else { return Ok(()) };
         let digest = fetched.digest;
@@ -262,8 +268,7 @@ impl<'a> Download<'a> {
         }
         // A link would create a deleted repository again.
         self.check_wanted()?;
-        context.servable.check_key(name).await?;
-        context.servable.blocks.check_blob(name, digest)?;
+        context.servable.check_blob(name, digest).await?;
         let blob = self.fetcher.blobs.find_blob(self.caller, self.priority.priority(), self.target, digest).await?;
         if blob.len() != len {
             return Ok(false);
