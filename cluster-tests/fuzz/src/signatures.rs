@@ -7,7 +7,7 @@ use flotilla_base::{Glob, Timestamp, terminal};
 use flotilla_oci::Digest;
 use flotilla_registry::document::{SignatureCondition, TrustedSigner};
 use flotilla_signature::{
-    Signature, Trust, check_trusted_root, describe, envelopes, is_metadata,
+    Signature, Trust, check_trusted_root, describe, envelopes,
     pem::{self, read_certificates, read_public_key},
 };
 
@@ -41,7 +41,8 @@ fn check_message(message: &str) {
 fn verify(trust: &Trust, bytes: &[u8]) -> Vec<bool> {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let (manifest, layer) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    is_metadata(manifest);
+    flotilla_oci::is_unambiguous(manifest);
+    flotilla_oci::is_archive(manifest);
     let signatures = envelopes(manifest).into_iter().filter_map(|envelope| {
         Signature::parse(&envelope, layer).inspect_err(|invalid| check_message(&invalid.to_string())).ok()
     });

@@ -5,6 +5,7 @@
 //! finding the gates, waiting, reporting, and exempting callers.
 
 mod admission;
+mod attachments;
 mod findings;
 mod metrics;
 mod settings;
@@ -12,17 +13,22 @@ mod signatures;
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{LogIndex, Timestamp};
-use flotilla_oci::{Digest, Name};
+use bytes::Bytes;
+use flotilla_base::{LogIndex, Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Manifest, Name, Tag};
 use flotilla_registry::{document::GateCondition, scan::Severity};
 use flotilla_runtime::{Clock, Published, Tasks, TtlCache};
 use flotilla_state::View;
 use prometheus_client::registry::Registry;
 use tokio::{sync::Semaphore, time::Instant};
 
-pub(crate) use self::admission::{Fetcher, SignatureFetch};
 pub use self::signatures::{DescribedSignature, DescribedSignatures, SignatureStatus};
+pub(crate) use self::{
+    admission::{Fetcher, GatedPull, SignatureFetch},
+    attachments::is_attachment,
+};
 use self::{
+    attachments::LayerReader,
     findings::FindingsCheck,
     metrics::Metrics,
     signatures::{Answer, DESCRIBE_WAIT, SignatureCheck},
@@ -69,6 +75,7 @@ struct Signed {
 }
 
 /// The manifest about which a condition is asked.
+#[derive(Clone)]
 struct Subject<'a> {
     view: Arc<View>,
     /// The requested repository, followed by its other spelling.
@@ -76,14 +83,31 @@ struct Subject<'a> {
     digest: Digest,
     /// The manifest of a pull. Without a majority, the state may not have it.
     served: Option<&'a ServedManifest>,
-    /// Whether the pull named a tag that is not an attachment's. The state may lack that tag too.
-    is_by_ordinary_tag: bool,
+    /// The tag that the pull named. The state may lack that too.
+    tag: Option<&'a Tag>,
+    /// The pull that waits for the decision.
+    pull: Option<GatedPull<'a>>,
     now: Timestamp,
     /// The end of the wait for signatures to be verified.
     refuse_by: Instant,
     /// The same for a condition that only reports.
     report_by: Instant,
 }
+
+impl Subject<'_> {
+    /// Returns the subject's manifest, or that of one of its images, with its bytes.
+    fn manifest(&self, repository: &Name, digest: &Digest) -> Result<Option<(Manifest, Bytes)>, StoreError> {
+        let tables = self.view.tables();
+        let found = match self.served.filter(|served| served.digest == *digest) {
+            Some(served) => Some((served.media_type.clone(), served.bytes.clone())),
+            None => tables.image(repository, digest)?.map(|image| image.media_type).zip(tables.manifest_bytes(digest)?),
+        };
+        Ok(found.and_then(|(media_type, bytes)| Some((Manifest::parse(Some(&media_type.0), &bytes).ok()?, bytes))))
+    }
+}
+
+/// The repository, the manifest, and the tag that the pull named.
+type DecisionKey = (Name, Digest, Option<Tag>);
 
 pub struct Gates {
     clock: Clock,
@@ -96,8 +120,7 @@ pub struct Gates {
     signatures: SignatureCheck,
     signed: TtlCache<(Name, Digest), Signed>,
     late_reports: Arc<Semaphore>,
-    /// The recent decisions, also by [`Subject::is_by_ordinary_tag`].
-    decisions: TtlCache<(Name, Digest, bool), (LogIndex, Arc<Decision>)>,
+    decisions: TtlCache<DecisionKey, (LogIndex, Arc<Decision>)>,
     reported: TtlCache<(Name, Digest, String), ()>,
     metrics: Metrics,
 }
@@ -110,15 +133,16 @@ impl Gates {
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Self {
+        let layers = Arc::new(LayerReader::new(parts.transfer.clone()));
         Self {
             clock: parts.host.clock.clone(),
             tasks: parts.host.tasks.clone(),
             view: parts.view.clone(),
             policy,
             configuration: Configuration::new(parts, proposer.clone()),
-            findings: FindingsCheck::new(parts, blobs, proposer.clone()),
+            findings: FindingsCheck::new(parts, layers.clone(), blobs, proposer.clone()),
             proposer,
-            signatures: SignatureCheck::new(parts),
+            signatures: SignatureCheck::new(parts, layers),
             signed: TtlCache::new(MAX_SIGNED),
             late_reports: Arc::new(Semaphore::new(MAX_LATE_REPORTS)),
             decisions: TtlCache::new(CACHE_CAPACITY),
@@ -175,16 +199,7 @@ impl Gates {
 
     fn subject(&self, view: Arc<View>, repository: &Name, digest: &Digest) -> Subject<'static> {
         let (names, now, by) = (view.rules.spellings(repository), self.clock.now(), Instant::now() + DESCRIBE_WAIT);
-        Subject {
-            view,
-            names,
-            digest: *digest,
-            served: None,
-            is_by_ordinary_tag: false,
-            now,
-            refuse_by: by,
-            report_by: by,
-        }
+        Subject { view, names, digest: *digest, served: None, tag: None, pull: None, now, refuse_by: by, report_by: by }
     }
 
     async fn evaluate(&self, subject: &Subject<'_>) -> Result<Decision, ServiceError> {

@@ -72,7 +72,7 @@ pub(crate) use self::{
 };
 use crate::{
     Parts, Permit, Proposer, PullCounter, RequestedContent, ServiceError,
-    gates::PULL_WAIT,
+    gates::{GatedPull, PULL_WAIT},
     limits::Limits,
     servable::{Servable, unless_offline},
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
@@ -306,9 +306,8 @@ impl Pull {
         let gates = &self.context.servable.gates;
         let served = match served {
             Ok(manifest) if !gates.is_known_to_pass(&target.repository, &manifest.digest) => {
-                Box::pin(gates.admit(permit.caller(), target, reference, &manifest, &self.signatures, deadline))
-                    .await
-                    .map(|()| manifest)
+                let pull = GatedPull { caller: permit.caller(), target, fetcher: &self.signatures };
+                Box::pin(gates.admit(pull, reference.tag(), &manifest, deadline)).await.map(|()| manifest)
             }
             served => served,
         };

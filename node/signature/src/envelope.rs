@@ -13,23 +13,6 @@ pub const MAX_ENVELOPE_BYTES: u64 = 64 * 1024;
 /// The most signatures that are read from one manifest.
 pub const MAX_ENVELOPES: usize = 32;
 
-/// The types of layers that describe an image, besides those of signatures.
-const DESCRIPTIONS: [&str; 13] = [
-    "application/vnd.dsse.envelope.v1+json",
-    "application/vnd.in-toto+json",
-    "application/spdx+json",
-    "text/spdx",
-    "text/spdx+json",
-    "text/spdx+xml",
-    "application/vnd.cyclonedx",
-    "application/vnd.cyclonedx+json",
-    "application/vnd.cyclonedx+xml",
-    "application/vnd.syft+json",
-    "application/openvex+json",
-    "application/vnd.openvex+json",
-    "application/csaf+json",
-];
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     CosignBundle,
@@ -121,13 +104,4 @@ pub fn envelopes(manifest: &[u8]) -> Vec<Envelope> {
     let mut found: Vec<_> = manifest.layers.into_iter().rev().filter_map(envelope).take(MAX_ENVELOPES).collect();
     found.reverse();
     found
-}
-
-/// Returns whether all layers of a manifest have the type of a signature, an attestation, an SBOM or a VEX document.
-pub fn is_metadata(manifest: &[u8]) -> bool {
-    let describes = |layer: &RawDescriptor| {
-        Format::of_layer(&layer.media_type).is_some() || DESCRIPTIONS.contains(&layer.media_type.as_str())
-    };
-    serde_json::from_slice::<RawManifest>(manifest)
-        .is_ok_and(|manifest| !manifest.layers.is_empty() && manifest.layers.iter().all(describes))
 }

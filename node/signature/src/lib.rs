@@ -21,7 +21,7 @@ mod trust;
 
 pub use certificate::validity;
 pub use cosign::{PREDICATE, PREDICATE_ANNOTATION};
-pub use envelope::{Envelope, Format, MAX_ENVELOPE_BYTES, MAX_ENVELOPES, envelopes, is_metadata};
+pub use envelope::{Envelope, Format, MAX_ENVELOPE_BYTES, MAX_ENVELOPES, envelopes};
 pub use keyless::check_trusted_root;
 pub use signature::{Invalid, Signature};
 pub use signing::{Artifact, NewKey, sign};

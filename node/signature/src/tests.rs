@@ -25,7 +25,10 @@ fn signed(name: &str, image: Digest) -> (SigningProfile, [Signature; 2]) {
     let NewKey { private_key, certificates } = NewKey::generate(name, NOW, DAY).unwrap();
     let signatures = sign(&private_key, &certificates, &subject(image), NOW).unwrap().map(|artifact| {
         assert_eq!(Manifest::parse(None, &artifact.manifest).unwrap().subject, Some(subject(image)));
-        assert!(is_metadata(&artifact.manifest));
+        assert!(
+            flotilla_oci::Manifest::parse(None, &artifact.manifest).unwrap().is_inert()
+                && flotilla_oci::is_unambiguous(&artifact.manifest)
+        );
         let [envelope] = &envelopes(&artifact.manifest)[..] else { panic!("a manifest must hold one signature") };
         let (_, layer) = artifact.blobs.iter().find(|(digest, _)| *digest == envelope.layer).unwrap();
         Signature::parse(envelope, layer).unwrap()
@@ -98,24 +101,6 @@ fn layer(media_type: &str, number: u8) -> Value {
 
 fn manifest(layers: &[Value]) -> String {
     json!({"schemaVersion": 2, "config": layer(notation::ARTIFACT, 0), "layers": layers}).to_string()
-}
-
-#[test]
-fn a_manifest_with_a_layer_that_a_client_could_run_is_not_metadata() {
-    let (sbom, tar) = (layer("application/spdx+json", 1), layer("application/vnd.oci.image.layer.v1.tar", 2));
-    let good = manifest(&[sbom.clone(), layer(notation::JWS, 3)]);
-    assert!(is_metadata(good.as_bytes()));
-    let with = |member: String| format!("{},{member}}}", good.strip_suffix('}').unwrap());
-    for bad in [
-        manifest(&[]),
-        with(format!(r#""Layers":[{tar}]"#)),
-        with(format!(r#""layers":[{tar}]"#)),
-        with(format!(r#""manifests":[{tar}]"#)),
-        good.replace(r#"spdx+json""#, r#"spdx+json","MediaType":"application/vnd.oci.image.layer.v1.tar""#),
-        manifest(&[sbom, tar]),
-    ] {
-        assert!(!is_metadata(bad.as_bytes()), "{bad}");
-    }
 }
 
 #[test]

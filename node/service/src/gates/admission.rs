@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_oci::{Digest, Name, Reference};
+use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::cache_rule::Target;
-use flotilla_runtime::BoxFuture;
+use flotilla_runtime::{BoxFuture, ByteStream};
 use flotilla_state::View;
 use tokio::time::{Instant, timeout_at};
 
@@ -44,6 +44,21 @@ pub(crate) trait Fetcher: Sync {
 
     /// Starts the same for an image that a gate has reported.
     fn begin(&self, caller: &Caller, target: &Target, digest: &Digest);
+
+    /// Opens a blob as the caller's own pull would.
+    fn open_blob<'a>(
+        &'a self,
+        caller: &'a Caller,
+        target: &'a Target,
+        digest: Digest,
+    ) -> BoxFuture<'a, Option<ByteStream>>;
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct GatedPull<'a> {
+    pub caller: &'a Caller,
+    pub target: &'a Target,
+    pub fetcher: &'a dyn Fetcher,
 }
 
 impl Gates {
@@ -60,33 +75,34 @@ impl Gates {
     /// `Gated` if a gate objects.
     pub(crate) async fn admit(
         self: &Arc<Self>,
-        caller: &Caller,
-        target: &Target,
-        reference: &Reference,
+        pull: GatedPull<'_>,
+        tag: Option<&Tag>,
         served: &ServedManifest,
-        fetcher: &dyn Fetcher,
+
         deadline: Instant,
     ) -> Result<(), ServiceError> {
+        let GatedPull { caller, target, fetcher } = pull;
         let (repository, mut fetch) = (&target.repository, None);
-        let is_by_ordinary_tag = reference.tag().is_some_and(|tag| tag.subject().is_none());
         loop {
-            let (view, now) = (self.view.load(), Instant::now());
+            let (view, report_by) = (self.view.load(), Instant::now());
+            let (subject, refuse_by) =
+                (self.subject(view.clone(), repository, &served.digest), deadline.max(report_by + MIN_VERIFY_WAIT));
             let decision = self
-                .cached_decision(
-                    &view,
-                    repository,
-                    served,
-                    is_by_ordinary_tag,
-                    deadline.max(now + MIN_VERIFY_WAIT),
-                    now,
-                )
+                .cached_decision(Subject {
+                    served: Some(served),
+                    tag,
+                    pull: Some(pull),
+                    refuse_by,
+                    report_by,
+                    ..subject
+                })
                 .await?;
             let Some(mut objection) = applying(decision.refusal.as_ref()) else {
                 if let Some(objection) = applying(decision.report.as_ref()) {
                     if objection.is_about_signatures {
                         fetcher.begin(caller, &self.policy.target_for_signatures(caller, target)?, &served.digest);
                     }
-                    self.report_when_settled(repository, served, is_by_ordinary_tag, objection);
+                    self.report_when_settled(repository, served, tag.cloned(), objection);
                 }
                 return Ok(());
             };
@@ -103,7 +119,7 @@ impl Gates {
                     let target = self.policy.target_for_signatures(caller, target)?;
                     fetch = Some(fetcher.ensure(caller, &target, &served.digest, deadline).await);
                     if objection.is_temporary() {
-                        self.decisions.remove(&(repository.clone(), served.digest, is_by_ordinary_tag));
+                        self.decisions.remove(&(repository.clone(), served.digest, tag.cloned()));
                     }
                     continue;
                 };
@@ -130,22 +146,11 @@ impl Gates {
             )
     }
 
-    /// Decides about a pull. Signatures are verified until `refuse_by`, or `report_by` for a gate that only reports.
-    async fn cached_decision(
-        &self,
-        view: &Arc<View>,
-        repository: &Name,
-        served: &ServedManifest,
-        is_by_ordinary_tag: bool,
-        refuse_by: Instant,
-        report_by: Instant,
-    ) -> Result<Arc<Decision>, ServiceError> {
-        let key = (repository.clone(), served.digest, is_by_ordinary_tag);
+    async fn cached_decision(&self, subject: Subject<'_>) -> Result<Arc<Decision>, ServiceError> {
+        let (view, key) = (&subject.view, (subject.names[0].clone(), subject.digest, subject.tag.cloned()));
         if let Some((_, decision)) = self.decisions.get(&key).filter(|(applied, _)| *applied == view.applied) {
             return Ok(decision);
         }
-        let subject = self.subject(view.clone(), repository, &served.digest);
-        let subject = Subject { served: Some(served), is_by_ordinary_tag, refuse_by, report_by, ..subject };
         let decision = Arc::new(Box::pin(self.evaluate(&subject)).await?);
         if !decision.is_hurried {
             self.decisions.put(key, (view.applied, decision.clone()), DECISION_TTL);
@@ -158,7 +163,7 @@ impl Gates {
         self: &Arc<Self>,
         repository: &Name,
         served: &ServedManifest,
-        is_by_ordinary_tag: bool,
+        tag: Option<Tag>,
         objection: Objection,
     ) {
         let is_open = |objection: &Objection| objection.is_about_signatures && objection.is_temporary();
@@ -171,10 +176,15 @@ impl Gates {
         let settle = async move {
             loop {
                 let view = gates.view.load();
-                let decision = gates
-                    .cached_decision(&view, &repository, &served, is_by_ordinary_tag, deadline, deadline)
-                    .await
-                    .ok()?;
+                let subject = gates.subject(view.clone(), &repository, &served.digest);
+                let subject = Subject {
+                    served: Some(&served),
+                    tag: tag.as_ref(),
+                    refuse_by: deadline,
+                    report_by: deadline,
+                    ..subject
+                };
+                let decision = gates.cached_decision(subject).await.ok()?;
                 let objection = applying(decision.report.as_ref())?;
                 if !is_open(&objection) || !gates.wait_for_progress(&view, &objection, deadline).await {
                     gates.report(&repository, &objection);

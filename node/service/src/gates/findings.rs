@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{causes, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name, Walk};
+use flotilla_oci::{Digest, Name, Walk, is_unambiguous};
 use flotilla_registry::{
     document::{Acceptance, FindingsCondition, ScanType},
     scan::{Severity, SeverityCounts, might_run, unscannable_type},
@@ -12,7 +12,10 @@ use flotilla_runtime::{Tasks, TtlCache};
 use flotilla_state::{ImageScan, Op, ScanPriority, ScanResult, View};
 use tokio::time::Instant;
 
-use super::{CACHE_CAPACITY, Objection, ObjectionKind, Subject};
+use super::{
+    CACHE_CAPACITY, Objection, ObjectionKind, Subject,
+    attachments::{LayerReader, UNREAD},
+};
 use crate::{
     Parts, Proposer, ServiceError,
     scans::{SCANNER_WAIT, blobs::ScanBlobs, findings::Acceptances, missing_scanner, scan_type},
@@ -27,6 +30,7 @@ const REFUSED_TTL: Duration = Duration::from_secs(3600);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct FindingsCheck {
+    layers: Arc<LayerReader>,
     blobs: Arc<ScanBlobs>,
     proposer: Proposer,
     tasks: Tasks,
@@ -54,12 +58,14 @@ struct Evidence {
     other_counts: SeverityCounts,
     /// The media type that prevents a scan.
     unscannable: Option<String>,
+    /// Whether it is still unknown if this is an image at all.
+    is_unread: bool,
 }
 
 impl FindingsCheck {
-    pub(super) fn new(parts: &Parts, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
+    pub(super) fn new(parts: &Parts, layers: Arc<LayerReader>, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
         let (refused, requested) = (TtlCache::new(CACHE_CAPACITY), TtlCache::new(CACHE_CAPACITY));
-        Self { blobs, proposer, tasks: parts.host.tasks.clone(), started: Instant::now(), refused, requested }
+        Self { layers, blobs, proposer, tasks: parts.host.tasks.clone(), started: Instant::now(), refused, requested }
     }
 
     /// Returns the objection to a manifest. Its reason continues the words "the repository refuses".
@@ -104,7 +110,9 @@ impl FindingsCheck {
         vulnerable: &(dyn Fn(u64, &str) -> String + Sync),
         unchecked: &str,
     ) -> Result<Option<Objection>, ServiceError> {
-        let ((images, is_whole), scan_type, mut strongest) = (images_of(subject)?, scan_type(&subject.view), None);
+        let layers = conditions.iter().any(|condition| condition.refuses_unchecked).then_some(&*self.layers);
+        let ((images, is_whole), scan_type, mut strongest) =
+            (images_of(subject, layers).await?, scan_type(&subject.view), None);
         let missing_scanner = missing_scanner(&subject.view)?.filter(|_| self.started.elapsed() > SCANNER_WAIT);
         for condition in conditions {
             let condition = condition.in_effect(&subject.view.names_of(&subject.names[0]), subject.now);
@@ -212,7 +220,8 @@ impl Evidence {
             |why| condition.acceptance(Acceptance::UNSUPPORTED).is_none().then_some((ObjectionKind::Unchecked, why));
         let pending = || Some((ObjectionKind::Pending, "The scan has not ended yet. Try again shortly.".to_owned()));
         if let Some(media_type) = &self.unscannable {
-            return unsupported(format!("An image with the media type '{media_type}' cannot be scanned."));
+            let refusal = unsupported(format!("An image with the media type '{media_type}' cannot be scanned."));
+            return refusal.map(|it| if self.is_unread { (ObjectionKind::Postponed, UNREAD.to_owned()) } else { it });
         }
         // A result stays valid if a later scan fails, so that pulls survive the loss of the scanners.
         let result = self.result.as_ref().filter(|result| result.details.is_some() || !view.meta.has_scan_details());
@@ -234,34 +243,38 @@ impl Evidence {
 
 /// Returns the subject if it is a container image, or the stored container images of an index. An artifact, such as a
 /// signature or a chart, has none. Also returns whether those are all its images.
-fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError> {
+///
+/// With `layers`, it also finds the images whose layers have the types of an artifact.
+async fn images_of(subject: &Subject<'_>, layers: Option<&LayerReader>) -> Result<(Vec<Evidence>, bool), StoreError> {
     let (tables, scan_type) = (subject.view.tables(), scan_type(&subject.view));
     let (mut walk, mut images, mut is_whole) = (Walk::new([subject.digest]), Vec::new(), true);
     while let Some(digest) = walk.next() {
         let mut stored = Vec::new();
         for name in &subject.names {
-            if let Some(image) = tables.image(name, &digest)? {
-                stored.push((name, image, tables.image_scan(name, &digest)?.unwrap_or_default()));
+            if tables.image(name, &digest)?.is_some() {
+                stored.push((name, tables.image_scan(name, &digest)?.unwrap_or_default()));
             }
         }
-        let best = stored.into_iter().min_by_key(|(_, _, scan)| !scan.has_result);
-        let (repository, manifest, scan) = match (best, subject.served) {
-            // Only a container image has a result, so its manifest need not be parsed.
-            (Some((name, _, scan)), _) if scan.has_result => (name, None, scan),
-            (Some((name, image, scan)), _) => (name, tables.parsed_manifest(&image)?, scan),
-            (None, _) if digest != subject.digest => {
-                is_whole = false;
-                continue;
-            }
-            (None, served) => {
-                let manifest = served.and_then(|it| Manifest::parse(Some(&it.media_type.0), &it.bytes).ok());
-                (&subject.names[0], manifest, ImageScan::default())
-            }
+        let best = stored.into_iter().min_by_key(|(_, scan)| !scan.has_result);
+        is_whole &= best.is_some() || digest == subject.digest;
+        let own = (digest == subject.digest).then(|| (&subject.names[0], ImageScan::default()));
+        let Some((repository, scan)) = best.or(own) else { continue };
+        // Only a container image has a result, so its manifest need not be parsed.
+        let found = if scan.has_result { None } else { subject.manifest(repository, &digest)? };
+        let unscannable =
+            found.as_ref().and_then(|(it, _)| unscannable_type(it)).map(|media_type| media_type.0.clone());
+        let can_run = match (found.as_ref().filter(|(it, _)| unscannable.is_some() && !might_run(it)), layers) {
+            (None, _) => Some(true),
+            (Some((it, bytes)), Some(layers)) if it.is_image_for_podman() => match is_unambiguous(bytes) {
+                true => layers.finds_archive(subject, (digest, it), subject.refuse_by).await,
+                false => Some(true),
+            },
+            (Some(_), _) => Some(false),
         };
-        let unscannable = manifest.as_ref().and_then(unscannable_type).map(|media_type| media_type.0.clone());
-        match manifest {
-            Some(index) if index.media_type.is_index() => walk.follow(index.child_digests()),
-            Some(artifact) if unscannable.is_some() && !might_run(&artifact) => {}
+        match found {
+            Some((index, _)) if index.media_type.is_index() => walk.follow(index.child_digests()),
+            // An unread attachment of an index is judged when it is pulled itself.
+            _ if !can_run.unwrap_or(digest == subject.digest) => {}
             _ => {
                 let (result, other_counts) = match tables.scan(&digest)?.and_then(|record| record.result) {
                     Some(result) if scan.has_result => (Some(result), SeverityCounts::default()),
@@ -277,6 +290,7 @@ fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError>
                     result,
                     other_counts,
                     unscannable,
+                    is_unread: can_run.is_none(),
                 });
             }
         }

@@ -6,19 +6,22 @@ mod verifier;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, MANIFEST_LIMIT, Manifest, Name};
+use flotilla_oci::{Digest, Manifest, Name, is_unambiguous};
 use flotilla_registry::document::SignatureCondition;
-use flotilla_signature::{Distrust, describe, is_metadata};
+use flotilla_signature::{Distrust, describe};
 use flotilla_state::View;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
 use self::{
-    candidates::{Candidate, Candidates, MAX_CANDIDATES},
+    candidates::{Candidate, Candidates},
     verifier::{Verdict, Verifier, VersionedTrust},
 };
-use super::{Objection, ObjectionKind, Subject};
-use crate::{Parts, ServiceError, blocks::Blocks};
+use super::{
+    Objection, ObjectionKind, Subject,
+    attachments::{LayerReader, UNREAD, is_attachment},
+};
+use crate::{DATABASE_PREFIX, Parts, ServiceError, blocks::Blocks};
 
 /// Maximum number of signatures, and of trusted signers, that a refusal names.
 const MAX_NAMED: usize = 3;
@@ -38,13 +41,14 @@ const UNREADABLE: &str = "a signature cannot be read now";
 
 pub(super) struct SignatureCheck {
     blocks: Blocks,
+    layers: Arc<LayerReader>,
     verifier: Arc<Verifier>,
 }
 
 /// The answer of a condition.
 pub(super) enum Answer {
     Signed,
-    /// The manifest only describes other images.
+    /// The manifest needs no signature.
     Exempt,
     Objects(Objection),
     /// The time ran out before all signatures were verified.
@@ -83,9 +87,9 @@ pub enum SignatureStatus {
 }
 
 impl SignatureCheck {
-    pub(super) fn new(parts: &Parts) -> Self {
+    pub(super) fn new(parts: &Parts, layers: Arc<LayerReader>) -> Self {
         let blocks = Blocks::new(parts.host.clock.clone(), parts.view.clone());
-        Self { blocks, verifier: Arc::new(Verifier::new(parts)) }
+        Self { blocks, layers, verifier: Arc::new(Verifier::new(parts)) }
     }
 
     /// Checks the condition of the gate of `scope`. An objection's reason continues the words "the repository refuses".
@@ -96,7 +100,8 @@ impl SignatureCheck {
         condition: &SignatureCondition,
         deadline: Instant,
     ) -> Result<Answer, ServiceError> {
-        if is_exempt(subject)? {
+        let claimed = claimed_exemption(subject, scope)?;
+        if claimed.as_ref().is_some_and(|manifest| manifest.is_inert() || manifest.media_type.is_index()) {
             return Ok(Answer::Exempt);
         }
         let objection = |kind, why: &str| Objection {
@@ -128,6 +133,15 @@ impl SignatureCheck {
                     Some(Err(_)) => {}
                     None => is_unreadable = true,
                 }
+            }
+        }
+        if let Some(manifest) = claimed {
+            match self.layers.finds_archive(subject, (subject.digest, &manifest), deadline).await {
+                Some(false) => return Ok(Answer::Exempt),
+                Some(true) => {
+                    faults.push("it does not count as an attachment, because a layer is an archive".to_owned());
+                }
+                None => return Ok(Answer::Unfinished(objection(ObjectionKind::Postponed, UNREAD))),
             }
         }
         Ok(Answer::Objects(if candidates.is_being_signed {
@@ -206,34 +220,22 @@ impl SignatureCheck {
     }
 }
 
-/// Returns whether the subject only describes other images: it is metadata, or an index of stored metadata.
-/// The children of such an index may have as many bytes in all as one manifest.
-fn is_exempt(subject: &Subject<'_>) -> Result<bool, StoreError> {
-    let tables = subject.view.tables();
-    let bytes = match subject.served {
-        Some(served) => served.bytes.clone(),
-        None => tables.manifest_bytes(&subject.digest)?.unwrap_or_default(),
-    };
-    let Ok(manifest) = Manifest::parse(None, &bytes) else { return Ok(false) };
-    if !manifest.media_type.is_index() && !is_metadata(&bytes) || manifest.children.len() > MAX_CANDIDATES {
-        return Ok(false);
+/// Returns the subject's manifest if it needs no signature, provided that no engine can run it.
+fn claimed_exemption(subject: &Subject<'_>, scope: &str) -> Result<Option<Manifest>, StoreError> {
+    let (tables, repository) = (subject.view.tables(), &subject.names[0]);
+    let Some((manifest, bytes)) = subject.manifest(repository, &subject.digest)? else { return Ok(None) };
+    // Nobody signs the scanner's databases, so only a gate that names them demands that.
+    let is_reserved = |name: &str| name.split_once('/').is_some_and(|(prefix, _)| prefix == DATABASE_PREFIX);
+    if is_reserved(repository.as_str()) && !is_reserved(scope) && manifest.is_inert() && is_unambiguous(&bytes) {
+        return Ok(Some(manifest));
     }
-    // Clients such as podman unpack a layer whatever its type is, so nothing under an ordinary tag is exempt.
+    let mut tags = Vec::from_iter(subject.tag.cloned());
     for name in &subject.names {
-        if tables.tags_of(name, &subject.digest)?.iter().any(|tag| tag.subject().is_none()) {
-            return Ok(false);
-        }
+        tags.extend(tables.tags_of(name, &subject.digest)?);
     }
-    let mut read = 0;
-    for child in &manifest.children {
-        let bytes = tables.image(&subject.names[0], &child.digest)?.map(|_| tables.manifest_bytes(&child.digest));
-        let Some(bytes) = bytes.transpose()?.flatten() else { return Ok(false) };
-        read += bytes.len() as u64;
-        if read > MANIFEST_LIMIT.0 || !is_metadata(&bytes) {
-            return Ok(false);
-        }
-    }
-    Ok(!subject.is_by_ordinary_tag)
+    let is_claimed = tags.iter().all(|tag| tag.subject().is_some())
+        && is_attachment(tables, repository, (&manifest, &bytes), !tags.is_empty())?;
+    Ok(is_claimed.then_some(manifest))
 }
 
 fn name_signers(condition: &SignatureCondition) -> String {

@@ -14,7 +14,7 @@ use flotilla_registry::{
     cache_rule::Target,
     image::{ImageRecord, Provenance},
 };
-use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
+use flotilla_runtime::{BoxFuture, ByteStream, Flight, Lead, SingleFlight, TtlCache};
 use flotilla_state::FetchedSignatures;
 use flotilla_transfer::LeaseKey;
 use flotilla_upstream::{Priority, SharedPriority, UpstreamError};
@@ -107,6 +107,17 @@ impl Fetcher for Arc<SignatureFetcher> {
             }
             ends.into_iter().find(|end| *end != SignatureFetch::Done).unwrap_or(SignatureFetch::Done)
         })
+    }
+
+    fn open_blob<'a>(
+        &'a self,
+        caller: &'a Caller,
+        target: &'a Target,
+        digest: Digest,
+    ) -> BoxFuture<'a, Option<ByteStream>> {
+        Box::pin(
+            async move { Some(self.blobs.serve_blob(caller, target, &digest, false).await.ok()?.blob.into_stream()) },
+        )
     }
 
     fn begin(&self, caller: &Caller, target: &Target, digest: &Digest) {

@@ -2,13 +2,12 @@
 //! session may have ended by then.
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{MANIFEST_LIMIT, Manifest};
+use flotilla_oci::Manifest;
 use flotilla_registry::document::{Signing, SigningProfile};
-use flotilla_signature::is_metadata;
-use flotilla_state::{PushImage, SigningPermission, SigningRequest, SigningState, Tables};
+use flotilla_state::{PushImage, SigningPermission, SigningRequest, SigningState};
 
 use super::Push;
-use crate::Caller;
+use crate::{Caller, gates::is_attachment};
 
 impl Push {
     /// Judges a client's push by this node's view. Returns `None` if no signing rule matches the repository.
@@ -24,9 +23,11 @@ impl Push {
         if arns.is_empty() {
             return Ok(None);
         }
-        // A gate exempts nothing under an ordinary tag, so even metadata needs a signature there.
-        let has_ordinary_tag = push.tag.as_ref().is_some_and(|tag| tag.subject().is_none());
-        if !has_ordinary_tag && (is_metadata(bytes) || is_index_of_attachments(view.tables(), push, bytes)?) {
+        // A gate exempts nothing under an ordinary tag, so even an attachment needs a signature there.
+        if push.tag.iter().all(|tag| tag.subject().is_some())
+            && let Ok(manifest) = Manifest::parse(Some(&push.media_type.0), bytes)
+            && is_attachment(view.tables(), &push.repository, (&manifest, bytes), push.tag.is_some())?
+        {
             return Ok(Some(SigningRequest::Metadata));
         }
         let engine = self.access.policy_engine();
@@ -52,30 +53,4 @@ impl Push {
             }
         }
     }
-}
-
-/// Returns whether the manifest is an index that lists only metadata, or the referrers of the image that its tag names.
-fn is_index_of_attachments(tables: Tables<'_>, push: &PushImage, bytes: &[u8]) -> Result<bool, StoreError> {
-    if !push.media_type.is_index() {
-        return Ok(false);
-    }
-    let Ok(index) = Manifest::parse(Some(&push.media_type.0), bytes) else { return Ok(false) };
-    let named = push.tag.as_ref().and_then(|tag| tag.subject());
-    // An index can list one large child many times, so only this many bytes are parsed in all.
-    let mut left = MANIFEST_LIMIT.0;
-    for child in &index.children {
-        let is_attachment = match tables.image(&push.repository, &child.digest)? {
-            Some(image) if named.is_some() && image.subject.map(|it| it.short()) == named => true,
-            Some(_) => tables.manifest_bytes(&child.digest)?.is_some_and(|bytes| {
-                left = left.saturating_sub(bytes.len() as u64);
-                left > 0 && is_metadata(&bytes)
-            }),
-            // Another node has just stored the child, so only the tag tells what the index is for.
-            None => named.is_some(),
-        };
-        if !is_attachment {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

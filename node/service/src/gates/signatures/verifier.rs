@@ -8,15 +8,14 @@ use flotilla_registry::document::{DocumentId, Documents, Gate, SignatureConditio
 use flotilla_runtime::{Flight, Host, Published, SingleFlight, TtlCache};
 use flotilla_signature::{Distrust, Envelope, Format, Invalid, MAX_ENVELOPE_BYTES, Signature, Trust, envelopes};
 use flotilla_state::View;
-use flotilla_transfer::{BlobRequest, Transfer};
-use flotilla_upstream::Priority;
+use flotilla_transfer::Transfer;
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout_at},
 };
 
 use super::candidates::Candidate;
-use crate::Parts;
+use crate::{Parts, gates::attachments::open_linked};
 
 const MAX_CACHED_MANIFESTS: usize = 16_384;
 const MAX_CACHED_TRUSTS: usize = 256;
@@ -160,16 +159,7 @@ impl Verifier {
         if envelope.size > ByteLen(MAX_ENVELOPE_BYTES) {
             return Some(bytes);
         }
-        // A manifest can name any blob. Only a link shows that the blob is not another repository's (invariant 6).
-        let len = self.view.load().tables().link(repository, &envelope.layer).ok()??.size;
-        let wanted = BlobRequest {
-            digest: envelope.layer,
-            len: Some(len),
-            origin: None,
-            priority: Priority::Authenticated,
-            is_for_agent: false,
-        };
-        let mut stream = self.transfer.open(&wanted).await.ok()?.into_stream();
+        let mut stream = open_linked(&self.transfer, &self.view.load(), repository, envelope.layer).await?;
         while bytes.len() as u64 <= MAX_ENVELOPE_BYTES
             && let Some(chunk) = stream.chunk().await
         {
