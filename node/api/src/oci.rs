@@ -172,6 +172,16 @@ async fn route(
                     Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
                         return Err(ask_to_sign_in());
                     }
+                    Err(BlobFailure::Service(ServiceError::Gated(objection)))
+                        if is_own
+                            && !head.headers.contains_key(header::AUTHORIZATION)
+                            && lookup::may_publish(app, &target, &endpoint, &head) =>
+                    {
+                        return Err(OciError::unauthorized(
+                            &objection.reason,
+                            sign_in::challenge(app, context, required),
+                        ));
+                    }
                     Err(BlobFailure::Service(error)) => error,
                 };
                 // Retry if a new cache rule now covers this name, to avoid a false "not found" (invariant 13 in
@@ -234,6 +244,10 @@ async fn serve_content(
             Ok(manifests::get(app, context, permit, target, reference, head, lookup).await?)
         }
         Endpoint::Blob { digest, .. } => {
+            let (pull, repository) = (&app.services.pull, &target.repository);
+            if pull.has_gate(repository) && app.services.push.would_accept(permit.caller(), repository) {
+                Box::pin(pull.check_layer(permit, target, digest)).await?;
+            }
             let response = match agents::ask(&head.headers) {
                 Some(ask) => Box::pin(agents::get(app, context, permit, (target, digest), &head.headers, ask)).await?,
                 None => Box::pin(blobs::get(app, context, permit, target, digest, &head.headers)).await?,
@@ -243,9 +257,7 @@ async fn serve_content(
         Endpoint::BlobHead { digest, .. } => {
             Ok(Box::pin(blobs::head(app, permit, target, digest, &head.headers, lookup)).await?)
         }
-        Endpoint::Referrers { digest, .. } => {
-            Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?)
-        }
+        Endpoint::Referrers { digest, .. } => Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?),
         Endpoint::Tags { .. } => {
             let page = PageParams::read(&head.uri).map_err(BlobFailure::Request)?;
             let after = page.last("tag").map_err(BlobFailure::Request)?;

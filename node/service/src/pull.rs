@@ -27,6 +27,7 @@ mod config;
 mod context;
 mod examine;
 mod failure;
+mod gated_layers;
 mod import;
 mod lists;
 mod lookup;
@@ -98,6 +99,8 @@ pub struct Pull {
     signatures: Arc<SignatureFetcher>,
     provisional: Arc<Provisional>,
     mismapped: TtlCache<String, ()>,
+    /// For each blob, an image with it that has passed the gates.
+    image_of_blob: TtlCache<(Name, Digest), Digest>,
     counter: Arc<PullCounter>,
 }
 
@@ -123,8 +126,8 @@ impl Pull {
             let listener = context.clone();
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
-        let mismapped = TtlCache::new(MAX_MISMAPPED_HOSTS);
-        Arc::new(Self { context, manifests, blobs, lists, signatures, provisional, mismapped, counter })
+        let (mismapped, image_of_blob) = (TtlCache::new(MAX_MISMAPPED_HOSTS), TtlCache::new(CACHE_CAPACITY));
+        Arc::new(Self { context, manifests, blobs, lists, signatures, provisional, mismapped, image_of_blob, counter })
     }
 
     /// Keeps the pulls that cannot be recorded in the file at `path`, and takes over those of the last run.

@@ -1,7 +1,7 @@
 //! Tells lookups, which prepare a push, a signature or a deletion, from pulls. Both use the same endpoints.
 //!
-//! The token's scope and the client's headers only show an intention. The caller must also have the permission to
-//! write, so a forged header gives a puller nothing.
+//! A tool that signs or tags an image sends the same GET as one that pulls it. So a writer gets the manifest that a gate
+//! refuses, and is stopped at its layers. Headers never give a caller more than that.
 
 use flotilla_registry::{
     access::{Action, Resource},
@@ -13,9 +13,8 @@ use http::{HeaderMap, Method, header, request};
 use super::endpoint::Endpoint;
 use crate::AppState;
 
-/// The beginnings of the `User-Agent` of clients that read a manifest, with a token for pulls, before they sign it or
-/// list it in an index. The last is `docker manifest`; docker's engine names itself otherwise.
-const SIGNERS: [&str; 3] = ["cosign/", "notation/", "Docker-Client/"];
+/// Further clients that only pull. Like [`ENGINES`], they may have all layers already, so the manifest must be refused.
+const PULLERS: [&str; 5] = ["containerd/", "cri-o/", "libpod/", "buildkit/", "flotilla"];
 /// Clients that send a HEAD for a manifest only to pull it, and for a blob only to push it.
 const ENGINES: [&str; 4] = ["docker/", "skopeo/", "containers/", "Buildah/"];
 /// Clients besides containerd that send their login only after a 401.
@@ -37,16 +36,34 @@ pub(super) fn classify(
     if app.services.access.other_account(caller).is_some() {
         return Some(if head.method == Method::HEAD { Lookup::Push } else { Lookup::Subject });
     }
-    let lookup = intention(scope, endpoint, head)?;
+    let lookup = match intention(scope, endpoint, head) {
+        Some(lookup) => lookup,
+        None if may_publish(app, target, endpoint, head) => Lookup::Publishing,
+        None => return None,
+    };
     if app.services.push.would_accept(caller, &target.repository) {
         return Some(lookup);
     }
     let repository = Resource::Repository(target.repository.clone());
     // A HEAD with a login, for an image that nobody can push, is most likely part of a pull.
     let is_deletion = matches!(endpoint, Endpoint::Manifest { .. })
+        && lookup != Lookup::Publishing
         && (lookup != Lookup::PushOrPull || target.rule().is_none())
         && app.services.access.would_allow(caller, Action("ecr:BatchDeleteImage"), &repository);
     is_deletion.then_some(Lookup::Subject)
+}
+
+/// Returns whether a request behind a gate is for a manifest, and comes from a registry client that is no engine.
+pub(super) fn may_publish(app: &AppState, target: &Target, endpoint: &Endpoint, head: &request::Parts) -> bool {
+    if !matches!(endpoint, Endpoint::Manifest { .. }) || !app.services.pull.has_gate(&target.repository) {
+        return false;
+    }
+    let (headers, agent) = (&head.headers, agent(&head.headers));
+    // Programs such as buildx embed containerd's library, which then knows no version.
+    let is_engine = is_one_of(headers, &ENGINES) || is_one_of(headers, &PULLERS) && !agent.ends_with("+unknown");
+    let names_types =
+        headers.get_all(header::ACCEPT).iter().any(|types| types.as_bytes().starts_with(b"application/vnd."));
+    !agent.is_empty() && names_types && !is_engine && app.services.push.rule_allows(&target.repository)
 }
 
 fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Option<Lookup> {
@@ -59,8 +76,7 @@ fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Optio
     let has_push_token = covers_push && matches!(scope, Scope::Only(_));
     if head.method == Method::GET || !covers_push {
         // `skopeo delete` reads the manifest to compute its digest.
-        let is_subject = is_one_of(headers, &SIGNERS) || has_push_token && is_one_of(headers, &["skopeo/"]);
-        return (is_manifest && is_subject).then_some(Lookup::Subject);
+        return (is_manifest && has_push_token && is_one_of(headers, &["skopeo/"])).then_some(Lookup::Subject);
     }
     match (containerd_role(headers), is_one_of(headers, &ENGINES)) {
         _ if has_push_token => Some(Lookup::Push),
@@ -77,9 +93,8 @@ fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Optio
 /// Any other client must find a stored image wherever its blobs are. It may ask in order to delete the image, and would
 /// report that as done.
 pub(super) fn skips_push(lookup: Lookup, head: &request::Parts) -> bool {
-    let agent = head.headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
-    let is_crane = agent.contains("go-containerregistry") && !is_one_of(&head.headers, &SIGNERS);
-    lookup != Lookup::Subject && (is_crane || containerd_role(&head.headers) == Some(Containerd::Pusher))
+    let is_crane = agent(&head.headers).contains("go-containerregistry") && !is_one_of(&head.headers, &["cosign/"]);
+    lookup.may_prepare_upload() && (is_crane || containerd_role(&head.headers) == Some(Containerd::Pusher))
 }
 
 /// Returns whether a request without credentials may be a lookup, from a client that signs in if it gets a 401.
@@ -103,7 +118,10 @@ fn containerd_role(headers: &HeaderMap) -> Option<Containerd> {
     Some(if types.contains(',') { Containerd::Resolver } else { Containerd::Pusher })
 }
 
-fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
-    let agent = headers.get(header::USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
-    clients.iter().any(|client| agent.starts_with(client.as_bytes()))
+fn agent(headers: &HeaderMap) -> &str {
+    headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default()
+}
+
+pub(super) fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
+    clients.iter().any(|client| agent(headers).starts_with(client))
 }

@@ -95,7 +95,7 @@ async fn a_gate_refuses_pullers_but_not_the_lookups_of_writers() {
     let image = push(&world, "team/app", "v1").await;
     scan(&world, "team/app", &image, result(&world, 0).await).await;
     world.json(Flotilla, "PutScanGate", json!({ "repositoryName": "team/app", "severity": "HIGH" })).await;
-    assert_only_writers_find(&world, "team/app", "v1", image["digest"].as_str().unwrap()).await;
+    assert_only_writers_find(&world, "team/app", "v1", image["digest"].as_str().unwrap(), 200).await;
 }
 
 #[tokio::test]

@@ -39,24 +39,28 @@ async fn reader(world: &World) -> String {
     basic(key.pair().0, key.pair().1)
 }
 
-/// Checks who can look up `repository:tag`, whose image a gate or a block refuses.
-pub(super) async fn assert_only_writers_find(world: &World, repository: &str, tag: &str, digest: &str) {
+/// Checks who can look up `repository:tag`, whose image a gate or a block refuses. `for_tools` is the status that a
+/// writer gets with a tool that may be publishing.
+pub(super) async fn assert_only_writers_find(world: &World, repository: &str, tag: &str, digest: &str, for_tools: u16) {
     let root = basic(KEY_ID, SECRET);
     let reader = reader(world).await;
     let pull = bearer(world, &[&root], repository, "pull").await;
     let push = bearer(world, &[&root], repository, "pull,push").await;
     let anonymous_push = bearer(world, &[], repository, "pull,push").await;
     let reader_push = bearer(world, &[&reader], repository, "*").await;
-    let requests: [(&str, &[&str], u16); 21] = [
+    let requests: [(&str, &[&str], u16); 24] = [
         ("HEAD", &[&root, CONTAINERD_PUSH], 200),
         ("HEAD", &[&push, CONTAINERD_PUSH], 200),
         ("HEAD", &[&root, CRANE], 200),
         ("HEAD", &[&push], 200),
-        ("GET", &[&root, COSIGN], 200),
-        ("GET", &[&pull, COSIGN], 200),
+        ("GET", &[&root, COSIGN, CRANE], for_tools),
+        ("GET", &[&pull, COSIGN, CRANE], for_tools),
         ("GET", &[&push, SKOPEO], 200),
-        ("GET", &[&root, "User-Agent: Docker-Client/28.2.2 (linux)"], 200),
-        ("GET", &[&root, "User-Agent: docker/28.2.2 UpstreamClient(Docker-Client/28.2.2)"], 403),
+        ("GET", &[&root, "User-Agent: Docker-Client/28.2.2 (linux)", CRANE], for_tools),
+        ("GET", &[&root, "User-Agent: any-new-tool/1", CRANE], for_tools),
+        ("HEAD", &[&root, "User-Agent: containerd/2.2.3+unknown", CONTAINERD_PULL], for_tools),
+        ("GET", &[&root, "User-Agent: containerd/v1.7.27", CONTAINERD_PUSH], 403),
+        ("GET", &[&root, "User-Agent: docker/28.2.2 UpstreamClient(Docker-Client/28.2.2)", CRANE], 403),
         ("HEAD", &[CONTAINERD_PUSH], 401),
         ("HEAD", &[], 403),
         ("HEAD", &[&root, CONTAINERD_PULL], 403),
@@ -66,8 +70,8 @@ pub(super) async fn assert_only_writers_find(world: &World, repository: &str, ta
         ("HEAD", &[&anonymous_push, CONTAINERD_PUSH], 403),
         ("GET", &[&root], 403),
         ("GET", &[&push], 403),
-        ("GET", &[&root, SKOPEO], 403),
-        ("GET", &[&reader, COSIGN], 403),
+        ("GET", &[&root, SKOPEO, CRANE], 403),
+        ("GET", &[&reader, COSIGN, CRANE], 403),
         ("GET", &[&reader_push, SKOPEO], 403),
     ];
     for (number, (method, lines, expected)) in requests.into_iter().enumerate() {
@@ -89,7 +93,7 @@ async fn a_blocked_image_can_be_replaced_and_deleted() {
     assert_eq!(world.push_manifest("own/app", "v1", &bad).await.status, 201);
     let block = json!({ "repositoryName": "own/app", "imageDigest": sha256(&bad), "reason": "r" });
     world.json(Flotilla, "BlockImage", block).await;
-    assert_only_writers_find(&world, "own/app", "v1", &sha256(&bad)).await;
+    assert_only_writers_find(&world, "own/app", "v1", &sha256(&bad), 403).await;
 
     let blob = |bytes: &[u8]| format!("/v2/own/app/blobs/{}", sha256(bytes));
     assert_eq!(world.push("HEAD", &blob(b"base"), &[], b"").await.status, 200);

@@ -20,13 +20,21 @@ const UPSTREAM_WAIT: Duration = Duration::from_secs(4);
 /// The purpose of a lookup. Use it only for a caller who may change the repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// The client is about to sign or delete an image. A failure of the upstream is an error, as in a pull.
+    /// The client may be about to sign or tag an image, or to list it in an index. It finds no blocked image.
+    Publishing,
+    /// The client is about to delete an image. A failure of the upstream is an error, as in a pull.
     Subject,
     /// The client asks whether it must upload something. If the upstream fails, what is not stored counts as absent.
     Push,
     /// Like `Push`, but the client may also be pulling, so the upstream is asked for blobs too, and one copy of a blob
     /// is enough.
     PushOrPull,
+}
+
+impl Lookup {
+    pub fn may_prepare_upload(self) -> bool {
+        matches!(self, Self::Push | Self::PushOrPull)
+    }
 }
 
 impl Pull {
@@ -42,11 +50,12 @@ impl Pull {
         lookup: Lookup,
     ) -> Result<ServedManifest, ServiceError> {
         // An image that only the alias has must still be pushed to this repository.
-        let target = &Target { alias: target.alias.clone().filter(|_| lookup == Lookup::Subject), ..target.clone() };
+        let target = &Target { alias: target.alias.clone().filter(|_| !lookup.may_prepare_upload()), ..target.clone() };
         let pulled = self.manifest_within(permit, target, reference, Duration::ZERO);
-        let ignores_upstream = lookup != Lookup::Subject && target.rule().is_some();
+        let ignores_upstream = lookup.may_prepare_upload() && target.rule().is_some();
         let pulled = if ignores_upstream { timeout(UPSTREAM_WAIT, pulled).await.ok() } else { Some(pulled.await) };
         let refusal = match pulled {
+            Some(Err(block @ ServiceError::Blocked { .. })) if lookup == Lookup::Publishing => return Err(block),
             Some(Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Gated(_)))) => Some(refusal),
             Some(Err(error))
                 if ignores_upstream && (is_outage(&error) || matches!(error, ServiceError::Filtered { .. })) =>
@@ -59,7 +68,7 @@ impl Pull {
         self.context.servable.check_open(&target.repository).await?;
         self.context.check_isolated()?;
         match (self.stored_manifest(&target.repository, reference).await, refusal) {
-            (Err(Failure::Absent), Some(refusal)) if lookup == Lookup::Subject => Err(refusal),
+            (Err(Failure::Absent), Some(refusal)) if !lookup.may_prepare_upload() => Err(refusal),
             (stored, _) => stored.map_err(|failure| failure.into_manifest_error(&target.repository, reference)),
         }
     }
