@@ -257,7 +257,7 @@ async fn serve_content(
         Endpoint::BlobHead { digest, .. } => {
             Ok(Box::pin(blobs::head(app, permit, target, digest, &head.headers, lookup)).await?)
         }
-        Endpoint::Referrers { digest, .. } => Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?),
+        Endpoint::Referrers { digest, .. } => Ok(Box::pin(lists::referrers(app, permit, target, digest, head)).await?),
         Endpoint::Tags { .. } => {
             let page = PageParams::read(&head.uri).map_err(BlobFailure::Request)?;
             let after = page.last("tag").map_err(BlobFailure::Request)?;

@@ -33,6 +33,7 @@ use std::{
 
 use clap::Args;
 use flotilla_aws::{
+    ecr::SIGNING_RULE_WARNING,
     flotilla::{DescribeRemotes, DescribeRemotesInput},
     other_accounts,
     sts::{GetCallerIdentity, GetCallerIdentityInput},
@@ -126,10 +127,13 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     Ok(report)
 }
 
-/// Returns the warnings about the templates' policies. `own` is the cluster's account.
+/// Returns the warnings about the templates' policies and signing rules. `own` is the cluster's account.
 async fn policy_warnings(plan: &Plan, own: &str, session: &Session) -> Vec<String> {
     let mut warnings = Vec::new();
     for step in plan.stacks.iter().flat_map(|stack| stack.groups.iter().flatten()) {
+        if step.kind.name == "AWS::ECR::SigningConfiguration" && !step.wanted.is_empty() {
+            warnings.push(format!("{WARNING}{}: {SIGNING_RULE_WARNING}", step.resource.logical_id));
+        }
         let documents = step.kind.properties.iter().filter(|property| matches!(property.shape, Shape::Document));
         let policies = documents.filter_map(|property| step.wanted.get(property.name));
         for policy in Vec::from_iter(policies.map(ToString::to_string)) {

@@ -15,7 +15,7 @@ use crate::{
     signature::{Proof, decode, digest, json, signing_key},
 };
 
-pub(crate) const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
+pub const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 pub(crate) const SIMPLE_SIGNING: &str = MediaType::COSIGN_SIGNATURE;
 pub const PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 pub const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use flotilla_oci::{Digest, ErrorCode, MediaType, Name, Tag};
 use flotilla_registry::cache_rule::Target;
 use flotilla_service::{Caller, Freshness, Permit, Referrer, ReferrerFilter, ServiceError};
-use http::{HeaderValue, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Response, StatusCode, Uri, header, request};
 use serde_json::json;
 
-use super::{OciError, reply::cache_status};
+use super::{OciError, lookup::is_cosign, reply::cache_status};
 use crate::{AppState, http::Body};
 
 /// The default and maximum number of entries per page. Pages are built in memory.
@@ -148,8 +148,9 @@ pub(super) async fn referrers(
     permit: Permit<'_>,
     target: &Target,
     digest: &Digest,
-    uri: &Uri,
+    head: &request::Parts,
 ) -> Result<Response<Body>, ServiceError> {
+    let uri = &head.uri;
     let query = uri.query().unwrap_or_default();
     let artifact_type = url::form_urlencoded::parse(query.as_bytes())
         .find_map(|(name, value)| (name == "artifactType" && !value.is_empty()).then_some(value));
@@ -166,7 +167,10 @@ pub(super) async fn referrers(
         Some(_) => (Bytes::new(), Freshness::Hit),
     };
     // Only its size ends a page, because cosign and other users of go-containerregistry never ask for a second one.
-    let (local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), usize::MAX)?;
+    let (mut local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), usize::MAX)?;
+    if is_cosign(head) {
+        app.services.signing.hide_bundles(repository, digest, &mut local)?;
+    }
     let comes_later =
         |other: &Digest| next.is_some_and(|end| images.is_later_referrer(repository, digest, other, &end));
     let index = if local.is_empty() && last.is_none() { index } else { merge_referrers(&index, &local, comes_later) };

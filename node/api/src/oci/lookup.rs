@@ -93,7 +93,7 @@ fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Optio
 /// Any other client must find a stored image wherever its blobs are. It may ask in order to delete the image, and would
 /// report that as done.
 pub(super) fn skips_push(lookup: Lookup, head: &request::Parts) -> bool {
-    let is_crane = agent(&head.headers).contains("go-containerregistry") && !is_one_of(&head.headers, &["cosign/"]);
+    let is_crane = agent(&head.headers).contains("go-containerregistry") && !is_cosign(head);
     lookup.may_prepare_upload() && (is_crane || containerd_role(&head.headers) == Some(Containerd::Pusher))
 }
 
@@ -122,6 +122,10 @@ fn agent(headers: &HeaderMap) -> &str {
     headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default()
 }
 
-pub(super) fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
+pub(super) fn is_cosign(head: &request::Parts) -> bool {
+    is_one_of(&head.headers, &["cosign/"])
+}
+
+fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
     clients.iter().any(|client| agent(headers).starts_with(client))
 }

@@ -1,10 +1,10 @@
-use flotilla_oci::Reference;
+use flotilla_oci::{Reference, SIGNATURE_ENDING};
 use flotilla_registry::cache_rule::Target;
 use flotilla_service::{Lookup, Permit, ServedPull, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::{
-    lookup::skips_push,
+    lookup::{is_cosign, skips_push},
     reply::{self, ETag},
 };
 use crate::{
@@ -23,9 +23,15 @@ pub(super) async fn get(
     head: &request::Parts,
     lookup: Option<Lookup>,
 ) -> Result<Response<Body>, ServiceError> {
-    let manifest = match lookup {
-        Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await?,
-        None => app.services.pull.manifest(permit, target, reference).await?,
+    let pulled = match lookup {
+        Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await,
+        None => app.services.pull.manifest(permit, target, reference).await,
+    };
+    let manifest = match reference.tag().filter(|tag| tag.as_str().ends_with(SIGNATURE_ENDING)) {
+        Some(tag) if head.method == Method::GET && is_cosign(head) => {
+            Box::pin(app.services.signing.add_to_tag(permit, &target.repository, tag, pulled)).await?
+        }
+        _ => pulled?,
     };
     if let Some(lookup) = lookup.filter(|lookup| skips_push(*lookup, head)) {
         Box::pin(app.services.pull.check_readable(permit, target, (reference, &manifest.digest), lookup)).await?;

@@ -137,7 +137,8 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     if is_new && rules[..at].iter().any(|other| fingerprint(other) == edited) {
         form.refuse("", "This rule exists already.");
     }
-    let page = page_below(cx, title).intro("A rule covers the images that are pushed from now on.");
+    let page = page_below(cx, title)
+        .intro(format!("A rule covers the images that are pushed from now on. {SIGNING_RULE_WARNING}"));
     let steps = creation.into_iter().chain([put(rules)]).collect();
     form.finish(page, steps, &url(PATH, &[]), if is_new { "created" } else { "saved" }).await
 }

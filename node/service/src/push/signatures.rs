@@ -1,5 +1,7 @@
 //! Signs the images that wait for it, and stores their signatures like a client's push.
 
+mod cosign_tags;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;

@@ -27,6 +27,10 @@ async fn put(call: Call<'_>, input: PutSigningConfigurationInput) -> Result<PutS
     let signing_configuration = input.signing_configuration.unwrap_or_default();
     let signing = Signing { rules: signing_configuration.rules.iter().map(rule).collect() };
     call.services().configuration.put(call.permit, signing).await?;
+    // The reply has no member for a warning.
+    if !signing_configuration.rules.is_empty() {
+        tracing::warn!("{SIGNING_RULE_WARNING}");
+    }
     Ok(PutSigningConfigurationOutput { signing_configuration })
 }
 
