@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::{Secret, Timestamp};
+use flotilla_base::Timestamp;
 use flotilla_oci::Descriptor;
 use flotilla_registry::{
     Refusal,
@@ -175,16 +175,13 @@ impl Profiles {
     /// Returns Notation's signature of `subject`, and cosign's. It goes by state time, so that one node's wrong clock
     /// cannot make a profile expire.
     pub(crate) fn sign(&self, profile: &SigningProfile, subject: &Descriptor) -> Result<[Artifact; 2], SignError> {
-        let (key, now) = (self.private_key(profile)?, self.view.load().meta.time);
-        flotilla_signature::sign(&key, &profile.certificates, subject, now).map_err(|error| SignError::Failed(error.0))
-    }
-
-    pub(crate) fn private_key(&self, profile: &SigningProfile) -> Result<Secret, SignError> {
         let ProfileStatus::Active(key) = &profile.status else { return Err(SignError::NotActive) };
-        if Self::expiry(profile).is_some_and(|at| at < self.view.load().meta.time) {
+        let now = self.view.load().meta.time;
+        if Self::expiry(profile).is_some_and(|at| at < now) {
             return Err(SignError::Expired);
         }
-        self.keyring.decrypt(SIGNING_KEY_PURPOSE, key).map_err(|error| SignError::Key(error.to_string()))
+        let key = self.keyring.decrypt(SIGNING_KEY_PURPOSE, key).map_err(|error| SignError::Key(error.to_string()))?;
+        flotilla_signature::sign(&key, &profile.certificates, subject, now).map_err(|error| SignError::Failed(error.0))
     }
 
     /// Returns the end of the profile's certificate.

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use aws_lc_rs::{
     rand::SystemRandom,
-    signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm},
+    signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair},
 };
-use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{Descriptor, Digest, MediaType};
 use rcgen::{
@@ -104,18 +103,24 @@ pub fn sign(
     subject: &Descriptor,
     now: Timestamp,
 ) -> Result<[Artifact; 2], Error> {
-    let [leaf, _, of_cosign] = certificates else { return Err(unusable_key()) };
-    let (notation_key, cosign_key) = split(private_key)?;
+    let ([leaf, _, of_cosign], [length, keys @ ..]) = (certificates, private_key.expose()) else {
+        return Err(unusable_key());
+    };
+    let (notation_key, cosign_key) = keys.split_at_checked(usize::from(*length)).ok_or_else(unusable_key)?;
     let (chain, (_, until)) = (&certificates[..2], certificate::validity(leaf)?);
     if until < now {
         return Err(Error(format!("the profile's certificate expired at {}", until.to_rfc3339())));
     }
+    let sign = |algorithm, key: &[u8], message: &[u8]| {
+        let key = EcdsaKeyPair::from_pkcs8(algorithm, key).map_err(|_| unusable_key())?;
+        Ok(key.sign(&SystemRandom::new(), message).map_err(|_| unusable_key())?.as_ref().to_vec())
+    };
     let target = descriptor(&subject.media_type.0, subject.digest, subject.size.0);
     let jws = notation::write_jws(&target, chain, now, |message| {
-        sign_message(&ECDSA_P384_SHA384_FIXED_SIGNING, notation_key, message)
+        sign(&ECDSA_P384_SHA384_FIXED_SIGNING, notation_key, message)
     })?;
     let bundle = cosign::write_bundle(&subject.digest, &PublicKey::of_certificate(of_cosign)?, |message| {
-        sign_message(&ECDSA_P256_SHA256_ASN1_SIGNING, cosign_key, message)
+        sign(&ECDSA_P256_SHA256_ASN1_SIGNING, cosign_key, message)
     })?;
 
     let fingerprints: Value = chain.iter().map(|der| hex::encode(sha256(der))).collect();
@@ -141,54 +146,6 @@ pub fn sign(
         artifact(of_notation, notation::ARTIFACT, notation::JWS, jws),
         artifact(of_cosign, "application/vnd.oci.empty.v1+json", cosign::BUNDLE, bundle),
     ])
-}
-
-/// Returns the manifest of a `.sig` tag with the layers of `stored`, and with a signature by each of `keys` that it lacks.
-/// Each key comes with a unique name. The new blobs are embedded, so nothing has to be stored.
-///
-/// # Errors
-/// Fails if a key is malformed.
-pub fn add_to_tag(
-    stored: &[u8],
-    repository: &str,
-    image: &Digest,
-    keys: &[(String, Secret)],
-) -> Result<Vec<u8>, Error> {
-    let embed = |media_type, content: &str| {
-        let mut blob = descriptor(media_type, Digest::Sha256(sha256(content.as_bytes())), content.len() as u64);
-        blob["data"] = BASE64_STANDARD.encode(content).into();
-        blob
-    };
-    let stored: Value = serde_json::from_slice(stored).unwrap_or_default();
-    let mut layers = stored["layers"].as_array().cloned().unwrap_or_default();
-    for (name, key) in keys {
-        let (identity, image) =
-            (json!({"docker-reference": repository}), json!({"docker-manifest-digest": image.to_string()}));
-        let claim = json!({"identity": identity, "image": image, "type": "cosign container image signature"});
-        let payload = json!({"critical": claim, "optional": {"profile": name}}).to_string();
-        let mut layer = embed(cosign::SIMPLE_SIGNING, &payload);
-        if layers.iter().all(|other| other["digest"] != layer["digest"]) {
-            let value = sign_message(&ECDSA_P256_SHA256_ASN1_SIGNING, split(key)?.1, payload.as_bytes())?;
-            layer["annotations"]["dev.cosignproject.cosign/signature"] = BASE64_STANDARD.encode(value).into();
-            layers.push(layer);
-        }
-    }
-    let rootfs = json!({"type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|layer| &layer["digest"]))});
-    let config = embed(MediaType::OCI_CONFIG, &json!({"rootfs": rootfs}).to_string());
-    let manifest =
-        json!({"schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": layers});
-    Ok(manifest.to_string().into_bytes())
-}
-
-/// Returns the keys for Notation and for cosign.
-fn split(private_key: &Secret) -> Result<(&[u8], &[u8]), Error> {
-    let (length, keys) = private_key.expose().split_first().ok_or_else(unusable_key)?;
-    keys.split_at_checked(usize::from(*length)).ok_or_else(unusable_key)
-}
-
-fn sign_message(algorithm: &'static EcdsaSigningAlgorithm, key: &[u8], message: &[u8]) -> Result<Vec<u8>, Error> {
-    let key = EcdsaKeyPair::from_pkcs8(algorithm, key).map_err(|_| unusable_key())?;
-    Ok(key.sign(&SystemRandom::new(), message).map_err(|_| unusable_key())?.as_ref().to_vec())
 }
 
 fn descriptor(media_type: &str, digest: Digest, size: u64) -> Value {

@@ -131,8 +131,8 @@ impl Upstream {
         Ok(ManifestHead { digest, media_type: headers::media_type(&headers), len: headers::content_length(&headers) })
     }
 
-    /// Fetches a manifest, and verifies its bytes if a digest was requested. `Docker-Content-Digest` is ignored,
-    /// because many registries get it wrong.
+    /// Fetches a manifest, and verifies its bytes if a digest was requested. Of `Docker-Content-Digest` only the
+    /// algorithm counts, because many registries get the hash wrong.
     ///
     /// # Errors
     /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
@@ -154,7 +154,10 @@ impl Upstream {
         }
         let algorithm = match reference {
             Reference::Digest(requested) => requested.algorithm(),
-            Reference::Tag(_) => Algorithm::Sha256,
+            // Attachments name the image by the upstream's algorithm.
+            Reference::Tag(_) => {
+                headers::content_digest(&headers).map_or(Algorithm::Sha256, |stated| stated.algorithm())
+            }
         };
         let digest = hash(algorithm, &bytes).ok_or_else(|| self.mismatch("bytes that cannot be hashed"))?;
         if let Reference::Digest(requested) = reference

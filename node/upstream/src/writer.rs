@@ -119,10 +119,13 @@ impl Writer {
     ) -> Result<Stored, WriteError> {
         let reference = Reference::Tag(tag.clone());
         if digest.algorithm() != Algorithm::Sha256 {
-            let stored = self.put_manifest_at(name, &format!("{digest}?tag={tag}"), media_type, bytes.clone()).await?;
-            // Older registries ignore the parameter.
-            if self.head(name, &reference).await?.is_some_and(|head| head.digest == Some(*digest)) {
-                return Ok(stored);
+            // Older registries ignore the parameter, or refuse the algorithm.
+            match self.put_manifest_at(name, &format!("{digest}?tag={tag}"), media_type, bytes.clone()).await {
+                Ok(stored) if self.head(name, &reference).await?.is_some_and(|it| it.digest == Some(*digest)) => {
+                    return Ok(stored);
+                }
+                Ok(_) | Err(WriteError::Refused { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         self.put_manifest(name, &reference, media_type, bytes).await
