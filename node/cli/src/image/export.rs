@@ -106,6 +106,8 @@ impl Exported {
     }
 }
 
+type TagsBySubject = BTreeMap<ShortDigest, Vec<Tag>>;
+
 struct Export<'a> {
     registry: &'a RegistryClient,
     authority: &'a str,
@@ -117,8 +119,8 @@ struct Export<'a> {
     docker: Vec<DockerImage>,
     /// The blobs still to be copied, each with its size and repository.
     blobs: BTreeMap<Digest, (u64, String)>,
-    /// The attachments' tags in each repository, by subject. It is `None` if the tags cannot be listed.
-    tags: BTreeMap<String, Option<BTreeMap<ShortDigest, Vec<Tag>>>>,
+    /// The attachments' tags in each repository, by subject, with whether the list was current.
+    tags: BTreeMap<String, (TagsBySubject, bool)>,
     /// Whether the node has failed to say if it has a tag. It is then not asked again.
     has_tag_failed: bool,
     notes: Vec<String>,
@@ -171,7 +173,7 @@ impl<'a> Export<'a> {
         let (mut indexes, mut platforms) = (Walk::new([top]), Vec::new());
         while let Some(digest) = indexes.next() {
             if !self.attachment_tags(repository, &digest, true).await.is_empty()
-                || !self.referrers(repository, &digest).await?.is_empty()
+                || !self.referrers(repository, &digest).await.is_empty()
             {
                 self.notes.push(format!(
                     "--platform leaves out the index {repository}@{digest} with its signatures and other attachments, \
@@ -199,12 +201,9 @@ impl<'a> Export<'a> {
         let (mut walk, mut top, mut tagged) = (Walk::new([top.digest]), Some(top), BTreeMap::new());
         while let Some(digest) = walk.next() {
             for tag in self.attachment_tags(repository, &digest, top.is_some()).await {
-                match self.registry.manifest(repository, tag.as_str()).await {
-                    Ok(found) => {
-                        walk.follow([found.digest]);
-                        tagged.insert(tag, describe(&found));
-                    }
-                    Err(error) => self.notes.push(format!("an attachment is left out: {}", error.chain())),
+                if let Some(found) = self.attachment(repository, tag.as_str()).await {
+                    walk.follow([found.digest]);
+                    tagged.insert(tag, describe(&found));
                 }
             }
             let found = match top.take() {
@@ -212,7 +211,7 @@ impl<'a> Export<'a> {
                 None => self.registry.manifest(repository, &digest.to_string()).await?,
             };
             self.write_manifest(repository, &found).await?;
-            let mut referrers = self.referrers(repository, &digest).await?;
+            let mut referrers = self.referrers(repository, &digest).await;
             walk.follow(found.manifest.child_digests().chain(referrers.iter().filter_map(Descriptor::digest)));
             referrers.retain(|referrer| referrer.digest().is_some_and(|digest| !self.written.contains(&digest)));
             self.index_entries.extend(referrers);
@@ -239,15 +238,15 @@ impl<'a> Export<'a> {
         Ok(())
     }
 
-    /// Returns the tags that name an image. An upstream's list of tags may be old, so the usual tags of an image that the
-    /// user has named are also asked for one by one.
+    /// Returns the tags that name an image. An upstream's list of tags may be old, so the usual tags of an image that
+    /// the user has named are also asked for one by one.
     async fn attachment_tags(&mut self, repository: &str, image: &Digest, is_named: bool) -> Vec<Tag> {
         if !self.tags.contains_key(repository) {
-            let listed = self.registry.tags(repository).await.ok().map(by_subject);
-            self.tags.insert(repository.to_owned(), listed);
+            let (listed, is_current) = self.registry.tags(repository).await.unwrap_or_default();
+            self.tags.insert(repository.to_owned(), (by_subject(listed), is_current));
         }
-        let listed = self.tags[repository].as_ref().map(|tags| tags.get(&image.short()).cloned().unwrap_or_default());
-        let (asks, mut tags) = (is_named || listed.is_none(), listed.unwrap_or_default());
+        let (listed, is_current) = &self.tags[repository];
+        let (asks, mut tags) = (is_named || !is_current, listed.get(&image.short()).cloned().unwrap_or_default());
         for tag in image.attachment_tags() {
             if asks && !self.has_tag_failed && !tags.contains(&tag) {
                 let answer = self.registry.has_tag(repository, tag.as_str()).await;
@@ -261,18 +260,36 @@ impl<'a> Export<'a> {
     }
 
     /// Returns the referrers of an image that the node serves.
-    async fn referrers(&mut self, repository: &str, image: &Digest) -> Result<Vec<Descriptor>, CliError> {
-        // An unreachable upstream must not prevent the export of a stored image.
-        let listed = self.registry.referrers(repository, image).await;
-        let mut available = Vec::new();
+    async fn referrers(&mut self, repository: &str, image: &Digest) -> Vec<Descriptor> {
+        let (listed, mut available) = (self.registry.referrers(repository, image).await, Vec::new());
         for referrer in listed.inspect_err(|error| self.note_missing_signatures(error)).unwrap_or_default() {
-            let Some(digest) = referrer.digest() else { continue };
-            match self.registry.has_manifest(repository, &digest).await? {
-                true => available.push(referrer),
-                false => self.notes.push(format!("the attachment {digest} of {image} is unavailable, and left out")),
+            if referrer.digest().is_some() && self.attachment(repository, &referrer.digest).await.is_some() {
+                available.push(referrer);
             }
         }
-        Ok(available)
+        available
+    }
+
+    /// Returns an attachment if the node serves all of it, and warns otherwise. An unreachable upstream must not
+    /// prevent the export of a stored image.
+    async fn attachment(&mut self, repository: &str, reference: &str) -> Option<FetchedManifest> {
+        let check = async {
+            let top = self.registry.manifest(repository, reference).await?;
+            let (mut walk, mut part) = (Walk::default(), top.manifest.clone());
+            loop {
+                for blob in part.blobs.iter().filter(|blob| !self.blobs.contains_key(&blob.digest)) {
+                    if !self.registry.has_blob(repository, &blob.digest).await? {
+                        return Err(CliError::Outcome(format!("its blob {} is missing", blob.digest)));
+                    }
+                }
+                walk.follow(part.child_digests());
+                let Some(child) = walk.next() else { return Ok(top) };
+                part = self.registry.manifest(repository, &child.to_string()).await?.manifest;
+            }
+        };
+        let warning =
+            |error: CliError| format!("the attachment {reference} is unavailable, and left out: {}", error.chain());
+        check.await.map_err(|error| self.notes.push(warning(error))).ok()
     }
 
     fn note_missing_signatures(&mut self, error: &CliError) {
@@ -313,7 +330,7 @@ impl<'a> Export<'a> {
     }
 }
 
-fn by_subject(tags: Vec<Tag>) -> BTreeMap<ShortDigest, Vec<Tag>> {
+fn by_subject(tags: Vec<Tag>) -> TagsBySubject {
     let mut sorted = BTreeMap::<_, Vec<_>>::new();
     for (subject, tag) in tags.into_iter().filter_map(|tag| Some((tag.subject()?, tag))) {
         sorted.entry(subject).or_default().push(tag);

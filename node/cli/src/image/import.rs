@@ -229,7 +229,8 @@ impl<'a> Import<'a> {
             );
         }
         for (tag, attachment) in tagged.iter().filter(|(tag, _)| tag.subject().is_some()) {
-            // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag then.
+            // The answer is an error below a cache rule whose upstream is unreachable. The repository lacks the tag
+            // then.
             if matches!(self.registry.has_tag(repository, tag.as_str()).await, Ok(true))
                 && self.registry.manifest(repository, tag.as_str()).await?.digest != digest_of(attachment)?
             {

@@ -84,8 +84,7 @@ impl RegistryClient {
 
     /// Returns whether the repository has a tag or can fetch it from its upstream. Fails if that is not known.
     pub(super) async fn has_tag(&self, repository: &str, tag: &str) -> Result<bool, CliError> {
-        let target = format!("/v2/{repository}/manifests/{tag}");
-        let reply = self.send_with_retries(Method::HEAD, &target, &[(header::ACCEPT, ACCEPT)], Bytes::new()).await?;
+        let reply = self.inquire(Method::HEAD, &format!("/v2/{repository}/manifests/{tag}")).await?;
         let reply = expect(&format!("{repository} {tag}"), &[StatusCode::OK, StatusCode::NOT_FOUND], reply)?;
         Ok(reply.status() == StatusCode::OK)
     }
@@ -104,7 +103,7 @@ impl RegistryClient {
 
     /// Lists the referrers of an image, such as signatures and attestations.
     pub(super) async fn referrers(&self, repository: &str, digest: &Digest) -> Result<Vec<Descriptor>, CliError> {
-        let pages = self
+        let (pages, _) = self
             .pages::<Entries>(
                 format!("referrers of {repository}@{digest}"),
                 &format!("/v2/{repository}/referrers/{digest}"),
@@ -113,27 +112,29 @@ impl RegistryClient {
         Ok(pages.into_iter().filter_map(|page| page.manifests).flatten().collect())
     }
 
-    pub(super) async fn tags(&self, repository: &str) -> Result<Vec<Tag>, CliError> {
+    /// Lists the tags, and returns whether the list has those of the upstream too.
+    pub(super) async fn tags(&self, repository: &str) -> Result<(Vec<Tag>, bool), CliError> {
         #[derive(Deserialize)]
         struct Page {
             tags: Option<Vec<Tag>>,
         }
-        let pages = self.pages::<Page>(format!("tags of {repository}"), &format!("/v2/{repository}/tags/list")).await?;
-        Ok(pages.into_iter().filter_map(|page| page.tags).flatten().collect())
+        let (pages, is_current) =
+            self.pages::<Page>(format!("tags of {repository}"), &format!("/v2/{repository}/tags/list")).await?;
+        Ok((pages.into_iter().filter_map(|page| page.tags).flatten().collect(), is_current))
     }
 
-    async fn pages<T: DeserializeOwned>(&self, what: String, first: &str) -> Result<Vec<T>, CliError> {
+    async fn pages<T: DeserializeOwned>(&self, what: String, first: &str) -> Result<(Vec<T>, bool), CliError> {
         let mut target = path(first)?;
         let mut all = Vec::new();
         loop {
-            let reply = self.send_with_retries(Method::GET, target.as_str(), &[], Bytes::new()).await?;
+            let reply = self.inquire(Method::GET, target.as_str()).await?;
             let (head, bytes) = expect(&what, &[StatusCode::OK], reply)?.into_parts();
             let malformed = |error| CliError::Outcome(format!("the list of {what} is malformed: {error}"));
             all.push(serde_json::from_slice(&bytes).map_err(malformed)?);
             let next = text(&head.headers, "link").split_once('<').and_then(|(_, rest)| rest.split_once('>'));
             match next.and_then(|(next, _)| path(next).ok()).filter(|next| *next != target) {
                 Some(next) => target = next,
-                None => return Ok(all),
+                None => return Ok((all, text(&head.headers, "x-flotilla-cache") != "stale")),
             }
         }
     }
@@ -241,6 +242,16 @@ impl RegistryClient {
         let target = format!("/v2/{repository}/manifests/{reference}");
         let reply = self.send_with_retries(Method::PUT, &target, &[(header::CONTENT_TYPE, media_type)], bytes).await?;
         expect(&format!("{repository} {reference}"), &[StatusCode::CREATED], reply).map(drop)
+    }
+
+    /// Asks about attachments. It waits for a rate limit, but not for the end of an upstream's outage.
+    async fn inquire(&self, method: Method, target: &str) -> Result<Response<Bytes>, CliError> {
+        let headers = [(header::ACCEPT, ACCEPT)];
+        let request = self.request(method.clone(), path(target)?, &headers, Bytes::new())?;
+        match self.transport.exchange(request, REQUEST_TIMEOUT).await? {
+            reply if reply.status() != StatusCode::TOO_MANY_REQUESTS => Ok(reply),
+            _ => self.send_with_retries(method, target, &headers, Bytes::new()).await,
+        }
     }
 
     /// Sends a request and reads the complete response. Retries if the node answers 429 or 503 with `Retry-After`.
