@@ -1,7 +1,7 @@
 //! Validates the path from a signer's certificate to a trusted authority (RFC 5280, section 6).
 //!
-//! webpki checks only the signatures. Its own validation is for web servers, and refuses the constraints on policies and
-//! on directory names that companies give their authorities.
+//! webpki checks only the signatures. Its own validation is for web servers, and refuses the constraints on policies
+//! and on directory names that companies give their authorities.
 
 mod constraints;
 

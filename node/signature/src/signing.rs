@@ -6,6 +6,7 @@ use aws_lc_rs::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair},
 };
+use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_base::{Secret, Timestamp};
 use flotilla_oci::{Descriptor, Digest, MediaType};
 use rcgen::{
@@ -86,6 +87,9 @@ impl NewKey {
     }
 }
 
+/// The annotation of a managed bundle that has the same signature in the format of cosign's `.sig` tag.
+pub const TAG_ANNOTATION: &str = "dev.flotilla.signature-for-tag";
+
 /// A signature that is ready to be stored: an OCI image manifest with a `subject`, and its config and layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Artifact {
@@ -123,12 +127,15 @@ pub fn sign(
         sign(&ECDSA_P256_SHA256_ASN1_SIGNING, cosign_key, message)
     })?;
 
+    let for_tag = sign(&ECDSA_P256_SHA256_ASN1_SIGNING, cosign_key, tag_payload(&subject.digest).as_bytes())?;
+
     let fingerprints: Value = chain.iter().map(|der| hex::encode(sha256(der))).collect();
     let of_notation = json!({"annotations": {"io.cncf.notary.x509chain.thumbprint#S256": fingerprints.to_string()}});
     let of_cosign = json!({
         "artifactType": cosign::BUNDLE,
         "annotations": {
             "dev.sigstore.bundle.content": "dsse-envelope", cosign::PREDICATE_ANNOTATION: cosign::PREDICATE,
+            TAG_ANNOTATION: BASE64_STANDARD.encode(for_tag),
         },
     });
     let artifact = |mut manifest: Value, config_type, layer_type, layer: Value| {
@@ -146,6 +153,37 @@ pub fn sign(
         artifact(of_notation, notation::ARTIFACT, notation::JWS, jws),
         artifact(of_cosign, "application/vnd.oci.empty.v1+json", cosign::BUNDLE, bundle),
     ])
+}
+
+/// Returns the text that [`TAG_ANNOTATION`] signs. Stored signatures depend on its exact bytes.
+fn tag_payload(image: &Digest) -> String {
+    let claim = r#""identity":{"docker-reference":""},"type":"cosign container image signature""#;
+    format!(r#"{{"critical":{{{claim},"image":{{"docker-manifest-digest":"{image}"}}}},"optional":null}}"#)
+}
+
+/// Adds the values of [`TAG_ANNOTATION`] to the manifest of a `.sig` tag, with their blobs embedded. Returns `None` if
+/// it has them all.
+pub fn add_to_tag(stored: &[u8], image: &Digest, values: &[String]) -> Option<Vec<u8>> {
+    let embed = |media_type, content: &str| {
+        let mut blob = descriptor(media_type, Digest::Sha256(sha256(content.as_bytes())), content.len() as u64);
+        blob["data"] = BASE64_STANDARD.encode(content).into();
+        blob
+    };
+    let stored: Value = serde_json::from_slice(stored).unwrap_or_default();
+    let mut layers = stored["layers"].as_array().cloned().unwrap_or_default();
+    let before = layers.len();
+    for value in values {
+        let mut layer = embed(cosign::SIMPLE_SIGNING, &tag_payload(image));
+        layer["annotations"] = json!({"dev.cosignproject.cosign/signature": value});
+        if layers.iter().all(|other| other["annotations"] != layer["annotations"]) {
+            layers.push(layer);
+        }
+    }
+    let rootfs = json!({"type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|layer| &layer["digest"]))});
+    let config = embed(MediaType::OCI_CONFIG, &json!({"rootfs": rootfs}).to_string());
+    let manifest =
+        json!({"schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": layers});
+    (layers.len() > before).then(|| manifest.to_string().into_bytes())
 }
 
 fn descriptor(media_type: &str, digest: Digest, size: u64) -> Value {

@@ -169,7 +169,8 @@ pub(super) async fn referrers(
     // Only its size ends a page, because cosign and other users of go-containerregistry never ask for a second one.
     let (mut local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), usize::MAX)?;
     if is_cosign(head) {
-        app.services.signing.hide_bundles(repository, digest, &mut local)?;
+        let (moved, _) = app.services.signing.moved_bundles(permit, repository, digest).await?;
+        local.retain(|referrer| !moved.contains(&referrer.digest));
     }
     let comes_later =
         |other: &Digest| next.is_some_and(|end| images.is_later_referrer(repository, digest, other, &end));

@@ -1,7 +1,7 @@
 //! Tells lookups, which prepare a push, a signature or a deletion, from pulls. Both use the same endpoints.
 //!
-//! A tool that signs or tags an image sends the same GET as one that pulls it. So a writer gets the manifest that a gate
-//! refuses, and is stopped at its layers. Headers never give a caller more than that.
+//! A tool that signs or tags an image sends the same GET as one that pulls it. So a writer gets the manifest that a
+//! gate refuses, and is stopped at its layers. Headers never give a caller more than that.
 
 use flotilla_registry::{
     access::{Action, Resource},

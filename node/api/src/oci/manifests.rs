@@ -28,7 +28,7 @@ pub(super) async fn get(
         None => app.services.pull.manifest(permit, target, reference).await,
     };
     let manifest = match reference.tag().filter(|tag| tag.as_str().ends_with(SIGNATURE_ENDING)) {
-        Some(tag) if head.method == Method::GET && is_cosign(head) => {
+        Some(tag) if is_cosign(head) => {
             Box::pin(app.services.signing.add_to_tag(permit, &target.repository, tag, pulled)).await?
         }
         _ => pulled?,

@@ -7,7 +7,7 @@ use flotilla_state::{Arrival, ImageDeletion};
 use http::{HeaderValue, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
-use super::{OciError, endpoint::Endpoint, reply};
+use super::{OciError, endpoint::Endpoint, lookup::is_cosign, reply};
 use crate::{
     AppState,
     http::{
@@ -92,6 +92,16 @@ impl WriteRequest<'_> {
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, text)
         })?;
         let media_type = self.head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let bytes = match reference.tag().filter(|_| is_cosign(self.head)) {
+            Some(tag) => self
+                .app
+                .services
+                .signing
+                .undo_addition(permit, name, tag, bytes)
+                .await
+                .map_err(|error| self.service_error(&error))?,
+            None => bytes,
+        };
         let new = NewManifest {
             reference: Some(reference.clone()),
             tags: tags.clone(),

@@ -4,45 +4,45 @@
 //! therefore gets the managed signatures in the `.sig` tag instead. The stored tag stays the team's, because a second
 //! writer could overwrite a signature, or take an immutable tag.
 
-use flotilla_base::store::StoreError;
+use bytes::Bytes;
+use flotilla_base::store::PAGE_ROWS;
 use flotilla_oci::{Algorithm, Digest, MediaType, Name, SIGNATURE_ENDING, Tag};
-use flotilla_registry::document::SigningProfile;
-use flotilla_signature::{BUNDLE, add_to_tag};
-use flotilla_state::{SigningState, View};
+use flotilla_signature::{BUNDLE, TAG_ANNOTATION, add_to_tag};
 
 use super::{ManagedSigning, digest_of};
-use crate::{Freshness, Permit, Referrer, ServedManifest, ServiceError, Source};
+use crate::{Freshness, Permit, ServedManifest, ServiceError, Source, referrers::describe};
 
 impl ManagedSigning {
-    /// Removes the managed bundles from a list for cosign, unless the image has a user's bundle too.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be read.
-    pub fn hide_bundles(
+    /// Returns the bundles that cosign gets in the `.sig` tag, and their signatures. There are none unless the image
+    /// has one of cosign's tags, and all its bundles can move.
+    pub async fn moved_bundles(
         &self,
+        _: Permit<'_>,
         repository: &Name,
         image: &Digest,
-        listed: &mut Vec<Referrer>,
-    ) -> Result<(), ServiceError> {
-        let (view, is_bundle) =
-            (self.push.view.load(), |it: &Referrer| it.artifact_type.as_ref().is_some_and(|it| it.0 == BUNDLE));
-        let records = view.tables().signing_statuses(repository, image)?;
-        let managed =
-            Vec::from_iter(records.into_iter().flat_map(|record| [record.signatures, record.superseded]).flatten());
-        if has_tags(&view, repository, image)? && listed.iter().all(|it| !is_bundle(it) || managed.contains(&it.digest))
-        {
-            listed.retain(|it| !is_bundle(it));
+    ) -> Result<(Vec<Digest>, Vec<String>), ServiceError> {
+        let (view, mut moved) = (self.push.view.load(), Default::default());
+        let tagged = |ending| view.tables().tag(repository, &image.attachment_tag(ending));
+        if tagged(SIGNATURE_ENDING)?.or(tagged(".att")?).is_none() {
+            return Ok(moved);
         }
-        Ok(())
+        let referrers = view.tables().referrers(repository, image, None, PAGE_ROWS)?;
+        for record in referrers.into_iter().filter(|it| it.artifact_type.as_ref().is_some_and(|it| it.0 == BUNDLE)) {
+            let mut bundle = describe(&view.tables(), repository, record)?;
+            if !bundle.is_archived
+                && self.push.servable.check_manifest(repository, None, Some(&bundle.digest)).await.is_ok()
+            {
+                let Some(value) = bundle.annotations.remove(TAG_ANNOTATION) else { return Ok(Default::default()) };
+                moved.extend([(bundle.digest, value)]);
+            }
+        }
+        Ok(moved)
     }
 
     /// Adds the managed signatures to cosign's answer for a `.sig` tag, and returns any other answer unchanged.
-    ///
-    /// # Errors
-    /// Fails as `pulled` does, or if the state cannot be read.
     pub async fn add_to_tag(
         &self,
-        _: Permit<'_>,
+        permit: Permit<'_>,
         repository: &Name,
         tag: &Tag,
         pulled: Result<ServedManifest, ServiceError>,
@@ -52,38 +52,41 @@ impl ManagedSigning {
             Err(ServiceError::NoManifest { .. }) => &[],
             Err(_) => return pulled,
         };
-        let (view, mut keys) = (self.push.view.load(), Vec::new());
-        let image = view.tables().subject_of_tag(repository, tag)?;
-        let Some(image) = image.filter(|image| image.attachment_tag(SIGNATURE_ENDING) == *tag) else { return pulled };
-        for record in view.tables().signing_statuses(repository, &image)? {
-            let mut counts = record.state == SigningState::Complete && has_tags(&view, repository, &image)?;
-            for signature in &record.signatures {
-                counts &= self.push.servable.check_manifest(repository, None, Some(signature)).await.is_ok();
-            }
-            let profile = view
-                .documents
-                .get::<SigningProfile>(&record.profile)
-                .filter(|it| counts && it.version == record.version);
-            let key = profile.and_then(|profile| self.profiles.private_key(profile).ok());
-            keys.extend(key.map(|key| (format!("{}/{}", record.profile, record.version), key)));
-        }
-        if keys.is_empty() {
-            return pulled;
-        }
-        let failed = || ServiceError::Unexpected("adding a managed signature to a tag");
-        let bytes = add_to_tag(stored, repository.as_str(), &image, &keys).map_err(|_| failed())?;
+        let Some(bytes) = self.extended(permit, repository, tag, stored).await? else { return pulled };
         Ok(ServedManifest {
-            digest: digest_of(Algorithm::Sha256, &bytes).ok_or_else(failed)?,
+            digest: digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("computing a digest"))?,
             media_type: MediaType(MediaType::OCI_MANIFEST.to_owned()),
-            bytes: bytes.into(),
+            bytes,
             freshness: Freshness::Hit,
             source: Source::Local,
             upstream_status: None,
         })
     }
-}
 
-fn has_tags(view: &View, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
-    let tagged = |ending| view.tables().tag(repository, &image.attachment_tag(ending));
-    Ok(tagged(SIGNATURE_ENDING)?.or(tagged(".att")?).is_some())
+    /// Returns the stored manifest of a tag if cosign writes back what it was shown, and otherwise `pushed`.
+    pub async fn undo_addition(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        tag: &Tag,
+        pushed: Bytes,
+    ) -> Result<Bytes, ServiceError> {
+        let Some(tagged) = self.push.view.load().tables().tag(repository, tag)? else { return Ok(pushed) };
+        let stored = self.push.view.load().tables().manifest_bytes(&tagged.digest)?.unwrap_or_default();
+        let shown = self.extended(permit, repository, tag, &stored).await?;
+        Ok(if shown.as_ref() == Some(&pushed) { stored } else { pushed })
+    }
+
+    async fn extended(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        tag: &Tag,
+        stored: &[u8],
+    ) -> Result<Option<Bytes>, ServiceError> {
+        let image = self.push.view.load().tables().subject_of_tag(repository, tag)?;
+        let Some(image) = image.filter(|image| image.attachment_tag(SIGNATURE_ENDING) == *tag) else { return Ok(None) };
+        let (_, values) = self.moved_bundles(permit, repository, &image).await?;
+        Ok(add_to_tag(stored, &image, &values).map(Bytes::from))
+    }
 }
