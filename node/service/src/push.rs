@@ -237,6 +237,14 @@ impl Push {
                 Err(error) => return Err(error),
             }
         }
+        // A mount must not carry a layer past the gate that would refuse its download.
+        if from != repository
+            && download.is_some()
+            && self.pull.has_gate(from)
+            && self.pull.refused_owner(from, *digest).await?.is_some()
+        {
+            return Ok(false);
+        }
         match self.owner.link(repository, incarnation, digest, size, Some(from)).await {
             Ok(()) => Ok(true),
             Err(error) => {

@@ -1,7 +1,7 @@
 //! Tells attachments, which gates serve, from images that only claim to be attachments.
 //!
-//! No media type can settle that, because cosign's signatures have the config of an image, and podman unpacks a layer of
-//! any type. So the bytes decide: no engine can run a manifest without an archive among its layers.
+//! No media type can settle that, because cosign's signatures have the config of an image, and podman unpacks a layer
+//! of any type. So the bytes decide: no engine can run a manifest without an archive among its layers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,6 +24,8 @@ const MAX_KNOWN_LAYERS: usize = 16_384;
 const KNOWN_TTL: Duration = Duration::from_hours(24);
 /// Number of layers of one manifest that are read at once.
 const CONCURRENCY: usize = 8;
+
+const NEUTRAL_CONFIGS: [&str; 2] = ["application/vnd.oci.empty.v1+json", "application/vnd.unknown.config.v1+json"];
 
 pub(super) const UNREAD: &str = "the layers that would show it to be an attachment cannot be read now";
 
@@ -54,6 +56,13 @@ pub(crate) fn is_attachment(
     let is_file = |layer: &Descriptor| !layer.media_type.0.contains("tar");
     let holds_files = manifest.is_inert() || !might_run(manifest) && manifest.blobs.iter().skip(1).all(is_file);
     Ok((manifest.media_type.is_index() || has_kind(manifest) || is_attached && holds_files) && is_unambiguous(bytes))
+}
+
+/// Returns whether an attachment's layers may hold anything. Clients such as helm go by the config's type, and would
+/// run an archive whose config claims to be theirs.
+pub(super) fn may_hold_archives(manifest: &Manifest) -> bool {
+    let is_neutral = |it: &str| NEUTRAL_CONFIGS.contains(&it) || AttachmentKind::of_type(it).is_some();
+    manifest.blobs.first().is_none_or(|config| manifest.is_inert() && is_neutral(&config.media_type.0))
 }
 
 /// Opens a blob from a node or the bucket. Only a link shows that it is not another repository's (invariant 6).

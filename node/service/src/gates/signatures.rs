@@ -19,7 +19,7 @@ use self::{
 };
 use super::{
     Objection, ObjectionKind, Subject,
-    attachments::{LayerReader, UNREAD, is_attachment},
+    attachments::{LayerReader, UNREAD, is_attachment, may_hold_archives},
 };
 use crate::{DATABASE_PREFIX, Parts, ServiceError, blocks::Blocks};
 
@@ -100,8 +100,14 @@ impl SignatureCheck {
         condition: &SignatureCondition,
         deadline: Instant,
     ) -> Result<Answer, ServiceError> {
-        let claimed = claimed_exemption(subject, scope)?;
-        if claimed.as_ref().is_some_and(|manifest| manifest.is_inert() || manifest.media_type.is_index()) {
+        let claimed = match subject.manifest(&subject.names[0], &subject.digest)? {
+            Some((manifest, bytes)) if is_database(subject, scope) && manifest.is_inert() && is_unambiguous(&bytes) => {
+                return Ok(Answer::Exempt);
+            }
+            Some((manifest, bytes)) if claims_exemption(subject, (&manifest, &bytes))? => Some(manifest),
+            _ => None,
+        };
+        if claimed.as_ref().is_some_and(may_hold_archives) {
             return Ok(Answer::Exempt);
         }
         let objection = |kind, why: &str| Objection {
@@ -220,22 +226,21 @@ impl SignatureCheck {
     }
 }
 
-/// Returns the subject's manifest if it needs no signature, provided that no engine can run it.
-fn claimed_exemption(subject: &Subject<'_>, scope: &str) -> Result<Option<Manifest>, StoreError> {
-    let (tables, repository) = (subject.view.tables(), &subject.names[0]);
-    let Some((manifest, bytes)) = subject.manifest(repository, &subject.digest)? else { return Ok(None) };
-    // Nobody signs the scanner's databases, so only a gate that names them demands that.
+/// Returns whether the subject is among the scanner's databases. Nobody signs those, so only a gate that names them
+/// demands it.
+fn is_database(subject: &Subject<'_>, scope: &str) -> bool {
     let is_reserved = |name: &str| name.split_once('/').is_some_and(|(prefix, _)| prefix == DATABASE_PREFIX);
-    if is_reserved(repository.as_str()) && !is_reserved(scope) && manifest.is_inert() && is_unambiguous(&bytes) {
-        return Ok(Some(manifest));
-    }
-    let mut tags = Vec::from_iter(subject.tag.cloned());
+    is_reserved(subject.names[0].as_str()) && !is_reserved(scope)
+}
+
+/// Returns whether the subject needs no signature, provided that no engine can run it.
+fn claims_exemption(subject: &Subject<'_>, manifest: (&Manifest, &[u8])) -> Result<bool, StoreError> {
+    let (tables, mut tags) = (subject.view.tables(), Vec::from_iter(subject.tag.cloned()));
     for name in &subject.names {
         tags.extend(tables.tags_of(name, &subject.digest)?);
     }
-    let is_claimed = tags.iter().all(|tag| tag.subject().is_some())
-        && is_attachment(tables, repository, (&manifest, &bytes), !tags.is_empty())?;
-    Ok(is_claimed.then_some(manifest))
+    Ok(tags.iter().all(|tag| tag.subject().is_some())
+        && is_attachment(tables, &subject.names[0], manifest, !tags.is_empty())?)
 }
 
 fn name_signers(condition: &SignatureCondition) -> String {

@@ -1,5 +1,5 @@
-//! Applies the gates to the layers that a writer downloads. A writer may look up a refused manifest, and would otherwise
-//! get the whole image.
+//! Applies the gates to the layers that a writer downloads. A writer may look up a refused manifest, and would
+//! otherwise get the whole image.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_state::View;
 use tokio::time::Instant;
 
-use super::{Freshness, Pull, ServedManifest};
+use super::{Freshness, Pull};
 use crate::{
     Permit, ServiceError,
     gates::{GatedPull, PULL_WAIT},
@@ -18,6 +18,9 @@ use crate::{
 /// How long a node remembers to which served image a blob belongs.
 const PASSED_TTL: Duration = Duration::from_secs(3600);
 
+/// Maximum number of layers that are checked for the request of a config.
+const MAX_TRIED_LAYERS: usize = 8;
+
 impl Pull {
     pub fn has_gate(&self, repository: &Name) -> bool {
         let view = self.context.view.load();
@@ -25,49 +28,65 @@ impl Pull {
             && view.documents.gates_of(&view.names_of(repository)).iter().any(|it| !it.is_report_only)
     }
 
-    /// Checks that a blob is not only a layer of images that a gate refuses. Waits for pending checks as a pull does.
+    /// Checks that a blob does not belong only to images that a gate refuses. Waits for pending checks as a pull does.
+    ///
+    /// Tools read a config to build an index, so that is served as long as a layer of its image is withheld.
     ///
     /// # Errors
     /// `Gated`, with the objection to one of those images.
     pub async fn check_layer(&self, permit: Permit<'_>, target: &Target, blob: &Digest) -> Result<(), ServiceError> {
-        let (gates, repository, deadline) =
-            (&self.context.servable.gates, &target.repository, Instant::now() + PULL_WAIT);
+        let (repository, deadline) = (&target.repository, Instant::now() + PULL_WAIT);
+        let Some(image) = self.refused_owner(repository, *blob).await? else { return Ok(()) };
+        if let [config, layers @ ..] = &*blobs_of(&self.context.view.load(), &image)?
+            && config == blob
+        {
+            for layer in layers.iter().rev().filter(|layer| *layer != blob).take(MAX_TRIED_LAYERS) {
+                if self.refused_owner(repository, *layer).await?.is_some() {
+                    return Ok(());
+                }
+            }
+        }
+        let served = self.manifests.stored_manifest(&self.context.view.load(), repository, &image, Freshness::Hit);
+        let served = served.map_err(|failure| failure.into_blob_error(repository, blob))?;
         let pull = GatedPull { caller: permit.caller(), target, fetcher: &self.signatures };
+        self.context.servable.gates.admit(pull, None, &served, deadline).await
+    }
+
+    /// Returns the newest image with a blob, unless any image with it passes the gates.
+    pub(crate) async fn refused_owner(&self, repository: &Name, blob: Digest) -> Result<Option<Digest>, ServiceError> {
+        let gates = &self.context.servable.gates;
         let passes = async |image: &Digest| {
             Ok::<_, ServiceError>(
                 gates.is_known_to_pass(repository, image) || gates.decide(repository, image).await?.refusal.is_none(),
             )
         };
-        if let Some(image) = self.image_of_blob.get(&(repository.clone(), *blob))
+        if let Some(image) = self.image_of_blob.get(&(repository.clone(), blob))
+            && self.context.view.load().tables().image(repository, &image)?.is_some()
             && passes(&image).await?
         {
-            return Ok(());
+            return Ok(None);
         }
-        let (view, name, blob) = (self.context.view.load(), repository.clone(), *blob);
-        let images = self.context.host.blocking.run(move || images_with_layer(&view, &name, &blob)).await?;
-        let mut candidate = images.first();
+        let (view, name) = (self.context.view.load(), repository.clone());
+        let images = self.context.host.blocking.run(move || images_with(&view, &name, &blob)).await?;
         for image in &images {
             if passes(image).await? {
-                candidate = Some(image);
-                break;
+                for blob in blobs_of(&self.context.view.load(), image)? {
+                    self.image_of_blob.put((repository.clone(), blob), *image, PASSED_TTL);
+                }
+                return Ok(None);
             }
         }
-        let Some(image) = candidate else { return Ok(()) };
-        let served = self.manifests.stored_manifest(&self.context.view.load(), repository, image, Freshness::Hit);
-        let served = served.map_err(|failure| failure.into_blob_error(repository, &blob))?;
-        gates.admit(pull, None, &served, deadline).await.map(|()| self.note_passed(repository, &served))
-    }
-
-    /// Spares the downloads of this image's blobs the search for an image that passes.
-    fn note_passed(&self, repository: &Name, served: &ServedManifest) {
-        for blob in Manifest::parse(None, &served.bytes).iter().flat_map(Manifest::named_blobs) {
-            self.image_of_blob.put((repository.clone(), blob.digest), served.digest, PASSED_TTL);
-        }
+        Ok(images.first().copied())
     }
 }
 
-/// Returns the images that have a layer, newest first. A config has none, because tools read it to build an index.
-fn images_with_layer(view: &View, repository: &Name, blob: &Digest) -> Result<Vec<Digest>, StoreError> {
+fn blobs_of(view: &View, image: &Digest) -> Result<Vec<Digest>, StoreError> {
+    let manifest = Manifest::parse(None, &view.tables().manifest_bytes(image)?.unwrap_or_default());
+    Ok(manifest.iter().flat_map(Manifest::named_blobs).map(|blob| blob.digest).collect())
+}
+
+/// Returns the images that name a blob, newest first.
+fn images_with(view: &View, repository: &Name, blob: &Digest) -> Result<Vec<Digest>, StoreError> {
     let (tables, mut images, mut found) = (view.tables(), Vec::<(_, Digest)>::new(), Vec::new());
     let users = tables.images_using(repository, blob)?;
     while users > 0
@@ -79,12 +98,7 @@ fn images_with_layer(view: &View, repository: &Name, blob: &Digest) -> Result<Ve
     while (found.len() as u64) < users
         && let Some((_, image)) = images.pop()
     {
-        let manifest = Manifest::parse(None, &tables.manifest_bytes(&image)?.unwrap_or_default());
-        match manifest.iter().flat_map(Manifest::named_blobs).position(|named| named.digest == *blob) {
-            Some(0) => return Ok(Vec::new()),
-            Some(_) => found.push(image),
-            None => {}
-        }
+        found.extend(blobs_of(view, &image)?.contains(blob).then_some(image));
     }
     Ok(found)
 }
