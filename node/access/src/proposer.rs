@@ -131,8 +131,8 @@ impl Proposer {
         }
     }
 
-    /// Finds a repository. Before reporting it as missing, this node catches up with the leader, because the repository may
-    /// have just been created (invariant 13 in `docs/invariants.md`).
+    /// Finds a repository. Before reporting it as missing, this node catches up with the leader, because the repository
+    /// may have just been created (invariant 13 in `docs/invariants.md`).
     pub async fn find_repository(&self, view: &Published<View>, name: &Name) -> Result<Repository, ServiceError> {
         if let Some(repository) = view.load().tables().repository(name)? {
             return Ok(repository);

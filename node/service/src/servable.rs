@@ -62,8 +62,8 @@ impl Servable {
         self.view.load().rules.spellings(repository)
     }
 
-    /// Checks that a manifest may be read or stored under this tag and digest, as far as they are known. A client's pull
-    /// must then also pass the gates.
+    /// Checks that a manifest may be read or stored under this tag and digest, as far as they are known. A client's
+    /// pull must then also pass the gates.
     pub(crate) async fn check_manifest(
         &self,
         repository: &Name,

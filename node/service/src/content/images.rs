@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, MediaType, Name, Reference, Tag};
+use flotilla_oci::{Digest, MediaType, Name, Reference, Tag, Walk};
 use flotilla_registry::{
     Refusal,
     cache_rule::Target,
     image::{ImageId, ImageRecord},
 };
 use flotilla_runtime::Published;
-use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, Op, Outcome, Tables, View};
+use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, MAX_LIFECYCLE_IMAGES, Op, Outcome, Tables, View};
 
 use crate::{Parts, Permit, Proposer, Pull, PullCounter, ServiceError, servable::Servable};
 
@@ -244,14 +244,44 @@ impl Images {
         // Another node may have just deleted the image.
         self.proposer.barrier().await?;
         Box::pin(self.servable.secure_deleted(repository, digest)).await?;
+        let early = self.restore_excess(permit, repository, digest).await?;
         let op = Op::RestoreImage { repository: repository.clone(), digest: *digest, tag };
         match self.proposer.propose(permit, op).await? {
-            Outcome::Blobs(digests) => {
+            Outcome::Blobs(mut digests) => {
+                digests.extend(early);
                 let tags = self.view.load().tables().tags_of(repository, digest)?;
                 Ok(RestoredImage { tags, digests })
             }
             _ => Err(ServiceError::Unexpected("RestoreImage")),
         }
+    }
+
+    /// Restores those images below a deleted index that do not fit into the index's own change, and returns them.
+    async fn restore_excess(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        index: &Digest,
+    ) -> Result<Vec<Digest>, ServiceError> {
+        let (view, mut walk) = (self.view.load(), Walk::new([*index]));
+        while let Some(digest) = walk.next() {
+            if let Some(deleted) = view.tables().deleted_image(repository, &digest)?
+                && let Some(manifest) = view.tables().parsed_manifest(&deleted.image)?
+            {
+                walk.descend(digest, &manifest);
+            }
+        }
+        let mut excess = walk.children_first().concat();
+        excess.truncate(excess.len().saturating_sub(MAX_LIFECYCLE_IMAGES));
+        for digest in &excess {
+            self.proposer
+                .propose_without_key(
+                    permit,
+                    Op::RestoreImage { repository: repository.clone(), digest: *digest, tag: None },
+                )
+                .await?;
+        }
+        Ok(excess)
     }
 
     /// Archives or unarchives an image, and returns its new state. An archived image cannot be pulled.

@@ -105,7 +105,7 @@ impl Inspector {
         let bytes = view.tables().manifest_bytes(digest)?.ok_or_else(missing)?;
         let manifest = Manifest::parse(Some(&record.media_type.0), &bytes)
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
-        let (mut blobs, children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
+        let (mut blobs, mut children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
         let decision = self.servable.gates.decide(repository, digest).await?;
         let refusal = match self.servable.check_manifest(repository, None, Some(digest)).await {
             Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
@@ -121,6 +121,7 @@ impl Inspector {
             image.is_truncated |= annotations.len() > MAX_ENTRIES;
             image.annotations = shortened(annotations);
         }
+        children.truncate(MAX_ENTRIES);
         image.children = describe_children(&view, repository, &bytes, children)?;
 
         // A manifest can name any blob. Only a link shows that the blob is not another repository's (invariant 6).
@@ -228,7 +229,7 @@ fn describe_children(
         let size = view.tables().image(repository, &digest)?.map(|child| child.size);
         Ok(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size })
     };
-    children.into_iter().take(MAX_ENTRIES).map(describe).collect()
+    children.into_iter().map(describe).collect()
 }
 
 /// Returns the platform unless one of its parts is empty, very long or has unusual characters.

@@ -12,9 +12,9 @@ use crate::{
 };
 
 impl Images {
-    /// Returns one page of the stored attachments that refer to `subject` and pass `filter`. The page has at most `limit`
-    /// of them, in digest order, and no more than fit a manifest. Also returns the digest to pass as `after` for the
-    /// next page.
+    /// Returns one page of the stored attachments that refer to `subject` and pass `filter`. The page has at most
+    /// `limit` of them, in digest order, and no more than fit a manifest. Also returns the digest to pass as `after`
+    /// for the next page.
     ///
     /// Some clients do not set a manifest's `subject` field, and list referrers in an index tagged `sha256-<hex>`
     /// instead. Those referrers come at the start of the first page.

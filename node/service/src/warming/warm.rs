@@ -19,6 +19,7 @@ use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
 use flotilla_transfer::{StoreOutcome, Transfer};
+use flotilla_upstream::UpstreamError;
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout_at},
@@ -197,8 +198,16 @@ impl Warmer {
             contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
             // A layer with `urls` belongs to the image if the repository or its upstream has it.
             for layer in &manifest.foreign_layers {
-                if self.pull.blob_len(permit, target, &layer.digest).await.is_ok() {
-                    contents.insert(layer.digest, layer.size);
+                match self.pull.blob_len(permit, target, &layer.digest).await {
+                    Ok(len) => drop(contents.insert(layer.digest, len)),
+                    Err(
+                        ServiceError::NoBlob { .. }
+                        | ServiceError::Offline { .. }
+                        | ServiceError::Filtered { .. }
+                        | ServiceError::ImportDenied { .. }
+                        | ServiceError::Upstream(UpstreamError::Denied { .. }),
+                    ) => {}
+                    Err(error) => return Err(error),
                 }
             }
             let wanted = of_platforms(&image, platforms)?;

@@ -232,8 +232,8 @@ impl<'a> Download<'a> {
         Ok(true)
     }
 
-    /// Stores and links the manifest's blobs, or else those of its last signatures. Returns `false` if not even one fits
-    /// the limits.
+    /// Stores and links the manifest's blobs, or else those of its last signatures. Returns `false` if not even one
+    /// fits the limits.
     async fn fetch_blobs(&mut self, manifest: &Manifest) -> Result<bool, Failure> {
         let Some((config, layers)) = manifest.blobs.split_first() else { return Ok(false) };
         let with_last = |count: usize| {
