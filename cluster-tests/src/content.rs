@@ -70,7 +70,18 @@ impl Content {
         self.len() == 0
     }
 
-    /// Returns the digest as `sha256:HEX`.
+    /// Returns the same bytes under their SHA-512 digest.
+    #[must_use]
+    pub fn with_sha512(&self) -> Self {
+        let content = Self::from_bytes(self.bytes());
+        content
+            .0
+            .digest
+            .get_or_init(|| format!("sha512:{}", hex::encode(digest::digest(&digest::SHA512, &self.bytes()))));
+        content
+    }
+
+    /// Returns the digest as `ALGORITHM:HEX`.
     pub fn digest(&self) -> &str {
         self.0.digest.get_or_init(|| {
             let mut context = digest::Context::new(&digest::SHA256);

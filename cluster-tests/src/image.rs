@@ -77,6 +77,27 @@ impl Image {
         Self::artifact_with_subject(seed, Some(subject))
     }
 
+    /// Returns a manifest with one layer of any type. Like cosign's, it has the config of an image.
+    pub fn with_typed_layer(media_type: &str, layer: Content) -> Self {
+        Self::of_layers(0, vec![layer]).changed(|manifest| manifest["layers"][0]["mediaType"] = media_type.into())
+    }
+
+    #[must_use]
+    pub fn attached_to(self, subject: &Self) -> Self {
+        self.changed(|manifest| manifest["subject"] = descriptor(subject.media_type, &subject.manifest))
+    }
+
+    /// Returns the tag of this image's attachment, such as `sha256-HEX.sig`.
+    pub fn attachment_tag(&self, ending: &str) -> String {
+        format!("{:.71}{ending}", self.digest().replace(':', "-"))
+    }
+
+    fn changed(self, change: impl FnOnce(&mut Value)) -> Self {
+        let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
+        change(&mut manifest);
+        Self { manifest: encode(&manifest), ..self }
+    }
+
     /// An image whose manifest another program wrote.
     pub const fn from_parts(
         media_type: &'static str,
@@ -90,17 +111,13 @@ impl Image {
     /// Returns the image with about `len_bytes` of padding added to its manifest.
     #[must_use]
     pub fn padded(self, len_bytes: usize) -> Self {
-        let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
-        manifest["annotations"]["example.padding"] = "x".repeat(len_bytes).into();
-        Self { manifest: encode(&manifest), ..self }
+        self.changed(|manifest| manifest["annotations"]["example.padding"] = "x".repeat(len_bytes).into())
     }
 
     /// Returns the image with `urls` in the descriptor of its first layer, as a Windows base layer has them.
     #[must_use]
     pub fn with_layer_urls(self) -> Self {
-        let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
-        manifest["layers"][0]["urls"] = json!(["https://vendor.example.test/base"]);
-        Self { manifest: encode(&manifest), ..self }
+        self.changed(|manifest| manifest["layers"][0]["urls"] = json!(["https://vendor.example.test/base"]))
     }
 
     fn artifact_with_subject(seed: u64, subject: Option<&Self>) -> Self {

@@ -44,7 +44,12 @@ impl Cosign {
         Some(cosign)
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    /// Returns a command of another tool, which shares cosign's folder and its login.
+    pub fn beside(&self, tool: &Tool) -> Command {
+        command(tool, &self.home)
+    }
+
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = command(&self.tool, &self.home);
         command.env("COSIGN_PASSWORD", "").args(arguments);
         command

@@ -1,5 +1,6 @@
 //! Migration from other registries, and replication to them.
 
+mod awkward_image;
 mod cloudwatch_cbor;
 mod migration_engine;
 mod moving_in;

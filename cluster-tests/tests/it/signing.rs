@@ -6,5 +6,6 @@ mod formats;
 mod gate;
 mod main_job;
 mod profiles;
+mod publishing;
 mod pushes;
 mod settings;

@@ -196,3 +196,20 @@ async fn an_upstream_that_cannot_or_may_not_be_asked_never_makes_an_image_unsign
     fails_with(&bench.target(APP), TRUSTED).await;
     assert_eq!(bench.upstream.take_requests(), [""; 0], "a recent failure must be reused");
 }
+
+#[tokio::test]
+async fn the_last_signatures_of_a_tag_are_kept_if_it_has_too_many() {
+    let (bench, image) = with_image().await;
+    let layers = Vec::from_iter((100..230).map(|night| put_tagged(&bench, image, &night.to_string()).layer));
+    let blob = |digest: &Digest| json!({"mediaType": SIMPLE, "digest": digest.to_string(), "size": 3});
+    let all = json!({"mediaType": MediaType::OCI_MANIFEST, "config": blob(&layers[0]), "layers": Vec::from_iter(layers.iter().map(blob))});
+    let digest = bench.upstream.put_manifest(
+        TRUSTED,
+        "library/app",
+        image.attachment_tag(".sig").as_str(),
+        &all.to_string().into(),
+    );
+    assert_eq!(fetch(&bench, image, Occasion::Import).await, Done);
+    let kept = [97, 98, 129].map(|at| is_kept(&bench, &Artifact { digest, layer: layers[at], entry: Value::Null }));
+    assert_eq!((kept, is_partial(&bench, image)), ([false, true, true], Some(true)));
+}

@@ -1,0 +1,129 @@
+//! Real tools publish, copy and verify behind a gate, while refused images stay refused.
+
+use std::{fs, process::Command};
+
+use cluster_tests::{
+    Content, Image,
+    clients::{Cosign, Tool, installed, required, run},
+    wait_for,
+};
+use serde_json::json;
+
+use crate::{
+    registries::sending::fixture::{FIRST, Site},
+    support::common::{WAIT_TIMEOUT, blob_path, manifest_path},
+};
+
+const APP: &str = "team/app";
+
+fn gated_site() -> Option<(Site, Cosign)> {
+    let (cosign, site) = (required(Cosign::with_new_key(), "cosign")?, Site::start(FIRST, 1, &[]));
+    site.cluster.node(0).run(&["repository", "gate", "ROOT", "--signed-by-key", cosign.public_key().to_str().unwrap()]);
+    cosign.log_in(site.host(), &site.aws().access_key_id, &site.aws().secret);
+    Some((site, cosign))
+}
+
+#[track_caller]
+fn assert_refused(mut command: Command) {
+    let output = command.output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("it has no signature"), "{command:?}: {said}");
+}
+
+#[test]
+fn helm_oras_crane_and_buildx_publish_what_they_cannot_pull_until_it_is_signed() {
+    let tools = ["helm", "oras", "crane", "docker-buildx"].map(|name| required(installed(name), name));
+    let ([Some(helm), Some(oras), Some(crane), Some(buildx)], Some((site, cosign))) = (&tools, gated_site()) else {
+        return;
+    };
+    let line = |tool: &Tool, line: &str| {
+        let mut command = cosign.beside(tool);
+        command.args(line.replace("HOST", site.host()).split(' '));
+        command
+    };
+    let image = Image::oci(1, &[100]);
+    site.push(APP, "v1", &image);
+    for (tool, arguments) in [
+        (helm, "create shop"),
+        (helm, "package shop"),
+        (helm, "push --plain-http shop-0.1.0.tgz oci://HOST/team"),
+        (oras, "tag --plain-http HOST/team/app:v1 by-oras"),
+        (oras, "attach --plain-http --artifact-type application/spdx+json HOST/team/app:v1 root.json shop"),
+        (crane, "tag HOST/team/app:v1 by-crane"),
+        (crane, "index append -m HOST/team/app:v1 -t HOST/team/app:crane-index"),
+        (buildx, "imagetools create -t HOST/team/app:buildx-index HOST/team/app:v1"),
+    ] {
+        run(&mut line(tool, arguments));
+    }
+    let pulls = [
+        (helm, "pull --plain-http oci://HOST/team/shop --version 0.1.0"),
+        (crane, "pull HOST/team/app:by-oras app.tar"),
+        (oras, "cp -r --from-plain-http --to-oci-layout HOST/team/app:by-crane copy:v1"),
+    ];
+    pulls.iter().for_each(|(tool, arguments)| assert_refused(line(tool, arguments)));
+    for path in
+        [manifest_path(APP, "crane-index"), manifest_path(APP, "buildx-index"), blob_path(APP, &image.layers()[0])]
+    {
+        assert_eq!(site.client().get(&path).status, 403, "{path}");
+    }
+    cosign.sign_as_referrer(&["team/shop:0.1.0", "team/app:v1"].map(|name| format!("{}/{name}", site.host())));
+    // A newer refused image must not hold back the layer that it shares with a signed one.
+    site.push(APP, "v2", &Image::of_layers(2, image.layers().to_vec()));
+    pulls.iter().for_each(|(tool, arguments)| drop(run(&mut line(tool, arguments))));
+    assert_refused(line(crane, "pull HOST/team/app:v2 other-config.tar"));
+    site.aws().ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
+    assert_refused(line(crane, "copy HOST/team/app:v2 HOST/other/app:v2"));
+}
+
+#[test]
+fn the_bytes_of_its_layers_decide_whether_a_manifest_passes_as_an_attachment() {
+    let Some((site, _)) = gated_site() else { return };
+    let (subject, statement) = (Image::oci(1, &[100]), "application/vnd.in-toto+json");
+    let status = |repository: &str, reference: &str, image: &Image| {
+        site.push(repository, reference, image);
+        site.client().get(&manifest_path(repository, reference)).status
+    };
+    assert_eq!(status("flotilla-scanning/trivy-db", "2", &Image::artifact(1)), 200);
+    assert_eq!(status("flotilla-scanning/trivy-db", "3", &subject), 403);
+    for gate in [&["--report-unsigned=false"][..], &["--no-signers", "--severity", "high"]] {
+        site.cluster.node(0).run(&[&["repository", "gate", "ROOT"], gate].concat());
+        for (layer, expected) in [(Content::from_bytes("{}"), 200), (subject.layers()[0].clone(), 403)] {
+            let claimed = Image::with_typed_layer(statement, layer).attached_to(&subject);
+            for reference in [claimed.digest(), &subject.attachment_tag(".att")] {
+                assert_eq!(status(APP, reference, &claimed), expected, "{gate:?} {reference}");
+            }
+        }
+    }
+}
+
+#[test]
+fn cosign_verifies_both_a_teams_tagged_signatures_and_the_managed_one() {
+    let Some((site, cosign)) = gated_site() else { return };
+    site.aws().sign_pushes(&site.aws().create_signing_profile("release"), &["team/*"]);
+    let (exported, managed) = (
+        site.aws().flotilla("ExportSigningProfile", &json!({"profileName": "release"})),
+        cosign.public_key().with_file_name("release.pub"),
+    );
+    fs::write(&managed, exported["publicKey"].as_str().unwrap()).unwrap();
+    site.push(APP, "v1", &Image::oci(1, &[100]));
+    let image = format!("{}/{APP}:v1", site.host());
+    wait_for("the managed signature", WAIT_TIMEOUT, || {
+        cosign.verify_with(&managed, &image).output().unwrap().status.success()
+    });
+    let as_tag = ["--use-signing-config=false", "--new-bundle-format=false", "--tlog-upload=false"];
+    run(cosign.command(&["attest", "--yes", "--key=cosign.key", "--predicate=root.json", &image]).args(as_tag));
+    run(&mut cosign.command(&[
+        "verify-attestation",
+        "--insecure-ignore-tlog",
+        "--trusted-root=root.json",
+        "--key=cosign.pub",
+        &image,
+    ]));
+    run(&mut cosign.verify_with(&managed, &image));
+    assert!(!cosign.verify(&image).output().unwrap().status.success(), "the team has not signed yet");
+    site.aws().ecr("PutImageTagMutability", &json!({"repositoryName": APP, "imageTagMutability": "IMMUTABLE"}));
+    // The second signature equals the first, so cosign writes the tag back unchanged.
+    cosign.sign_as_tag(&[image.clone(), image.clone()]);
+    run(&mut cosign.verify(&image));
+    run(&mut cosign.verify_with(&managed, &image));
+}
