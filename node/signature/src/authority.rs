@@ -12,6 +12,9 @@ use x509_parser::prelude::{ParsedExtension as Extension, X509Certificate};
 
 use crate::{Distrust, certificate};
 
+/// Maximum number of partial paths that are tried. Cross-signed certificates give a chain several.
+const MAX_PATHS: usize = 16;
+
 const NOT_PERMITTED: &str = "a certificate is used for more than it permits";
 
 /// Checks that `chain` leads from its first certificate to one of `authorities`, and that the path is valid `now`.
@@ -19,8 +22,10 @@ const NOT_PERMITTED: &str = "a certificate is used for more than it permits";
 pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestamp) -> Result<(), Distrust> {
     let chain = Vec::from_iter(chain.iter().map_while(|der| certificate::parse(der).ok()));
     let authorities = Vec::from_iter(authorities.iter().filter_map(|der| certificate::parse(der).ok()));
-    let (mut path, mut distrust) = (Vec::from_iter(chain.first()), Distrust::UnknownSigner);
-    while let Some(&last) = path.last() {
+    let (mut paths, mut distrust) = (vec![Vec::from_iter(chain.first())], Distrust::UnknownSigner);
+    for _ in 0..MAX_PATHS {
+        let path = paths.pop().unwrap_or_default();
+        let Some(&last) = path.last() else { break };
         for authority in authorities.iter().filter(|authority| has_issued(authority, last)) {
             // A self-signed certificate can be trusted as its own authority.
             let whole = Vec::from_iter(path.iter().copied().chain((authority != last).then_some(authority)));
@@ -30,8 +35,7 @@ pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestam
             }
         }
         let issuers = chain.iter().filter(|issuer| !path.contains(issuer) && has_issued(issuer, last));
-        let Some(issuer) = issuers.min_by_key(|issuer| check_period(issuer, now).is_err()) else { break };
-        path.push(issuer);
+        paths.extend(issuers.rev().map(|issuer| [&path[..], &[issuer]].concat()));
     }
     Err(distrust)
 }
@@ -61,14 +65,17 @@ fn check_path(path: &[&X509Certificate<'_>], now: Timestamp) -> Result<(), Distr
         |holds: bool, otherwise: &str| if holds { Ok(()) } else { Err(Distrust::Invalid(otherwise.to_owned())) };
     for (at, certificate) in path.iter().enumerate() {
         check_period(certificate, now)?;
-        let (below, is_issuer) = (&path[..at], at > 0);
+        // An authority's certificate for its own next key does not count.
+        let below = Vec::from_iter(path[..at].iter().filter(|it| !it.is_ca() || it.subject() != it.issuer()));
+        let is_issuer = at > 0;
         let is_trusted_issuer = is_issuer && at + 1 == path.len();
         demand(certificate.is_ca() == is_issuer, NOT_PERMITTED)?;
         for extension in certificate.extensions() {
             match extension.parsed_extension() {
-                Extension::BasicConstraints(it) => {
-                    demand(it.path_len_constraint.is_none_or(|max| at.saturating_sub(1) <= max as usize), NOT_PERMITTED)
-                }
+                Extension::BasicConstraints(it) => demand(
+                    it.path_len_constraint.is_none_or(|max| below.len().saturating_sub(1) <= max as usize),
+                    NOT_PERMITTED,
+                ),
                 Extension::KeyUsage(it) => {
                     demand(if is_issuer { it.key_cert_sign() } else { it.digital_signature() }, NOT_PERMITTED)
                 }

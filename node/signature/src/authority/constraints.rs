@@ -29,7 +29,7 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
             || base.starts_with('.') && host.to_lowercase().ends_with(&base.to_lowercase())
     };
     Some(match (name, base) {
-        (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => parts(name)?.starts_with(&parts(base)?),
+        (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => starts_with(name, base)?,
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
             has_host(name, base) || has_host(name, &format!(".{base}"))
         }
@@ -47,10 +47,17 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     })
 }
 
-/// Returns the attributes of a name, without differences of case, spacing or encoding.
-fn parts(name: &X509Name<'_>) -> Option<Vec<(String, String)>> {
-    let plain = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ").to_lowercase();
-    name.iter_attributes().map(|part| Some((part.attr_type().to_id_string(), plain(part.as_str().ok()?)))).collect()
+/// Compares the attributes of two names without regard to case or spacing. Older encodings must match byte for byte.
+fn starts_with(name: &X509Name<'_>, base: &X509Name<'_>) -> Option<bool> {
+    let (plain, mut parts) =
+        (|text: &str| Vec::from_iter(text.split_whitespace()).join(" ").to_lowercase(), name.iter_attributes());
+    for wanted in base.iter_attributes() {
+        let Some(part) = parts.next().filter(|part| part.attr_type() == wanted.attr_type()) else { return Some(false) };
+        if part != wanted && plain(part.as_str().ok()?) != plain(wanted.as_str().ok()?) {
+            return Some(false);
+        }
+    }
+    Some(true)
 }
 
 /// Returns whether one policy runs through all certificates of a path, which begins with the signer's.
