@@ -1,30 +1,39 @@
 //! Tells attachments, which gates serve, from images that only claim to be attachments.
 //!
 //! No media type can settle that, because cosign's signatures have the config of an image, and podman unpacks a layer
-//! of any type. So the bytes decide: no engine can run a manifest without an archive among its layers.
+//! of any type. So the bytes decide: no engine can run a manifest that has no archive, and whose config names none.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{
-    ARCHIVE_HEADER_BYTES, AttachmentKind, Descriptor, Digest, Manifest, Name, Walk, is_archive, is_unambiguous,
+    ARCHIVE_HEADER_BYTES, AttachmentKind, Descriptor, Digest, Manifest, MediaType, Name, Walk, is_archive,
+    is_unambiguous,
 };
-use flotilla_registry::scan::might_run;
 use flotilla_runtime::{ByteStream, TtlCache};
 use flotilla_state::{Tables, View};
 use flotilla_transfer::{BlobRequest, Transfer};
 use flotilla_upstream::Priority;
 use futures_util::future::join_all;
+use serde::{Deserialize, de::IgnoredAny};
 use tokio::time::{Instant, timeout_at};
 
 use super::Subject;
 
-/// Maximum number of layers that a node remembers to be no archives.
+/// Maximum number of layers, and of manifests, that a node remembers to have no archive.
 const MAX_KNOWN_LAYERS: usize = 16_384;
 const KNOWN_TTL: Duration = Duration::from_hours(24);
 /// Number of layers of one manifest that are read at once.
 const CONCURRENCY: usize = 8;
 
+/// Maximum bytes of a config that are parsed. A longer one counts as an image's.
+const MAX_CONFIG_BYTES: usize = 1 << 20;
+
+const DOCKER_MANIFESTS: &str = "application/vnd.docker.distribution.";
 const NEUTRAL_CONFIGS: [&str; 2] = ["application/vnd.oci.empty.v1+json", "application/vnd.unknown.config.v1+json"];
 
 pub(super) const UNREAD: &str = "the layers that would show it to be an attachment cannot be read now";
@@ -55,7 +64,54 @@ pub(crate) fn is_attachment(
     }
     let is_file = |layer: &Descriptor| !layer.media_type.0.contains("tar");
     let holds_files = manifest.is_inert() || !might_run(manifest) && manifest.blobs.iter().skip(1).all(is_file);
-    Ok((manifest.media_type.is_index() || has_kind(manifest) || is_attached && holds_files) && is_unambiguous(bytes))
+    Ok((manifest.media_type.is_index() || has_kind(manifest) || is_attached && holds_files)
+        && !nests_an_image(manifest)
+        && is_unambiguous(bytes))
+}
+
+/// Returns whether a layer has the type of a config or a manifest. containerd goes by that type, not by the place.
+fn nests_an_image(manifest: &Manifest) -> bool {
+    manifest.named_blobs().skip(1).map(|layer| &layer.media_type).any(|it| {
+        it.is_image_config() || it.is_index() || it.0 == MediaType::OCI_MANIFEST || it.0.starts_with(DOCKER_MANIFESTS)
+    })
+}
+
+/// Returns whether docker or containerd might run a manifest, going by its types. They accept more than a scan does.
+pub(super) fn might_run(manifest: &Manifest) -> bool {
+    let mut types = manifest.named_blobs().map(|blob| MediaType(blob.media_type.0.to_lowercase()));
+    let is_config = |it: MediaType| {
+        it.is_image_config()
+            || ["", "application/octet-stream", "application/json", "text/html"].contains(&&*it.0)
+            || it.0.starts_with(DOCKER_MANIFESTS)
+    };
+    let is_layer = |MediaType(it)| {
+        it.is_empty() || it.starts_with("application/vnd.oci.image") || it.starts_with("application/vnd.docker")
+    };
+    types.next().is_some_and(is_config) && types.any(is_layer) || nests_an_image(manifest)
+}
+
+/// Returns whether a config may name other layers than its manifest's. containerd would take them from another image.
+fn borrows_layers(config: &[u8], manifest: &Manifest) -> bool {
+    #[derive(Deserialize)]
+    struct Config {
+        rootfs: Option<RootFs>,
+        #[serde(flatten)]
+        others: BTreeMap<String, IgnoredAny>,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct RootFs {
+        #[serde(rename = "type")]
+        _kind: Option<IgnoredAny>,
+        diff_ids: Option<Vec<String>>,
+    }
+    let Ok(Config { rootfs, others }) = serde_json::from_slice(config) else {
+        return config.len() >= MAX_CONFIG_BYTES || config.trim_ascii_start().starts_with(b"{");
+    };
+    let own = BTreeSet::from_iter(manifest.blobs.iter().map(|blob| blob.digest.to_string()));
+    // Clients in Go read a member in any case.
+    others.keys().any(|key| key.to_uppercase() == "ROOTFS")
+        || rootfs.and_then(|it| it.diff_ids).iter().flatten().any(|layer| !own.contains(layer))
 }
 
 /// Returns whether an attachment's layers may hold anything. Clients such as helm go by the config's type, and would
@@ -80,14 +136,15 @@ pub(super) async fn open_linked(
 pub(super) struct LayerReader {
     transfer: Arc<Transfer>,
     plain: TtlCache<Digest, ()>,
+    harmless: TtlCache<Digest, ()>,
 }
 
 impl LayerReader {
     pub(super) fn new(transfer: Arc<Transfer>) -> Self {
-        Self { transfer, plain: TtlCache::new(MAX_KNOWN_LAYERS) }
+        Self { transfer, plain: TtlCache::new(MAX_KNOWN_LAYERS), harmless: TtlCache::new(MAX_KNOWN_LAYERS) }
     }
 
-    /// Returns whether a layer of the manifest is an archive, or `None` if that is still unknown at `deadline`.
+    /// Returns whether the manifest has or borrows an archive, or `None` if that is still unknown at `deadline`.
     pub(super) async fn finds_archive(
         &self,
         subject: &Subject<'_>,
@@ -96,19 +153,34 @@ impl LayerReader {
     ) -> Option<bool> {
         // The pull of an index must not wait for the upstream to send the layers of a child.
         let subject = &Subject { pull: subject.pull.filter(|_| digest == subject.digest), ..subject.clone() };
-        for layers in manifest.blobs.get(1..).unwrap_or_default().chunks(CONCURRENCY) {
-            let reads = join_all(layers.iter().map(|layer| self.read(subject, layer.digest)));
+        let Some((config, layers)) = manifest.blobs.split_first().filter(|_| self.harmless.get(&digest).is_none())
+        else {
+            return Some(false);
+        };
+        for layers in layers.chunks(CONCURRENCY) {
+            let reads = join_all(layers.iter().map(|layer| self.is_archive(subject, layer.digest)));
             if let Some(found) = timeout_at(deadline, reads).await.ok()?.into_iter().find(|it| *it != Some(false)) {
                 return found;
             }
         }
+        let config = timeout_at(deadline, self.read_start(subject, config.digest, MAX_CONFIG_BYTES)).await.ok()??;
+        if is_archive(&config) || borrows_layers(&config, manifest) {
+            return Some(true);
+        }
+        self.harmless.put(digest, (), KNOWN_TTL);
         Some(false)
     }
 
-    async fn read(&self, subject: &Subject<'_>, digest: Digest) -> Option<bool> {
-        if self.plain.get(&digest).is_some() {
-            return Some(false);
+    async fn is_archive(&self, subject: &Subject<'_>, layer: Digest) -> Option<bool> {
+        if self.plain.get(&layer).is_none() && is_archive(&self.read_start(subject, layer, ARCHIVE_HEADER_BYTES).await?)
+        {
+            return Some(true);
         }
+        self.plain.put(layer, (), KNOWN_TTL);
+        Some(false)
+    }
+
+    async fn read_start(&self, subject: &Subject<'_>, digest: Digest, bytes: usize) -> Option<Vec<u8>> {
         let mut stream = match open_linked(&self.transfer, &subject.view, &subject.names[0], digest).await {
             Some(stream) => stream,
             None => subject.pull.map(|pull| pull.fetcher.open_blob(pull.caller, pull.target, digest))?.await?,
@@ -116,12 +188,49 @@ impl LayerReader {
         // Read to the end, because only the digest shows that an upstream has sent the true beginning.
         let mut start = Vec::new();
         while let Some(chunk) = stream.chunk().await {
-            start.extend(chunk.ok()?.iter().take(ARCHIVE_HEADER_BYTES - start.len()));
+            start.extend(chunk.ok()?.iter().take(bytes - start.len()));
             if is_archive(&start) {
-                return Some(true);
+                break;
             }
         }
-        self.plain.put(digest, (), KNOWN_TTL);
-        Some(false)
+        Some(start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+
+    fn manifest(config: &str, layers: &[&str]) -> Manifest {
+        let blob = |it: &&str| json!({"mediaType": it, "digest": Digest::Sha256([1; 32]).to_string(), "size": 2});
+        let text = json!({"config": blob(&config), "layers": Vec::from_iter(layers.iter().map(blob))}).to_string();
+        Manifest::parse(None, text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn engines_run_types_in_upper_case_and_a_config_among_the_layers() {
+        assert!(!might_run(&manifest(NEUTRAL_CONFIGS[0], &[LAYER])));
+        assert!(might_run(&manifest(NEUTRAL_CONFIGS[0], &[LAYER, MediaType::OCI_CONFIG])));
+        assert!(might_run(&manifest("", &[&LAYER.to_uppercase()])));
+    }
+
+    #[test]
+    fn a_config_may_name_only_the_layers_of_its_manifest() {
+        let [own, other] =
+            [1, 2].map(|byte| json!({"rootfs": {"diff_ids": [Digest::Sha256([byte; 32]).to_string()]}}).to_string());
+        let borrows = |config: &str| borrows_layers(config.as_bytes(), &manifest("", &[""]));
+        assert!(!["", "{}", "text", &own].into_iter().any(borrows));
+        for config in [
+            other.replace("rootfs", "RootFS"),
+            other.replace("diff", "DIFF"),
+            other.replace("}}", "},\"rootfs\":{}}"),
+            other,
+        ] {
+            assert!(borrows(&config), "{config}");
+        }
     }
 }

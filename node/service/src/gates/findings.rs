@@ -6,7 +6,7 @@ use flotilla_base::{causes, store::StoreError};
 use flotilla_oci::{Digest, Name, Walk, is_unambiguous};
 use flotilla_registry::{
     document::{Acceptance, FindingsCondition, ScanType},
-    scan::{Severity, SeverityCounts, might_run, unscannable_type},
+    scan::{Severity, SeverityCounts, unscannable_type},
 };
 use flotilla_runtime::{Tasks, TtlCache};
 use flotilla_state::{ImageScan, Op, ScanPriority, ScanResult, View};
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{
     CACHE_CAPACITY, Objection, ObjectionKind, Subject,
-    attachments::{LayerReader, UNREAD},
+    attachments::{LayerReader, UNREAD, might_run},
 };
 use crate::{
     Parts, Proposer, ServiceError,

@@ -19,7 +19,7 @@ use self::{
 };
 use super::{
     Objection, ObjectionKind, Subject,
-    attachments::{LayerReader, UNREAD, is_attachment, may_hold_archives},
+    attachments::{LayerReader, UNREAD, is_attachment, may_hold_archives, might_run},
 };
 use crate::{DATABASE_PREFIX, Parts, ServiceError, blocks::Blocks};
 
@@ -101,7 +101,12 @@ impl SignatureCheck {
         deadline: Instant,
     ) -> Result<Answer, ServiceError> {
         let claimed = match subject.manifest(&subject.names[0], &subject.digest)? {
-            Some((manifest, bytes)) if is_database(subject, scope) && manifest.is_inert() && is_unambiguous(&bytes) => {
+            Some((manifest, bytes))
+                if is_database(subject, scope)
+                    && manifest.is_inert()
+                    && !might_run(&manifest)
+                    && is_unambiguous(&bytes) =>
+            {
                 return Ok(Answer::Exempt);
             }
             Some((manifest, bytes)) if claims_exemption(subject, (&manifest, &bytes))? => Some(manifest),
@@ -145,7 +150,7 @@ impl SignatureCheck {
             match self.layers.finds_archive(subject, (subject.digest, &manifest), deadline).await {
                 Some(false) => return Ok(Answer::Exempt),
                 Some(true) => {
-                    faults.push("it does not count as an attachment, because a layer is an archive".to_owned());
+                    faults.push("it does not count as an attachment, because an engine could run it".to_owned());
                 }
                 None => return Ok(Answer::Unfinished(objection(ObjectionKind::Postponed, UNREAD))),
             }
