@@ -69,7 +69,7 @@ async fn pages_list_each_record_of_all_nodes_once_and_in_order_despite_new_recor
         after = Some(AuditPosition::of(last).to_string().parse().unwrap());
         seen.extend(page.records);
         // Records of the same millisecond are ordered by node, not by arrival, so wait for the clock to advance.
-        while one.audit.host.clock.now() <= time {
+        while one.parts.host.clock.now() <= time {
             tokio::task::yield_now().await;
         }
         change(&one.audit, "robot-of-later");

@@ -26,7 +26,7 @@ fn signed(name: &str, image: Digest) -> (SigningProfile, [Signature; 2]) {
     let signatures = sign(&private_key, &certificates, &subject(image), NOW).unwrap().map(|artifact| {
         assert_eq!(Manifest::parse(None, &artifact.manifest).unwrap().subject, Some(subject(image)));
         assert!(
-            flotilla_oci::Manifest::parse(None, &artifact.manifest).unwrap().is_inert()
+            Manifest::parse(None, &artifact.manifest).unwrap().is_inert()
                 && flotilla_oci::is_unambiguous(&artifact.manifest)
         );
         let [envelope] = &envelopes(&artifact.manifest)[..] else { panic!("a manifest must hold one signature") };

@@ -4,7 +4,7 @@ mod access;
 mod outages;
 
 use cluster_tests::{
-    Client, Flotilla, Image, Upstream,
+    Client, Content, Flotilla, Image, Upstream,
     aws::Aws,
     cluster,
     process::Builder,
@@ -156,9 +156,11 @@ fn a_dry_run_predicts_the_copy_and_a_second_run_only_checks_the_tags() {
 fn broken_images_and_unfit_names_become_notes_and_the_rest_arrives() {
     let (source, good) = (Upstream::start(), Image::oci(1, &[500]));
     let [child, lost, corrupt] = [2, 3, 4].map(|seed| Image::oci(seed, &[500]));
-    let deep = (0..10).fold(good.clone(), |inner, _| Image::index(vec![inner]));
+    let entries = Vec::from_iter((0..10_000).map(|at| json!({"digest": format!("sha256:{at:064x}"), "size": 1})));
+    let mut wide = Image::index(Vec::new());
+    wide.manifest = Content::from_bytes(json!({"schemaVersion": 2, "manifests": entries}).to_string());
     let broken = Image::index(vec![child.clone(), lost.clone()]);
-    for (tag, image) in [("good", &good), ("broken", &broken), ("corrupt", &corrupt), ("deep", &deep)] {
+    for (tag, image) in [("good", &good), ("broken", &broken), ("corrupt", &corrupt), ("wide", &wide)] {
         source.put("app", tag, image);
     }
     source.put("cached/app", "v1", &good);
@@ -181,7 +183,7 @@ fn broken_images_and_unfit_names_become_notes_and_the_rest_arrives() {
         "FAILURE cached/app 'old/cached/app' is below a cache rule",
         "FAILURE unknown its tags cannot be listed",
         "FAILURE xxx",
-        "NOT_BROUGHT app:deep the image has more than 8 nested",
+        "NOT_BROUGHT app:wide the image has more than 10000 manifests",
     ];
     assert_outcome(&aws, &run(&aws, &with(&input, "repositories", names)), "INCOMPLETE", &expected);
     pull(&root, "old/app", "good", &good);

@@ -148,8 +148,11 @@ fn an_interrupted_fetch_is_resumed_and_its_signatures_follow_their_image() {
     let imported = aws.ecr("DescribeImages", &json!({"repositoryName": "team/app", "imageIds": [{"imageTag": tag}]}));
     assert_eq!(
         (&imported["imageDetails"][0]["imageDigest"], count_images(&aws, "team/app")),
-        (&tagged.digest().into(), 4)
+        (&tagged.digest().into(), 5)
     );
+
+    // The export has also pulled the upstream's index of referrers, which keeps the signatures that it lists.
+    aws.ecr("BatchDeleteImage", &json!({"repositoryName": APP, "imageIds": [{"imageTag": image.attachment_tag("")}]}));
 
     aws.ecr("BatchDeleteImage", &json!({"repositoryName": APP, "imageIds": [{"imageDigest": image.digest()}]}));
     assert_eq!(count_images(&aws, APP), 1);

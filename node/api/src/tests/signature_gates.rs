@@ -219,15 +219,17 @@ async fn children_inherit_from_an_index_but_an_index_not_from_its_children() {
 }
 
 #[tokio::test]
-async fn only_metadata_is_exempt_and_signatures_are_found_under_their_tags() {
+async fn only_attachments_are_exempt_and_signatures_are_found_under_their_tags() {
     let gated = Gated::new().await;
     let app = image("app");
     let tag = gated.push("v1", &app).await.replace(':', "-");
-    let attached = manifest(&[b"{}", b"{}"], json!({"subject": descriptor(&app)}));
+    gated.world.push_blob("own/app", b"\x1f\x8b gzip").await;
+    let attached = manifest(&[b"{}", b"\x1f\x8b gzip"], json!({"subject": descriptor(&app)}));
     gated.push(&format!("{tag}.sig"), &attached).await;
-    gated.assert_pull(&format!("{tag}.sig"), 403, UNSIGNED).await;
+    gated.assert_pull(&format!("{tag}.sig"), 403, "an engine could run it").await;
+    // An index of referrers is served, and each of them is judged by itself.
     gated.push(&tag, &index(&[&attached])).await;
-    gated.assert_pull(&tag, 403, UNSIGNED).await;
+    gated.assert_pull(&tag, 200, "").await;
 
     let loose = changed(&gated.signature(&gated.key, &app), |it| drop(it.as_object_mut().unwrap().remove("subject")));
     let digest = gated.push_artifact("", &loose).await;

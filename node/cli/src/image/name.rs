@@ -67,7 +67,7 @@ mod tests {
             (&format!("hub/a:v1@{digest}"), "hub/a", &digest, "hub/a:v1"),
         ] {
             let image = ImageName::parse(text, "h:5000").unwrap();
-            assert_eq!((&*image.repository, image.reference(), &*image.full()), (repository, reference, full));
+            assert_eq!((&*image.repository, &*image.reference(), &*image.full()), (repository, reference, full));
         }
         for bad in ["", "hub/a:", "hub/a@sha256:0", "Hub/a", "hub/../a", "hub/a:v1?x", "other:5000/hub/a"] {
             assert_eq!(ImageName::parse(bad, "h:5000").unwrap_err().code(), 2, "{bad}");

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use flotilla_oci::{Digest, MediaType};
+use flotilla_oci::MediaType;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -347,5 +347,4 @@ async fn corrupt_blobs_fail_both_export_and_import() {
     let error = one.export("team/app:v1", None, &target).await.unwrap_err();
     assert!(error.to_string().contains("does not match its digest"), "{error}");
     assert!(!target.exists());
-    assert!(Digest::parse(&digest_of(b"small")).is_some());
 }

@@ -50,7 +50,7 @@ impl Node {
     fn open(parts: &Parts, disk: &MemoryDisk, now_ms: &Arc<AtomicU64>, max_bytes: ByteLen) -> Arc<PullLog> {
         let (proposer, registry) = (Proposer::from_consensus(parts.consensus.clone()), &mut Registry::default());
         let key_uses = KeyUses::start(&parts.host, proposer.clone());
-        let access = Arc::new(Access::new(parts, AccessConfig::default(), proposer, key_uses, registry));
+        let access = Arc::new(Access::new(&parts.for_access(), AccessConfig::default(), proposer, key_uses, registry));
         let host = Host { disk: Arc::new(disk.clone()), clock: Clock::Simulated(now_ms.clone()), ..parts.host.clone() };
         let (parts, config) = (Parts { host, ..parts.clone() }, PullLogConfig { max_bytes });
         PullLog::start(&parts, access, &config, Some("/pulls".into()), registry)
