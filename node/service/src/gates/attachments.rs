@@ -14,6 +14,7 @@ use flotilla_oci::{
     ARCHIVE_HEADER_BYTES, AttachmentKind, Descriptor, Digest, Manifest, MediaType, Name, Walk, is_archive,
     is_unambiguous,
 };
+use flotilla_registry::scan;
 use flotilla_runtime::{ByteStream, TtlCache};
 use flotilla_state::{Tables, View};
 use flotilla_transfer::{BlobRequest, Transfer};
@@ -76,18 +77,11 @@ fn nests_an_image(manifest: &Manifest) -> bool {
     })
 }
 
-/// Returns whether docker or containerd might run a manifest, going by its types. They accept more than a scan does.
+/// Extends [`scan::might_run`], on which the state hash depends. docker reads a type in any case.
 pub(super) fn might_run(manifest: &Manifest) -> bool {
-    let mut types = manifest.named_blobs().map(|blob| MediaType(blob.media_type.0.to_lowercase()));
-    let is_config = |it: MediaType| {
-        it.is_image_config()
-            || ["", "application/octet-stream", "application/json", "text/html"].contains(&&*it.0)
-            || it.0.starts_with(DOCKER_MANIFESTS)
-    };
-    let is_layer = |MediaType(it)| {
-        it.is_empty() || it.starts_with("application/vnd.oci.image") || it.starts_with("application/vnd.docker")
-    };
-    types.next().is_some_and(is_config) && types.any(is_layer) || nests_an_image(manifest)
+    let mut lower = manifest.clone();
+    lower.blobs.iter_mut().chain(&mut lower.foreign_layers).for_each(|blob| blob.media_type.0.make_ascii_lowercase());
+    scan::might_run(&lower) || nests_an_image(manifest)
 }
 
 /// Returns whether a config may name other layers than its manifest's. containerd would take them from another image.
