@@ -17,7 +17,9 @@ const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=
 const LEVEL_VARIABLE: &str = "FLOTILLA_LOG";
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(format!("{LIBRARY_FILTERS},{level}")).map_err(|error| error.to_string())
+    // The manual's filter for denials names `service`, so that name covers `access` too.
+    let for_access = level.replace("flotilla_service", "flotilla_access");
+    EnvFilter::try_new(format!("{LIBRARY_FILTERS},{for_access},{level}")).map_err(|error| error.to_string())
 }
 
 /// Validates the configured log level, and the variable that overrides it.
@@ -84,4 +86,18 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
         }
     };
     Ok(LogLevel { handle, is_overridden: given.is_some() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_level_of_service_applies_to_access_unless_that_has_its_own() {
+        for (level, expected) in
+            [("info,flotilla_service=debug", "debug"), ("flotilla_access=warn,flotilla_service=debug", "warn")]
+        {
+            assert!(filter(level).unwrap().to_string().contains(&format!("flotilla_access={expected}")), "{level}");
+        }
+    }
 }
