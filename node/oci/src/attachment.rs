@@ -14,8 +14,8 @@ pub enum AttachmentKind {
     Vex,
 }
 
-/// Each kind with its name, the ending of its tag, and the types of its layers and manifests. A final `*` stands for any
-/// text. The state hash depends on the types of signatures, so a new one needs a new level.
+/// Each kind with its name, the ending of its tag, and the types of its layers and manifests. A final `*` stands for
+/// any text. The state hash depends on the types of signatures, so a new one needs a new level.
 const KINDS: &[(AttachmentKind, &str, Option<&str>, &[&str])] = &[
     (
         Signature,
@@ -123,7 +123,8 @@ impl Manifest {
         AttachmentKind::of_layers(self) == Some(Signature)
     }
 
-    /// Returns whether the manifest has no config from which an engine could make a container, whatever its layers hold.
+    /// Returns whether the manifest has no config from which an engine could make a container, whatever its layers
+    /// hold.
     pub fn is_inert(&self) -> bool {
         !self.is_image_for_podman() && self.blobs.first().is_some_and(|config| config.digest.hex() == EMPTY_CONFIG)
     }

@@ -17,8 +17,8 @@ pub struct ImageTooLarge;
 
 /// A walk names the next manifest. Its driver reads that manifest, and tells the walk which edges to follow.
 ///
-/// A walk names each digest once, and never leaves one out. A limit is therefore an error of [`Walk::check_limits`], and no
-/// early end that could pass for a whole image.
+/// A walk names each digest once, and never leaves one out. A limit is therefore an error of [`Walk::check_limits`],
+/// and no early end that could pass for a whole image.
 #[derive(Debug, Default)]
 pub struct Walk {
     waiting: BTreeSet<Digest>,

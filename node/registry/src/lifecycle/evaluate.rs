@@ -65,8 +65,8 @@ impl LifecyclePolicy {
     /// 2. The position of another image that must be removed first, if any.
     ///
     /// The second list keeps a signature from being removed before the image that it signs. It covers all attachments
-    /// whose tag names an image, such as `sha256-<hex>.sig`. An attachment gets this protection only if the rule selects
-    /// its image too.
+    /// whose tag names an image, such as `sha256-<hex>.sig`. An attachment gets this protection only if the rule
+    /// selects its image too.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -252,8 +252,8 @@ impl LifecycleImage {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
 
-    /// Returns the digest of the image that this attachment belongs to, judging by the attachment's tags. Returns `None`
-    /// unless all tags name the same image.
+    /// Returns the digest of the image that this attachment belongs to, judging by the attachment's tags. Returns
+    /// `None` unless all tags name the same image.
     fn named_in_tags(&self) -> Option<ShortDigest> {
         let mut named = self.tags.iter().map(Tag::subject);
         let first = named.next()??;
