@@ -78,6 +78,6 @@ fn check_put(input: &PutSigningConfigurationInput) -> Checked {
     Ok(())
 }
 
-/// The warning for whoever makes a signing rule.
+/// The warning that the console, `flotilla apply` and the log give an operator who makes a signing rule.
 pub const SIGNING_RULE_WARNING: &str = "Managed signatures do not satisfy the sigstoreSigned policy of podman and CRI-O. \
     Use a gate for those, or also sign with cosign's older format.";
