@@ -34,7 +34,11 @@ use crate::{
         http_client::{Body, ClientProfile, HttpClient, OutgoingRequest, UpstreamResponse},
         origin::UrlOrigin,
     },
-    requests::{download::RangeBudget, gzip::Gunzip, headers},
+    requests::{
+        download::{RangeBudget, RangeHistory},
+        gzip::Gunzip,
+        headers,
+    },
     writer::attempts::UploadHistory,
 };
 
@@ -124,8 +128,7 @@ pub(crate) struct HostState {
     pub(crate) ecr: Option<EcrEndpoint>,
     pub(crate) limiter: NodeShareLimiter,
     pub(crate) breaker: Arc<Breaker>,
-    /// The earliest time at which downloads may read ahead again, after the host has ignored or throttled a range.
-    pub(crate) no_ranges_before: Mutex<Option<Instant>>,
+    pub(crate) ranges: RangeHistory,
 }
 
 pub(crate) struct UpstreamSession {

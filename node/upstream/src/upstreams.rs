@@ -29,6 +29,7 @@ use crate::{
         origin::{UrlOrigin, authority},
         tls::TrustedRoots,
     },
+    requests::download::RangeHistory,
     session::{HostState, Purpose, SharedState, UpstreamSession},
 };
 
@@ -372,7 +373,7 @@ impl Upstreams {
             ecr,
             limiter: NodeShareLimiter::new(concurrency, request_timeout, blob_timeout, nodes),
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
-            no_ranges_before: Mutex::default(),
+            ranges: RangeHistory::default(),
             profile: ClientProfile {
                 timeout_factor: 1,
                 number: shared.next_number(),

@@ -5,9 +5,7 @@ use cluster_tests::{
     upstream::{Cut, Fault, On, RangeProfile, Request, Times},
 };
 
-use crate::support::common::{
-    APP, MIB, assert_complete, assert_fetched_once, assert_incomplete, blob_path, client, server_with_hub,
-};
+use crate::support::common::{APP, MIB, assert_complete, assert_fetched_once, blob_path, client, server_with_hub};
 
 const LEN: u64 = 72 * MIB;
 
@@ -60,13 +58,13 @@ fn the_first_stream_continues_if_the_first_range_fails() {
 }
 
 #[test]
-fn a_later_429_leads_back_to_one_stream() {
+fn a_later_429_leads_back_to_the_first_stream() {
     let (hub, blob) = pull_from(RangeProfile::Throttled { after: 1 });
     let requests = hub.requests();
     assert!(range_statuses(&hub).contains(&429), "{requests:?}");
-    let last = requests.last().and_then(|request| request.header("range"));
-    assert!(last.is_some_and(|range| range.ends_with('-')), "one request must fetch the rest: {requests:?}");
-    assert_fetched_once(&hub, &blob);
+    let is_open_ended = |request: &Request| request.header("range").is_some_and(|range| range.ends_with('-'));
+    assert!(!requests.iter().any(is_open_ended), "the first stream must deliver the rest: {requests:?}");
+    assert!(hub.blob_bytes_sent(blob.digest()) < 2 * LEN, "{requests:?}");
 }
 
 #[test]
@@ -82,19 +80,19 @@ fn a_host_that_ignores_a_range_is_not_asked_for_another() {
 }
 
 #[test]
-fn a_host_that_stops_serving_ranges_is_read_from_the_start_once() {
+fn a_host_that_stops_serving_ranges_is_read_through_the_first_stream() {
     let (hub, blob) = pull_from(RangeProfile::Ignored { after: 1 });
     assert!(range_statuses(&hub).contains(&200), "{:?}", hub.requests());
     assert!(hub.blob_bytes_sent(blob.digest()) < 2 * LEN, "{:?}", hub.requests());
 }
 
 #[test]
-fn a_range_with_wrong_bytes_completes_no_response() {
+fn a_first_range_with_wrong_bytes_is_not_used() {
     let blob = Content::seeded(333, LEN);
     let hub = limited_hub(RangeProfile::Served, &[&blob]);
     hub.fault(On::blobs().with_range(), Times::Always, Fault::WrongBytes);
     let flotilla = server_with_hub(&hub).start();
-    assert_incomplete(&client(&flotilla).fetch(&blob_path(APP, &blob), &[]), &blob);
+    assert_complete(&client(&flotilla).fetch(&blob_path(APP, &blob), &[]), &blob);
     assert!(range_statuses(&hub).contains(&206), "{:?}", hub.requests());
 }
 

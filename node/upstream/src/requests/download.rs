@@ -5,6 +5,7 @@
 
 mod pace;
 mod read_ahead;
+mod standby;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,8 +20,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub(crate) use self::read_ahead::RangeBudget;
-use self::read_ahead::{MIN_DOWNLOAD_BYTES, ReadAhead};
+pub(crate) use self::read_ahead::{RangeBudget, RangeHistory};
+use self::{
+    read_ahead::{BRIEF_REST, HOST_REST, MIN_DOWNLOAD_BYTES, ReadAhead},
+    standby::Standby,
+};
 use crate::{
     Download, HttpError, UpstreamError,
     limits::concurrency::ConcurrencyPermit,
@@ -46,6 +50,8 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 /// One response that carries a blob from some offset on.
 struct BlobResponse {
     body: Body,
+    /// Bytes that were taken from `body` and put back.
+    unread: Bytes,
     /// Bytes to discard first, because the response starts before the requested offset.
     skip: u64,
     /// The blob's total length, if this response reports it.
@@ -74,6 +80,8 @@ struct ResumingDownload {
     position: u64,
     response: Option<BlobResponse>,
     read_ahead: Option<ReadAhead>,
+    standby: Option<Standby>,
+    has_used_ranges: bool,
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
     /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
     gzipped: bool,
@@ -128,7 +136,7 @@ pub(crate) async fn open(
     };
     let response = opened.filter(|_| !gzipped);
     let address = response.as_ref().and_then(|response| response.range_address.clone());
-    let address = address.filter(|_| total - from >= MIN_DOWNLOAD_BYTES);
+    let address = address.filter(|_| total - from >= MIN_DOWNLOAD_BYTES && !session.site.ranges.is_repeated(digest));
     let resuming = Box::new(ResumingDownload {
         session: session.clone(),
         name: name.clone(),
@@ -137,6 +145,8 @@ pub(crate) async fn open(
         position: from,
         response,
         read_ahead: address.map(|address| ReadAhead::new(session.clone(), get, address, total)),
+        standby: None,
+        has_used_ranges: false,
         gzipped,
         scanned,
         attempts: 0,
@@ -176,7 +186,12 @@ async fn first_request(
     request: &RegistryRequest,
     digest: &Digest,
 ) -> Result<FirstResponse, UpstreamError> {
-    let answer = send(session, request).await?;
+    let answer = send(session, request).await.inspect_err(|error| {
+        // The ranges of other downloads may hold all connections that the upstream allows.
+        if matches!(error, UpstreamError::Throttled { .. } | UpstreamError::Unavailable { .. }) {
+            session.site.ranges.rest(BRIEF_REST);
+        }
+    })?;
     let len = headers::content_length(&answer.headers).map(|len| len.0);
     if answer.status == StatusCode::OK && needs_scan(&answer.headers, len, digest) {
         return Box::pin(scan(session, answer, digest)).await.map(FirstResponse::Scanned);
@@ -193,7 +208,15 @@ impl BlobResponse {
         let range_address = Some(address).filter(|_| headers::invites_ranges(&headers));
         if status == StatusCode::OK {
             let range_address = range_address.filter(|_| from == 0);
-            return Ok(Self { body, skip: from, total: len, end: None, range_address, decoding: None });
+            return Ok(Self {
+                body,
+                unread: Bytes::new(),
+                skip: from,
+                total: len,
+                end: None,
+                range_address,
+                decoding: None,
+            });
         }
         let ContentRange { start, end, total } = headers::content_range(&headers)
             .ok_or_else(|| mismatch("a partial response without a usable Content-Range"))?;
@@ -203,12 +226,15 @@ impl BlobResponse {
         if len.is_some_and(|len| len != end - start) {
             return Err(mismatch("a Content-Range that disagrees with the Content-Length"));
         }
-        Ok(Self { body, skip: 0, total, end: Some(end), range_address, decoding: None })
+        Ok(Self { body, unread: Bytes::new(), skip: 0, total, end: Some(end), range_address, decoding: None })
     }
 
     /// Returns the next chunk of the body, which may be empty. Returns `None` at the end of the body. Corrupt gzip data
     /// is treated as the end of the body too.
     async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
+        if !self.unread.is_empty() {
+            return Some(Ok(std::mem::take(&mut self.unread)));
+        }
         let Some((gunzip, input)) = &mut self.decoding else { return self.body.chunk().await };
         if input.is_empty() {
             match self.body.chunk().await? {
@@ -255,29 +281,83 @@ impl ResumingDownload {
         if self.failed {
             return None;
         }
-        let next = self.try_next().await;
+        self.arrange_streams();
+        let next = match self.standby.take() {
+            Some(standby) => Box::pin(self.try_next_beside(standby)).await,
+            None => self.try_next(false).await,
+        };
         self.failed = next.is_err();
         // Free the connection and the download slot as soon as the download has ended. Do not wait for another call: a
         // reader that has received all the bytes may never make one.
         if self.failed || self.position == self.total {
             self.response = None;
             self.read_ahead = None;
+            self.standby = None;
             self.permit = None;
+            if self.has_used_ranges {
+                self.session.site.ranges.record_download(self.digest);
+            }
         }
         next.map_err(|error| StreamError(Box::new(error))).transpose()
     }
 
-    async fn try_next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
+    /// Puts the own stream on standby when it reaches a range, and closes the ranges when the host needs a rest.
+    fn arrange_streams(&mut self) {
+        if self.session.site.ranges.is_resting() {
+            self.read_ahead.take_if(|read_ahead| read_ahead.has_ranges());
+            if let Some(standby) = self.standby.take_if(|standby| standby.is_near()) {
+                self.return_to(standby);
+            }
+        } else if self.standby.is_none()
+            && let Some(read_ahead) = self.read_ahead.as_ref().filter(|read_ahead| read_ahead.covers(self.position))
+            && let Some(response) = self.response.take_if(|response| response.end.is_none_or(|end| end == self.total))
+        {
+            self.standby = Some(Standby::new(response, read_ahead.mean_rate(self.position)));
+        }
+    }
+
+    /// Leaves the rest of the blob to `standby`. If that has broken, the download resumes as after any cut.
+    fn return_to(&mut self, standby: Standby) {
+        (self.response, self.read_ahead, self.attempts) = (Some(standby.into_response()), None, 0);
+    }
+
+    /// Returns the next chunk from the other requests, or from `standby` if they fail or it overtakes them.
+    async fn try_next_beside(&mut self, mut standby: Standby) -> Result<Option<Bytes>, UpstreamError> {
+        let (position, begun) = (self.position, Instant::now());
+        tokio::select! {
+            biased;
+            next = self.try_next(true) => {
+                if let Ok(Some(chunk)) = next {
+                    if !standby.contradicts(&chunk).await {
+                        self.standby = standby.fall_behind(chunk.len(), begun.elapsed());
+                        return Ok(Some(chunk));
+                    }
+                    self.session.site.ranges.rest(HOST_REST);
+                    self.position = position;
+                }
+                self.return_to(standby);
+            }
+            overtaken = standby.overtake() => {
+                if overtaken.is_some() {
+                    self.return_to(standby);
+                }
+            }
+        }
+        self.try_next(false).await
+    }
+
+    /// Returns the next chunk from a range or the own stream. Cancel safe.
+    async fn try_next(&mut self, has_standby: bool) -> Result<Option<Bytes>, UpstreamError> {
         while self.position < self.total {
             if let Some(read_ahead) = &mut self.read_ahead
                 && let Some(chunk) = read_ahead.read(self.position).await
             {
-                self.response = None;
+                (self.response, self.has_used_ranges) = (None, true);
                 return Ok(Some(self.count(chunk)));
             }
             let Some(opened) = self.response.as_mut().filter(|opened| opened.end != Some(self.position)) else {
                 self.response = None;
-                self.resume().await?;
+                self.resume(has_standby).await?;
                 continue;
             };
             let error = match opened.chunk().await {
@@ -312,8 +392,9 @@ impl ResumingDownload {
 
     /// Requests the rest of the blob, or the part before the next range. It asks the registry again instead of reusing
     /// an earlier redirect, whose URL has probably expired.
-    async fn resume(&mut self) -> Result<(), UpstreamError> {
+    async fn resume(&mut self, has_standby: bool) -> Result<(), UpstreamError> {
         let mut request = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
+        request.is_optional = has_standby;
         if let Some(read_ahead) = &mut self.read_ahead {
             request.last = read_ahead.prepare_own_stream(self.position).await.map(|end| end - 1);
         }
@@ -331,6 +412,8 @@ impl ResumingDownload {
             return self.pause(UpstreamError::NotARegistry { host, reason: "it answers with a web page" }).await;
         } else if opened.total.is_some_and(|total| total != self.total) {
             return Err(self.mismatch("a different length than before"));
+        } else if has_standby && (is_gzip || opened.skip > 0) {
+            return Err(self.mismatch("a response that is not the range that was asked for"));
         }
         match (&mut self.read_ahead, &opened.range_address) {
             (Some(read_ahead), Some(address)) => read_ahead.set_address(address.clone()),

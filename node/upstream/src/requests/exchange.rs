@@ -52,6 +52,9 @@ pub(crate) struct RegistryRequest {
     pub(crate) last: Option<u64>,
     /// Whether the circuit breaker has counted this request's failure. Retries of one request count only once.
     pub(crate) failed: AtomicBool,
+    /// Whether the caller can do without this request. Its failure then starts no pause, and does not count for the
+    /// circuit breaker.
+    pub(crate) is_optional: bool,
 }
 
 pub(crate) struct FinalResponse {
@@ -98,6 +101,7 @@ impl RegistryRequest {
             from: 0,
             last: None,
             failed,
+            is_optional: false,
         }
     }
 
@@ -126,7 +130,7 @@ impl RegistryRequest {
     }
 
     fn count_failure(&self, pass: &mut BreakerPermit) {
-        if !self.failed.swap(true, Ordering::Relaxed) {
+        if !self.is_optional && !self.failed.swap(true, Ordering::Relaxed) {
             pass.failure();
         }
     }
@@ -204,23 +208,27 @@ impl UpstreamSession {
         self.note_throttling(request, answered).await
     }
 
-    /// Turns a 429 into an error, and pauses requests of this kind.
+    /// Turns a 429 into an error, and pauses requests of this kind unless `request` is optional.
     pub(crate) async fn note_throttling(
         &self,
         request: &RegistryRequest,
         answered: Result<FinalResponse, UpstreamError>,
     ) -> Result<FinalResponse, UpstreamError> {
-        let throttled = |wait| UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(wait) };
+        let throttled = |requested| {
+            let retry_after = if request.is_optional {
+                requested
+            } else {
+                Some(self.pauses.note_throttled(request.kind(), requested))
+            };
+            UpstreamError::Throttled { host: self.site.name.clone(), retry_after }
+        };
         match answered {
             Ok(answer) if answer.status == StatusCode::TOO_MANY_REQUESTS => {
-                let requested = headers::throttled_for(&answer.headers, self.shared.clock.now());
-                let wait = self.pauses.note_throttled(request.kind(), requested);
+                let error = throttled(headers::throttled_for(&answer.headers, self.shared.clock.now()));
                 answer.body.discard().await;
-                Err(throttled(wait))
+                Err(error)
             }
-            Err(UpstreamError::Throttled { retry_after, .. }) => {
-                Err(throttled(self.pauses.note_throttled(request.kind(), retry_after)))
-            }
+            Err(UpstreamError::Throttled { retry_after, .. }) => Err(throttled(retry_after)),
             answered => answered.inspect(|_| self.pauses.note_accepted(request.kind())),
         }
     }

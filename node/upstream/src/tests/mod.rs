@@ -15,6 +15,7 @@ mod failures;
 mod listing;
 mod manifests;
 mod proxies;
+mod ranges;
 mod redirects;
 mod registries;
 mod server;

@@ -75,8 +75,8 @@ pub(super) struct Reply {
     /// If set, only this many bytes of the body are sent, and the response then ends in the given way.
     end: Option<(usize, End)>,
     chunked: bool,
-    /// If set, the body is sent one byte at a time, with this pause after each byte.
-    trickle: Option<Duration>,
+    /// If set, the body is sent in pieces of this length, with this pause after each.
+    trickle: Option<(usize, Duration)>,
 }
 
 #[derive(Clone, Copy)]
@@ -148,7 +148,13 @@ impl Reply {
     }
 
     pub(super) fn trickle(mut self, pause: Duration) -> Self {
-        self.trickle = Some(pause);
+        self.trickle = Some((1, pause));
+        self
+    }
+
+    /// Limits the body to about 16 MB/s.
+    pub(super) fn paced(mut self) -> Self {
+        self.trickle = Some((160 << 10, Duration::from_millis(10)));
         self
     }
 }
@@ -333,7 +339,7 @@ impl ConnectionHandler {
             Some((upto, end)) => (upto.min(reply.body.len()), Some(end)),
             None => (reply.body.len(), None),
         };
-        let step = if reply.trickle.is_some() { 1 } else { 64 << 10 };
+        let step = reply.trickle.map_or(64 << 10, |(step, _)| step);
         for piece in reply.body[..upto].chunks(step) {
             if reply.chunked {
                 writer.write_all(format!("{:x}\r\n", piece.len()).as_bytes()).await?;
@@ -343,7 +349,7 @@ impl ConnectionHandler {
                 writer.write_all(b"\r\n").await?;
             }
             self.sent.fetch_add(piece.len() as u64, Ordering::SeqCst);
-            if let Some(pause) = reply.trickle {
+            if let Some((_, pause)) = reply.trickle {
                 writer.flush().await?;
                 tokio::time::sleep(pause).await;
             }

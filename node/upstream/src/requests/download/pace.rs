@@ -4,7 +4,7 @@
 //! 1. `Single`: one stream. If the download mostly waited for the upstream in a round, it tries two streams. Otherwise
 //!    the next round is longer.
 //! 2. `Rising`: the number doubles after each round that was clearly faster than the one before. If it was not, the
-//!    download returns to the previous number.
+//!    download returns to the previous number. Long ranges leave too few rounds for that, and go from two streams to all.
 //! 3. `Steady`: the number stays for one long round. Then the download begins again with one stream, because the best
 //!    number may have changed.
 
@@ -12,8 +12,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The length of one range. A request's round trip is short compared with the time that these bytes take.
+/// The least length of a range. A request's round trip is short compared with the time that these bytes take.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
+/// A download of at most [`MAX_DIVIDED_BYTES`] is divided into this many parts, because upstreams limit requests. A
+/// longer one has short ranges, because its last six parts would not fit into memory at once. At 256 MiB, eight parts
+/// take twice as long as short ranges.
+const PARTS: u64 = 8;
+const MAX_DIVIDED_BYTES: u64 = 170 << 20;
 pub(super) const MAX_STREAMS: u64 = 16;
 /// The factor by which twice as many streams must raise the rate to be kept.
 const MIN_GAIN: f64 = 1.25;
@@ -28,6 +33,7 @@ const STEADY_RANGES: u64 = 64;
 pub(super) struct Pace {
     stage: Stage,
     streams: u64,
+    range_bytes: u64,
     /// The length of the next round of one stream.
     single_bytes: u64,
     round: Round,
@@ -48,13 +54,19 @@ struct Round {
 }
 
 impl Pace {
-    pub(super) fn new(position: u64, now: Instant) -> Self {
+    pub(super) fn new(position: u64, total: u64, now: Instant) -> Self {
+        let len = total - position;
+        let range_bytes = if len <= MAX_DIVIDED_BYTES { len.div_ceil(PARTS) } else { RANGE_BYTES };
         let round = Round { start: position, begun: now, reader_wait: Duration::ZERO };
-        Self { stage: Stage::Single, streams: 1, single_bytes: RANGE_BYTES, round }
+        Self { stage: Stage::Single, streams: 1, range_bytes, single_bytes: RANGE_BYTES, round }
     }
 
     pub(super) fn streams(&self) -> u64 {
         self.streams
+    }
+
+    pub(super) fn range_bytes(&self) -> u64 {
+        self.range_bytes
     }
 
     pub(super) fn begin_round(&mut self, position: u64, now: Instant) {
@@ -64,8 +76,8 @@ impl Pace {
     pub(super) fn round_end(&self) -> u64 {
         self.round.start.saturating_add(match self.stage {
             Stage::Single => self.single_bytes,
-            Stage::Rising { .. } => self.streams * RANGE_BYTES,
-            Stage::Steady => self.streams * RANGE_BYTES * STEADY_RANGES,
+            Stage::Rising { .. } => self.streams * self.range_bytes,
+            Stage::Steady => self.streams * self.range_bytes * STEADY_RANGES,
         })
     }
 
@@ -92,8 +104,8 @@ impl Pace {
     }
 
     fn double(&mut self, rate: f64) {
-        if self.streams == MAX_STREAMS {
-            self.stage = Stage::Steady;
+        if self.streams == MAX_STREAMS || (self.streams > 1 && self.range_bytes > RANGE_BYTES) {
+            (self.stage, self.streams) = (Stage::Steady, MAX_STREAMS);
         } else {
             (self.stage, self.streams) =
                 (Stage::Rising { previous_rate: rate, is_second_try: false }, self.streams * 2);
@@ -117,7 +129,7 @@ mod tests {
     /// takes `reader_share` of the time.
     fn rounds(count: usize, reader_share: f64, mut rate: impl FnMut(u64) -> f64) -> Vec<u64> {
         let (mut now, mut position) = (Instant::now(), 0);
-        let mut pace = Pace::new(position, now);
+        let mut pace = Pace::new(position, u64::MAX, now);
         let round = |_| {
             let (streams, end) = (pace.streams(), pace.round_end());
             let took = Duration::from_secs_f64((end - position) as f64 / rate(streams) / 1e6);
@@ -150,7 +162,7 @@ mod tests {
 
     #[test]
     fn useless_tries_become_rare() {
-        let mut pace = Pace::new(0, Instant::now());
+        let mut pace = Pace::new(0, u64::MAX, Instant::now());
         let lengths = [(); 4].map(|()| {
             pace.fall_back();
             pace.round_end() >> 20

@@ -2,13 +2,16 @@
 //!
 //! The ranges only add to the download's *own stream*, which signs in, follows redirects and retries. A range is tried
 //! once, at the address that last answered the own stream. Whatever the ranges do not deliver is left to that stream.
+//! Its first response stays on [standby](super::standby).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
 use flotilla_base::{ByteLen, ByteRange};
-use flotilla_runtime::Trail;
+use flotilla_oci::Digest;
+use flotilla_runtime::{Trail, TtlCache};
 use http::StatusCode;
+use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::JoinSet,
@@ -28,31 +31,71 @@ use crate::{
 
 /// The fewest bytes for which a download reads ahead. For fewer, new connections would cost what they gain.
 pub(super) const MIN_DOWNLOAD_BYTES: u64 = 8 * RANGE_BYTES;
-/// How long a host gets no ranges after it has ignored one or answered one with 429.
-const HOST_REST: Duration = Duration::from_secs(300);
+/// How long a host gets no ranges after it has ignored one, or answered one with 429 or wrong bytes.
+pub(super) const HOST_REST: Duration = Duration::from_secs(300);
+/// How long a host gets no ranges after it has refused a new download. It covers that download's retries.
+pub(super) const BRIEF_REST: Duration = Duration::from_secs(5);
+/// How long a download in ranges is remembered. A kubelet repeats a failed pull within five minutes.
+const REPEAT_WITHIN: Duration = Duration::from_secs(900);
+const MAX_REMEMBERED_DOWNLOADS: usize = 256;
+const BUDGET_BYTES: u64 = MAX_STREAMS * RANGE_BYTES;
 /// A range is copied into blocks of this size, because a small chunk may keep a large network buffer allocated.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Maximum number of chunks that one range holds in memory. Only chunks smaller than a packet reach it, and the range
-/// then ends early.
-const MAX_CHUNKS: usize = 8192;
+/// A range holds at most one chunk in memory for this many of its bytes. Only chunks smaller than a packet reach that
+/// limit, and the range then ends early.
+const BYTES_PER_CHUNK: u64 = 1024;
+
+/// The recent events that speak against ranges at one host.
+pub(crate) struct RangeHistory {
+    rest_end: Mutex<Option<Instant>>,
+    downloads: TtlCache<Digest, ()>,
+}
+
+impl Default for RangeHistory {
+    fn default() -> Self {
+        Self { rest_end: Mutex::default(), downloads: TtlCache::new(MAX_REMEMBERED_DOWNLOADS) }
+    }
+}
+
+impl RangeHistory {
+    pub(super) fn rest(&self, time: Duration) {
+        let mut end = self.rest_end.lock();
+        *end = end.max(Some(Instant::now() + time));
+    }
+
+    pub(super) fn is_resting(&self) -> bool {
+        self.rest_end.lock().is_some_and(|end| Instant::now() < end)
+    }
+
+    /// Records that a download in ranges has reached its end or failed.
+    pub(super) fn record_download(&self, digest: Digest) {
+        self.downloads.put(digest, (), REPEAT_WITHIN);
+    }
+
+    /// Returns whether the blob was recently downloaded in ranges. A caller that needs it again has probably found the
+    /// digest wrong.
+    pub(super) fn is_repeated(&self, digest: &Digest) -> bool {
+        self.downloads.get(digest).is_some()
+    }
+}
 
 /// The memory for the ranges of all downloads of a node.
 pub(crate) struct RangeBudget {
-    ranges: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
     /// Each download that uses several streams holds a clone.
     users: Arc<()>,
 }
 
 impl Default for RangeBudget {
     fn default() -> Self {
-        Self { ranges: Arc::new(Semaphore::new(MAX_STREAMS as usize)), users: Arc::default() }
+        Self { bytes: Arc::new(Semaphore::new(BUDGET_BYTES as usize)), users: Arc::default() }
     }
 }
 
 impl RangeBudget {
     /// Returns how many ranges one download may hold, so that it leaves the others their share.
-    fn share(&self) -> u64 {
-        (MAX_STREAMS / (Arc::strong_count(&self.users) as u64 - 1).max(1)).max(2)
+    fn share(&self, range_bytes: u64) -> u64 {
+        (BUDGET_BYTES / range_bytes / (Arc::strong_count(&self.users) as u64 - 1).max(1)).max(2)
     }
 }
 
@@ -62,12 +105,13 @@ pub(super) struct ReadAhead {
     request: RegistryRequest,
     address: Arc<FinalAddress>,
     total: u64,
+    begun: Instant,
     pace: Pace,
     ranges: VecDeque<Range>,
     /// The offset of the first byte that no range has asked for.
     next_start: u64,
     fetches: JoinSet<Result<(), UpstreamError>>,
-    /// Stands for the download's own slot at the upstream. A range may use it while the own stream is closed.
+    /// Stands for the download's own slot at the upstream. A range may use it while the own stream is not read.
     own_slot: Arc<Semaphore>,
     own_stream: Option<OwnedSemaphorePermit>,
     budget_user: Option<Arc<()>>,
@@ -92,7 +136,8 @@ impl ReadAhead {
         let own_slot = Arc::new(Semaphore::new(1));
         Self {
             session,
-            pace: Pace::new(request.from, Instant::now()),
+            begun: Instant::now(),
+            pace: Pace::new(request.from, total, Instant::now()),
             request,
             address,
             total,
@@ -105,7 +150,22 @@ impl ReadAhead {
         }
     }
 
-    /// Returns the bytes at `position` if a range delivers them. The caller must then close the own stream.
+    pub(super) fn has_ranges(&self) -> bool {
+        !self.ranges.is_empty()
+    }
+
+    /// Returns whether a range may deliver the bytes at `position`.
+    pub(super) fn covers(&self, position: u64) -> bool {
+        let has_ended = |range: &Range| range.chunks.is_closed() && range.chunks.is_empty();
+        self.ranges.iter().any(|range| range.offset <= position && !has_ended(range))
+    }
+
+    /// Returns the download's bytes per second up to `position`.
+    pub(super) fn mean_rate(&self, position: u64) -> f64 {
+        (position - self.request.from) as f64 / self.begun.elapsed().as_secs_f64()
+    }
+
+    /// Returns the bytes at `position` if a range delivers them. The caller must then leave the own stream.
     pub(super) async fn read(&mut self, position: u64) -> Option<Bytes> {
         while let Some(range) = self.ranges.front_mut().filter(|range| range.offset <= position) {
             let Some(mut chunk) = range.chunks.recv().await else {
@@ -140,7 +200,7 @@ impl ReadAhead {
         self.fall_back();
         self.pace.begin_round(position, Instant::now());
         // The stream ends where the next try's first range begins, so that no byte is on its way twice.
-        let end = self.pace.round_end().saturating_add(RANGE_BYTES);
+        let end = self.pace.round_end().saturating_add(self.pace.range_bytes());
         (self.total.saturating_sub(end) >= MIN_DOWNLOAD_BYTES / 2 && !self.is_host_resting()).then_some(end)
     }
 
@@ -159,9 +219,9 @@ impl ReadAhead {
         }
         self.pace.advance(position, reader_wait, Instant::now());
         if was_single && self.pace.streams() > 1 {
-            // The own stream stays open until a range has proved to work. A closed one is read to its end.
+            // An own stream that ends before the blob does is read to its end.
             let closed_end = own_end.filter(|end| *end < self.total);
-            self.next_start = closed_end.unwrap_or(position.saturating_add(RANGE_BYTES));
+            self.next_start = closed_end.unwrap_or(position.saturating_add(self.pace.range_bytes()));
             self.budget_user = Some(self.session.shared.range_budget.users.clone());
             if self.total.saturating_sub(self.next_start) < MIN_DOWNLOAD_BYTES / 2 {
                 self.fall_back();
@@ -178,7 +238,7 @@ impl ReadAhead {
     }
 
     fn is_host_resting(&self) -> bool {
-        self.session.site.no_ranges_before.lock().is_some_and(|end| Instant::now() < end)
+        self.session.site.ranges.is_resting()
     }
 
     /// Starts as many ranges as the pace, the memory and the upstream's spare slots allow.
@@ -191,17 +251,17 @@ impl ReadAhead {
             return self.fall_back();
         }
         let session = self.session.clone();
-        let budget = &session.shared.range_budget;
-        let wanted = self.pace.streams().min(budget.share()) - u64::from(self.own_stream.is_some());
+        let (budget, range_bytes) = (&session.shared.range_budget, self.pace.range_bytes());
+        let wanted = self.pace.streams().min(budget.share(range_bytes)) - u64::from(self.own_stream.is_some());
         while (self.ranges.len() as u64) < wanted && self.next_start < self.total {
-            let Ok(memory) = budget.ranges.clone().try_acquire_owned() else { return };
+            let Ok(memory) = budget.bytes.clone().try_acquire_many_owned(range_bytes as u32) else { return };
             let own_slot = self.own_slot.clone().try_acquire_owned().ok().map(ConcurrencyPermit::from);
             let Some(slot) = own_slot.or_else(|| session.site.limiter.current().try_acquire_spare()) else { return };
-            let range = ByteRange { start: self.next_start, end: self.total.min(self.next_start + RANGE_BYTES) };
-            let (sender, chunks) = mpsc::channel(MAX_CHUNKS);
+            let range = ByteRange { start: self.next_start, end: self.total.min(self.next_start + range_bytes) };
+            let (sender, chunks) = mpsc::channel((range_bytes / BYTES_PER_CHUNK) as usize);
             let fetch = RangeFetch {
                 session: session.clone(),
-                request: self.request.for_range(range),
+                request: RegistryRequest { is_optional: true, ..self.request.for_range(range) },
                 address: self.address.clone(),
                 range,
                 len: ByteLen(self.total),
@@ -231,7 +291,7 @@ impl RangeFetch {
             let site = &self.session.site;
             tracing::debug!(upstream = %site.name, range = ?self.range, %error, "a range of a blob failed");
             if matches!(error, UpstreamError::Throttled { .. } | UpstreamError::Mismatch { .. }) {
-                *site.no_ranges_before.lock() = Some(Instant::now() + HOST_REST);
+                site.ranges.rest(HOST_REST);
             }
         }
         // The slot must be free by the time that the download sees the end of the range.
