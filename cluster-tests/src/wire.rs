@@ -9,6 +9,7 @@
 mod network;
 
 use std::{
+    ffi::OsStr,
     io::Write,
     net::Ipv4Addr,
     path::{Path, PathBuf},
@@ -51,6 +52,16 @@ pub struct WireEnd {
     pub http_address: Ipv4Addr,
     /// The wrapper command that starts a process at this end. Empty for the end in the test's own namespace.
     pub launcher: Vec<String>,
+}
+
+impl WireEnd {
+    /// Returns a command that runs `program` at this end.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let Some((launcher, arguments)) = self.launcher.split_first() else { return Command::new(program) };
+        let mut command = Command::new(launcher);
+        command.args(arguments).arg(program);
+        command
+    }
 }
 
 /// The counters of a link's queue.

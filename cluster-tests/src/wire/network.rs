@@ -7,7 +7,7 @@
 //! Only the link drawn as `═` is limited. A real client runs on its node's machine, so client requests bypass that link
 //! through the `clients` bridge. The bridges are in a namespace of their own, where the host's firewall does not apply.
 
-use std::{net::Ipv4Addr, ops::Range, process::Command};
+use std::{net::Ipv4Addr, ops::Range};
 
 use serde_json::Value;
 
@@ -46,7 +46,8 @@ impl Network {
         // If the setup fails, dropping `network` removes the parts that were created.
         let is_made = network.make_namespaces()
             && network.make_bridges()
-            && (0..machines).all(|machine| network.make_machine(machine) && network.try_rate(machine, UNLIMITED));
+            && (0..machines)
+                .all(|machine| network.make_machine(machine) && network.try_rates(machine, UNLIMITED, UNLIMITED));
         is_made.then_some(network)
     }
 
@@ -132,12 +133,20 @@ impl Network {
     /// # Panics
     /// If the kernel refuses the setting.
     pub fn set_rate(&self, machine: usize, bits_per_second: u64) {
-        assert!(self.try_rate(machine, bits_per_second), "no queue of {bits_per_second} bit/s");
+        self.set_rates(machine, bits_per_second, bits_per_second);
     }
 
-    fn try_rate(&self, machine: usize, bits_per_second: u64) -> bool {
-        self.tools.limit(Some(&self.namespace(machine)), "eth0", bits_per_second)
-            && self.tools.limit(Some(&self.name), &format!("port{machine}"), bits_per_second)
+    /// Sets the bits per second at which a machine sends and receives.
+    ///
+    /// # Panics
+    /// If the kernel refuses the setting.
+    pub fn set_rates(&self, machine: usize, send: u64, receive: u64) {
+        assert!(self.try_rates(machine, send, receive), "no queues of {send} and {receive} bit/s");
+    }
+
+    fn try_rates(&self, machine: usize, send: u64, receive: u64) -> bool {
+        self.tools.limit(Some(&self.namespace(machine)), "eth0", send)
+            && self.tools.limit(Some(&self.name), &format!("port{machine}"), receive)
     }
 
     /// Replaces the machine's firewall by one that silently drops the UDP datagrams from the machines `senders`, and
@@ -151,8 +160,8 @@ impl Network {
         let rules: String = matches.map(|matched| format!("-A INPUT -p udp {matched} -j DROP\n")).collect();
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(&file, format!("*filter\n{rules}COMMIT\n")).expect("a file for the rules");
-        let (launcher, restore) = (self.end(machine).launcher, find("iptables-restore").expect("iptables"));
-        run(Command::new(&launcher[0]).args(&launcher[1..]).arg(restore.0).arg(file.path()));
+        let restore = find("iptables-restore").expect("iptables");
+        run(self.end(machine).command(restore.0).arg(file.path()));
     }
 
     /// Returns the counters of the traffic that a machine has sent over its limited link, including all headers.

@@ -1,13 +1,14 @@
 //! `bench crowd`: many nodes pull the same content at once, each behind its own slow link. Times are given as multiples
 //! of the time that one link needs for the content, and traffic as multiples of the content's size.
 //!
-//! Each case forms one cluster, and measures its scenarios once each, with fresh content. If `FLOTILLA_BENCH_ONLY` is
-//! set, only the rows whose title contains its value are measured. The logs of nodes and agents are kept if a target is
-//! missed, and `FLOTILLA_LOG` sets their level.
+//! Except in [`contest`], each scenario is measured once, with fresh content. If `FLOTILLA_BENCH_ONLY` is set, only the
+//! rows whose title contains its value are measured. The logs of nodes and agents are kept if a target is missed, and
+//! `FLOTILLA_LOG` sets their level.
 
 mod agents;
 mod chart;
 mod client;
+mod contest;
 mod fleet;
 mod idle;
 mod nginx;
@@ -33,6 +34,8 @@ pub const CASES: &[(&str, Case)] = &[
     ("idle", idle_clusters),
     ("nginx", nginx::one_server),
     ("agents", agents::measure),
+    ("torrent", contest::torrent),
+    ("curve", contest::curve),
 ];
 
 const ONE_REGION: &[&str] = &["us-east-1"];
@@ -48,6 +51,9 @@ pub struct Scale {
     large: Crowd,
     /// The sizes of the crowds of agents. Their links are those of `small`.
     agents: &'static [usize],
+    /// The sizes of the crowds that are compared with libtorrent, in rising order.
+    contest_machines: [usize; 3],
+    contest_rounds: u64,
     /// The time over which the nodes begin to pull an image.
     arrival: Duration,
     /// The time for which an idle cluster is watched.
@@ -60,6 +66,8 @@ pub struct Scale {
 struct Crowd {
     askers: usize,
     bits_per_second: u64,
+    /// The number of zones. If there is only one, the agents are started without a zone.
+    zones: usize,
     /// The value of `raft.profile`. The full queue of a very slow link delays packets by more than `lan` allows.
     raft_profile: &'static str,
 }
@@ -68,18 +76,22 @@ impl Scale {
     pub const FULL: Self = Self {
         chart_suffix: "",
         blob_bytes: 32 << 20,
-        small: Crowd { askers: 16, bits_per_second: 10_000_000, raft_profile: "lan" },
-        large: Crowd { askers: 64, bits_per_second: 5_000_000, raft_profile: "wan" },
+        small: Crowd { askers: 16, bits_per_second: 10_000_000, zones: 3, raft_profile: "lan" },
+        large: Crowd { askers: 64, bits_per_second: 5_000_000, zones: 3, raft_profile: "wan" },
         agents: &[8, 32, 64],
+        contest_machines: [4, 12, 24],
+        contest_rounds: 3,
         arrival: Duration::from_secs(5),
         idle: Duration::from_secs(10),
     };
     pub const QUICK: Self = Self {
         chart_suffix: "-quick",
         blob_bytes: 4 << 20,
-        small: Crowd { askers: 6, bits_per_second: 40_000_000, raft_profile: "lan" },
-        large: Crowd { askers: 10, bits_per_second: 40_000_000, raft_profile: "lan" },
+        small: Crowd { askers: 6, bits_per_second: 40_000_000, zones: 3, raft_profile: "lan" },
+        large: Crowd { askers: 10, bits_per_second: 40_000_000, zones: 3, raft_profile: "lan" },
         agents: &[4, 8],
+        contest_machines: [2, 4, 6],
+        contest_rounds: 1,
         arrival: Duration::from_secs(1),
         idle: Duration::from_secs(2),
     };
@@ -135,6 +147,19 @@ fn idle_clusters(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &m
 /// Returns whether the row with this title is to be measured.
 fn is_selected(title: &str) -> bool {
     std::env::var("FLOTILLA_BENCH_ONLY").ok().is_none_or(|part| title.contains(&part))
+}
+
+/// Returns the comma-separated numbers in an environment variable, if it is set.
+fn numbers_in(variable: &str) -> Option<Vec<usize>> {
+    let parse = |word: &str| {
+        let number = word.trim().parse().ok().filter(|number| *number > 0);
+        number.unwrap_or_else(|| panic!("{variable} must hold positive numbers, not {word:?}"))
+    };
+    Some(std::env::var(variable).ok()?.split(',').map(parse).collect())
+}
+
+fn number_in(variable: &str) -> Option<u64> {
+    numbers_in(variable).map(|numbers| numbers[0] as u64)
 }
 
 fn note_missing_network(table: &mut Table) {

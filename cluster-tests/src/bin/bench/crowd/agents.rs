@@ -13,7 +13,7 @@ use std::{
 use super::{
     Crowd, Scale,
     fleet::Fleet,
-    is_selected, nginx, output_folder,
+    is_selected, number_in, numbers_in, output_folder,
     scenario::{Plan, Scenario},
 };
 use crate::{Effort, table::Table};
@@ -25,24 +25,13 @@ const MIN_AGENTS_FOR_FAULTS: usize = 4;
 
 pub fn measure(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
     let sizes = numbers_in("FLOTILLA_BENCH_AGENTS").unwrap_or_else(|| scale.agents.to_vec());
-    let bits_per_second =
-        numbers_in("FLOTILLA_BENCH_MBIT").map_or(scale.small.bits_per_second, |mbit| mbit[0] as u64 * 1_000_000);
+    let bits_per_second = number_in("FLOTILLA_BENCH_MBIT").map_or(scale.small.bits_per_second, |mbit| mbit * 1_000_000);
     let crowd = |askers| Crowd { askers, bits_per_second, ..scale.small };
     for size in &sizes {
         with_agents(flotilla, scale, crowd(*size), table);
     }
-    without_agents(flotilla, scale, &sizes, table);
     lone::measure(flotilla, scale, crowd(1), table);
     idle::measure(flotilla, scale, crowd(sizes[0]), table);
-}
-
-/// Returns the comma-separated numbers in an environment variable, if it is set.
-fn numbers_in(variable: &str) -> Option<Vec<usize>> {
-    let parse = |word: &str| {
-        let number = word.trim().parse().ok().filter(|number| *number > 0);
-        number.unwrap_or_else(|| panic!("{variable} must hold positive numbers, not {word:?}"))
-    };
-    Some(env::var(variable).ok()?.split(',').map(parse).collect())
 }
 
 fn with_agents(flotilla: &Path, scale: Scale, crowd: Crowd, table: &mut Table) {
@@ -82,23 +71,4 @@ fn with_agents(flotilla: &Path, scale: Scale, crowd: Crowd, table: &mut Table) {
 /// Returns the program of the lying agent. Only a build for tests can lie.
 fn liar_program() -> PathBuf {
     env::var_os("FLOTILLA_BENCH_LIAR").map_or_else(|| output_folder().join("debug/flotilla-under-test"), PathBuf::from)
-}
-
-/// Measures crowds that pull straight from the nodes, with the blob and the links of the comparison with nginx. The
-/// clients are not behind links of their own, because the nodes' links are the limit.
-fn without_agents(flotilla: &Path, scale: Scale, sizes: &[usize], table: &mut Table) {
-    let title = |size: usize| format!("{size} machines, cold blob without agents");
-    let sizes: Vec<_> = sizes.iter().copied().filter(|size| is_selected(&title(*size))).collect();
-    if sizes.is_empty() {
-        return;
-    }
-    let scale = Scale { blob_bytes: scale.blob_bytes / nginx::SHRINK, ..scale };
-    let crowd = Crowd { askers: 0, bits_per_second: nginx::BITS_PER_SECOND, ..scale.small };
-    let Some(mut fleet) = Fleet::for_agents(flotilla, scale, crowd, table) else { return };
-    for size in sizes {
-        let askers = fleet.nodes().cycle().take(size).collect();
-        let plan = Plan { askers, ..Plan::prepare(&fleet, Scenario::Cold, size) };
-        let outcome = plan.run(&mut fleet);
-        report::add_without_agents(&fleet, &title(size), &plan, &outcome, table);
-    }
 }

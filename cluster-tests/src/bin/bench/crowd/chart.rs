@@ -1,5 +1,4 @@
-//! Draws the time of a crowd against its size, as an SVG file. The points are kept in a JSON file beside it, so that
-//! cases that are run separately add up to one chart. A new measurement replaces its earlier point.
+//! Draws the time of a crowd against its size, as an SVG file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,38 +22,44 @@ pub enum Curve {
     Cold,
     OwnersOnly,
     WithoutAgents,
+    Libtorrent,
     WithAgents,
 }
 
 struct Chart {
-    /// The name of the chart's files.
-    name: &'static str,
     /// The word for the members of the crowd.
     askers: &'static str,
+    time_axis: &'static str,
     curves: &'static [Curve],
 }
 
-const NODES: Chart = Chart { name: "crowd", askers: "nodes", curves: &[Curve::Nginx, Curve::Cold, Curve::OwnersOnly] };
-const AGENTS: Chart = Chart { name: "agents", askers: "machines", curves: &[Curve::WithoutAgents, Curve::WithAgents] };
+const NODES: Chart = Chart {
+    askers: "nodes",
+    time_axis: "time ÷ the time of one link",
+    curves: &[Curve::Nginx, Curve::Cold, Curve::OwnersOnly],
+};
+const AGENTS: Chart = Chart {
+    askers: "machines",
+    time_axis: "slowest pull ÷ the time of its own link",
+    curves: &[Curve::WithoutAgents, Curve::Libtorrent, Curve::WithAgents],
+};
 
 /// The time for each size of the crowd, by the label of the curve.
-type Points = BTreeMap<String, BTreeMap<u32, f64>>;
+pub type Points = BTreeMap<String, BTreeMap<u32, f64>>;
 
 impl Curve {
-    const fn chart(self) -> Chart {
-        match self {
-            Self::Nginx | Self::Cold | Self::OwnersOnly => NODES,
-            Self::WithoutAgents | Self::WithAgents => AGENTS,
-        }
+    pub fn add_point(self, points: &mut Points, askers: usize, time: f64) {
+        points.entry(self.label().to_owned()).or_default().insert(askers as u32, time);
     }
 
-    const fn label(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Nginx => "one nginx",
             Self::Cold => "Flotilla, cold blob",
             Self::OwnersOnly => "Flotilla, blob on its owners only",
-            Self::WithoutAgents => "three nodes, without agents",
-            Self::WithAgents => "three nodes, with agents",
+            Self::WithoutAgents => "no agents",
+            Self::Libtorrent => "libtorrent",
+            Self::WithAgents => "agents",
         }
     }
 
@@ -65,25 +70,33 @@ impl Curve {
             Self::Nginx | Self::WithoutAgents => ("#d1620a", "none", Some(-14.0)),
             Self::Cold | Self::WithAgents => ("#2f81f7", "none", Some(20.0)),
             Self::OwnersOnly => ("#2a9d55", "5 5", None),
+            Self::Libtorrent => ("#2a9d55", "5 5", Some(-8.0)),
         }
     }
 }
 
-/// Stores one point, and draws the chart again.
+/// Draws the chart of the agents from the points of one run, whose set-up `caption` names.
+pub fn draw_agents(scale: Scale, caption: &str, points: &Points, table: &mut Table) {
+    let svg = output_folder().join(format!("agents{}.svg", scale.chart_suffix));
+    fs::write(&svg, draw(&AGENTS, Some(caption), points)).expect("a file for the chart");
+    table.note(format!("The chart is {}.", svg.display()));
+}
+
+/// Stores one point, and draws the chart of pulling nodes again. The points are kept in a JSON file beside it, so that
+/// cases that are run separately add up to one chart. A new measurement replaces its earlier point.
 pub fn record(scale: Scale, curve: Curve, askers: usize, time: f64, table: &mut Table) {
-    let chart = curve.chart();
-    let stem = output_folder().join(format!("{}{}", chart.name, scale.chart_suffix));
+    let stem = output_folder().join(format!("crowd{}", scale.chart_suffix));
     let [json, svg] = ["json", "svg"].map(|extension| stem.with_extension(extension));
     let mut points: Points =
         fs::read(&json).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    points.entry(curve.label().to_owned()).or_default().insert(askers as u32, time);
+    curve.add_point(&mut points, askers, time);
     fs::write(&json, serde_json::to_vec_pretty(&points).expect("numbers encode")).expect("a file for the points");
-    fs::write(&svg, draw(&chart, &points)).expect("a file for the chart");
+    fs::write(&svg, draw(&NODES, None, &points)).expect("a file for the chart");
     table.note(format!("The chart is {}. It shows the latest figure for each point.", svg.display()));
 }
 
 /// Returns the chart. Both axes are logarithmic.
-fn draw(Chart { askers, curves, .. }: &Chart, points: &Points) -> String {
+fn draw(Chart { askers, time_axis, curves }: &Chart, caption: Option<&str>, points: &Points) -> String {
     let all = || points.values().flatten();
     let sizes: BTreeSet<u32> = all().map(|(size, _)| *size).collect();
     let min_size = sizes.first().copied().unwrap_or(1);
@@ -93,14 +106,16 @@ fn draw(Chart { askers, curves, .. }: &Chart, points: &Points) -> String {
     let x = |size: u32| LEFT + 30.0 + (RIGHT - LEFT - 60.0) * doublings(size) / doublings(max_size);
     // The axis starts at one half, which leaves room for the values below the lowest curve.
     let y = |time: f64| BOTTOM - (BOTTOM - TOP) * (time.log2() + 1.0) / (max_time.log2() + 1.0);
-    let time_label = text(-(TOP + BOTTOM) / 2.0, 16.0, "middle", GREY, "time ÷ the time of one link");
+    let time_label = text(-(TOP + BOTTOM) / 2.0, 16.0, "middle", GREY, time_axis);
+    let height = if caption.is_some() { 375 } else { 350 };
     let mut svg = vec![
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 350" width="640" height="350""#.to_owned(),
+        format!(r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 {height}" width="640" height="{height}""#),
         r#"font-family="sans-serif" font-size="13">"#.to_owned(),
         format!("<title>Time of the slowest pull against the number of {askers} that pull at once</title>"),
         text((LEFT + RIGHT) / 2.0, BOTTOM + 40.0, "middle", GREY, &format!("{askers} that pull at once")),
         format!(r#"<g transform="rotate(-90)">{time_label}</g>"#),
     ];
+    svg.extend(caption.map(|caption| text((LEFT + RIGHT) / 2.0, BOTTOM + 64.0, "middle", GREY, caption)));
     for time in (0..).map(|power| 2_f64.powi(power)).take_while(|time| *time <= max_time) {
         svg.push(format!(r#"<path d="M{LEFT} {:.1}H{RIGHT}" stroke="{GREY}" stroke-opacity="0.3"/>"#, y(time)));
         svg.push(text(LEFT - 8.0, y(time) + 4.0, "end", GREY, &time.to_string()));

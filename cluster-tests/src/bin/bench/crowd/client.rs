@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use cluster_tests::{Client, Content, Image, image::ACCEPT_ALL};
+use cluster_tests::{Client, Content, Image, image::ACCEPT_ALL, wire::WireEnd};
 
 /// The number of parallel layer downloads, which is Docker's default.
 const PARALLEL_DOWNLOADS: usize = 3;
@@ -40,6 +40,24 @@ impl Pull {
     /// Returns the total size of the blobs.
     pub fn bytes(&self) -> u64 {
         self.blobs.iter().map(|blob| blob.expected.len() as u64).sum()
+    }
+
+    /// Returns the concatenated blobs.
+    pub fn content(&self) -> Vec<u8> {
+        self.blobs.iter().map(|blob| &blob.expected[..]).collect::<Vec<_>>().concat()
+    }
+
+    /// Downloads the blobs one by one through the limited link of `machine`, which this process would bypass.
+    pub fn run_with_curl(&self, machine: &WireEnd, endpoint: &str) -> io::Result<()> {
+        for blob in &self.blobs {
+            let mut curl = machine.command("curl");
+            curl.args(["--silent", "--fail", "--noproxy", "*", "--max-time", &DEADLINE.as_secs().to_string()]);
+            let output = curl.arg(format!("{endpoint}{}", blob.path)).output()?;
+            if output.stdout != blob.expected {
+                return Err(io::Error::other(format!("curl did not get the blob ({})", output.status)));
+            }
+        }
+        Ok(())
     }
 
     /// Downloads the manifest and then the blobs, a few at a time. Returns the seconds that this took.

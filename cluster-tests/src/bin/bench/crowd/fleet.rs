@@ -25,7 +25,6 @@ use crate::table::Table;
 pub const BUILT_IN: (&str, &str) = ("built-in", "registry-1.docker.io");
 /// The same for an operator-added host.
 pub const ADDED: (&str, &str) = ("added", "registry.example");
-const ZONES: usize = 3;
 /// The number of nodes that serve a crowd of agents.
 const NODES_FOR_AGENTS: usize = 3;
 /// The number of owners that a cached blob has in each region.
@@ -62,7 +61,7 @@ impl Fleet {
         table: &mut Table,
     ) -> Option<Self> {
         let nodes = crowd.askers + OWNERS * regions.len();
-        let Some(network) = Network::open(nodes, if regions.len() > 1 { regions.len() } else { ZONES }) else {
+        let Some(network) = Network::open(nodes, if regions.len() > 1 { regions.len() } else { crowd.zones }) else {
             note_missing_network(table);
             return None;
         };
@@ -74,7 +73,7 @@ impl Fleet {
     /// Like [`Fleet::start`], but forms a cluster of three nodes that serve their clients through the limited links.
     /// The network has `crowd.askers` further machines for [`Fleet::start_agents`].
     pub fn for_agents(flotilla: &Path, scale: Scale, crowd: Crowd, table: &mut Table) -> Option<Self> {
-        let Some(network) = Network::open(NODES_FOR_AGENTS + crowd.askers, ZONES) else {
+        let Some(network) = Network::open(NODES_FOR_AGENTS + crowd.askers, crowd.zones) else {
             note_missing_network(table);
             return None;
         };
@@ -85,7 +84,7 @@ impl Fleet {
     fn form(builder: Builder, network: Network, scale: Scale, crowd: Crowd, regions: &'static [&'static str]) -> Self {
         let began = Instant::now();
         let upstream = Upstream::start_at(network.upstream_address());
-        let builder = builder.regions(regions).zones(ZONES);
+        let builder = builder.regions(regions).zones(crowd.zones);
         let builder = builder.config(&format!("[rules]\nallowed_upstreams = [\"{}\"]", ADDED.1));
         let builder = builder.config(&format!("[raft]\nprofile = \"{}\"", crowd.raft_profile));
         let cluster = builder.upstream(BUILT_IN.1, &upstream).upstream(ADDED.1, &upstream).start();
@@ -106,9 +105,11 @@ impl Fleet {
             let mut endpoints: Vec<_> =
                 self.nodes().map(|node| self.cluster.node(node).endpoint().to_owned()).collect();
             // The first choice changes within a zone, so that the order does not do the agent's work of preferring one.
-            endpoints.rotate_left(machine / ZONES % self.cluster.len());
-            let builder = agent::Builder::new(flotilla, &endpoints).on(&self.network.end(machine));
-            let builder = builder.args(&["--zone", &format!("z{}", machine % ZONES + 1)]);
+            endpoints.rotate_left(machine / self.crowd.zones % self.cluster.len());
+            let mut builder = agent::Builder::new(flotilla, &endpoints).on(&self.network.end(machine));
+            if self.crowd.zones > 1 {
+                builder = builder.args(&["--zone", &format!("z{}", machine % self.crowd.zones + 1)]);
+            }
             self.agents
                 .push(environment.iter().fold(builder, |builder, (name, value)| builder.env(name, value)).start());
         }

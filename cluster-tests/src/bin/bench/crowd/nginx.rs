@@ -1,6 +1,6 @@
 //! The comparison for a crowd: one nginx serves all clients through one link.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use cluster_tests::{
     Client, Content,
@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// The blob is this many times smaller than Flotilla's, because every client adds one link's time.
-pub const SHRINK: u64 = 8;
+const SHRINK: u64 = 8;
 /// The link is faster than the nodes' links. On those, some of 64 connections starve until their clients give up.
-pub const BITS_PER_SECOND: u64 = 40_000_000;
+const BITS_PER_SECOND: u64 = 40_000_000;
 const REPOSITORY: &str = "app";
 
 pub fn one_server(_flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
@@ -62,8 +62,8 @@ fn start(Tool(nginx): &Tool, machine: &WireEnd, folder: &Path, blob: &Content) -
     );
     fs::write(folder.join("nginx.conf"), config).expect("a configuration file");
     fs::write(folder.join("blob"), blob.bytes()).expect("a file for the blob");
-    let mut command = Command::new(&machine.launcher[0]);
-    command.args(&machine.launcher[1..]).arg(nginx).arg("-c").arg(folder.join("nginx.conf")).arg("-p").arg(folder);
+    let mut command = machine.command(nginx);
+    command.arg("-c").arg(folder.join("nginx.conf")).arg("-p").arg(folder);
     let client = Client::new(&format!("http://{address}:80"));
     (Daemon::start(&mut command, folder, || client.connect().is_ok()), client)
 }

@@ -22,7 +22,7 @@ use crate::{
 /// The sizes of the image's layers, in 32,768ths of the whole image.
 const LAYER_SHARES: [u64; 12] = [7_168, 4, 12_288, 512, 16, 4_096, 2_048, 64, 5_120, 1_024, 300, 128];
 /// The pause between limiting the links and the first request. A blob's BLAKE3 root is also recorded in this time.
-const SETTLE: Duration = Duration::from_secs(1);
+pub const SETTLE: Duration = Duration::from_secs(1);
 /// The time by which a slow or lying machine asks before the others, so that they queue behind it.
 const HEAD_START: Duration = Duration::from_millis(300);
 

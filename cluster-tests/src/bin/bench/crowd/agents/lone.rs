@@ -19,7 +19,7 @@ use crate::{
 const AGENT: &str = "agent";
 const NODE: &str = "node";
 /// The most that the pull through the agent may take, as a multiple of the other.
-const MAX_RATIO: f64 = 1.15;
+const MAX_RATIO: f64 = 1.1;
 
 struct Link {
     bits_per_second: u64,

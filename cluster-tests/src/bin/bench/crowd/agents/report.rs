@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::{
     crowd::{
-        chart::{self, Curve},
         fleet::Fleet,
         report::{Counters, MAX_TIME, MAX_TIME_WITH_FAULTS, begin_row, finish_row, has_fault},
-        scenario::{Outcome, Plan, Scenario},
+        scenario::{Outcome, Plan},
     },
     table::{Row, Table},
 };
@@ -22,10 +21,7 @@ const SKIPPED_PARENTS: &str = "flotilla_agent_skipped_parents_total";
 
 pub fn add_crowd(fleet: &Fleet, title: &str, plan: &Plan, outcome: &Outcome, table: &mut Table) {
     let max_time = if has_fault(plan) { MAX_TIME_WITH_FAULTS } else { MAX_TIME };
-    let (mut row, time) = begin_row(fleet, title, plan, outcome, Some(max_time));
-    if let Some(time) = time.filter(|_| plan.scenario == Scenario::Cold) {
-        chart::record(fleet.scale, Curve::WithAgents, plan.askers.len(), time, table);
-    }
+    let (mut row, _) = begin_row(fleet, title, plan, outcome, Some(max_time));
     let from_nodes = add_traffic(fleet, plan, &outcome.counters, &mut row, table);
     if !has_fault(plan) {
         row.check(from_nodes <= MAX_FROM_NODES, &format!("from nodes ≤ {MAX_FROM_NODES}"));
@@ -42,17 +38,6 @@ pub fn add_late_machine(fleet: &Fleet, title: &str, plan: &Plan, outcome: &Outco
     let (mut row, _) = begin_row(fleet, title, plan, outcome, Some(MAX_TIME));
     let from_nodes = add_traffic(fleet, plan, &outcome.counters, &mut row, table);
     row.check(from_nodes <= MAX_LATE_FROM_NODES, &format!("from nodes ≤ {MAX_LATE_FROM_NODES}"));
-    finish_row(fleet, title, plan, outcome, row, table);
-}
-
-pub fn add_without_agents(fleet: &Fleet, title: &str, plan: &Plan, outcome: &Outcome, table: &mut Table) {
-    let (mut row, time) = begin_row(fleet, title, plan, outcome, None);
-    // The nodes pass a cold blob to each other over the links that their clients fill, so the crowd takes longer.
-    row.figure("lower bound", plan.askers.len() as f64 / fleet.nodes().len() as f64, 2, String::new());
-    if let Some(time) = time {
-        chart::record(fleet.scale, Curve::WithoutAgents, plan.askers.len(), time, table);
-    }
-    add_traffic(fleet, plan, &outcome.counters, &mut row, table);
     finish_row(fleet, title, plan, outcome, row, table);
 }
 
