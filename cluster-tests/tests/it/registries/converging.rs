@@ -171,6 +171,25 @@ fn a_restored_cluster_learns_what_it_has_lost_and_passes_the_pushes_of_a_failove
 }
 
 #[test]
+fn a_returned_tag_keeps_the_standbys_own_image_there() {
+    let Some(mut sites) = Sites::start() else { return };
+    let [image] = images();
+    sites.standby.set_rules(&[rule(FIRST, false)]);
+    sites.standby.push(APP, "theirs", &image);
+    sites.settle();
+    let restore = sites.back_up();
+    sites.main.push(APP, "ours", &image);
+    sites.settle();
+    restore(&mut sites);
+    sites.standby.backfill("main");
+    sites.main.backfill("standby");
+    assert!(delete(&sites.clients()[1], APP, image.digest()));
+    sites.main.compare("standby");
+    sites.settle();
+    assert!(has(&sites.clients()[1], APP, "ours", &image));
+}
+
+#[test]
 fn the_list_of_signatures_at_docker_registry_outlasts_its_loss_and_a_dangling_entry() {
     let Some(sites @ Sites { main, plain, .. }) = &Sites::start() else { return };
     let ([image], [.., there]) = (images(), sites.clients());

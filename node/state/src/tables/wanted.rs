@@ -58,6 +58,8 @@ impl Tables<'_> {
         let returns = route.returns(arrival.as_ref());
         let is_relayed = route.relays(arrival.as_ref());
         let stops_here = !is_relayed && !route.passes_on(arrival.as_ref());
+        // A tag of this cluster makes the image its concern, also if the tag has only returned after a restore.
+        let is_relayed = is_relayed && tags.iter().all(|it| it.is_relayed || it.tag.subject().is_some());
         Ok(WantedImage {
             record,
             times: self.times_of(name, image)?,

@@ -256,7 +256,10 @@ impl World {
         let Some((_, image)) = picked else { return };
         if side != MAIN {
             println!("{side} loses {:.15}", image.digest());
-            self.needs_backfill |= delete(&self.sites.clients()[side], APP, image.digest()) && side == PLAIN;
+            // docker-registry removes the manifest before its tags, so even a deletion that fails may have lost the
+            // image.
+            delete(&self.sites.clients()[side], APP, image.digest());
+            self.needs_backfill |= side == PLAIN;
         } else if self.sites.standby.digest_of(APP, image.digest()).is_some() {
             println!("a pod runs {:.15}", image.digest());
             let name = format!("localhost/{APP}@{}", image.digest());
