@@ -178,8 +178,8 @@ fn millis(duration: Duration) -> u64 {
 /// resume from there.
 pub(crate) struct ObservedBody {
     body: Body,
-    /// Bytes still to be sent. The length of every response body is known in advance.
-    left: u64,
+    /// Bytes still to be sent. Only the streams for agents announce no length.
+    left: Option<u64>,
     multiplexed: bool,
     failure: Option<BodyFailure>,
     observation: Observation,
@@ -193,8 +193,8 @@ struct BodyFailure {
 
 impl ObservedBody {
     /// Wraps `body`. `len` is the announced content length, or 0 for a response without a body.
-    pub(super) fn new(body: Body, len: u64, multiplexed: bool, mut observation: Observation) -> Self {
-        observation.complete = len == 0;
+    pub(super) fn new(body: Body, len: Option<u64>, multiplexed: bool, mut observation: Observation) -> Self {
+        observation.complete = len == Some(0);
         Self { body, left: len, multiplexed, failure: None, observation }
     }
 
@@ -202,8 +202,8 @@ impl ObservedBody {
         let observation = &mut self.observation;
         observation.first_byte.get_or_insert_with(|| observation.started.elapsed());
         observation.bytes += len;
-        self.left = self.left.saturating_sub(len);
-        observation.complete = self.left == 0;
+        self.left = self.left.map(|left| left.saturating_sub(len));
+        observation.complete = self.left == Some(0);
     }
 
     fn failed(&mut self, error: BodyError) {
@@ -240,26 +240,30 @@ impl http_body::Body for ObservedBody {
         if self.failure.is_some() {
             return self.poll_abort(cx);
         }
-        if self.left == 0 {
+        if self.left == Some(0) {
             return Poll::Ready(None);
         }
         match ready!(self.body.poll_chunk(cx)) {
             Some(Ok(mut chunk)) => {
-                chunk.truncate(usize::try_from(self.left).unwrap_or(usize::MAX));
+                chunk.truncate(self.left.and_then(|left| left.try_into().ok()).unwrap_or(usize::MAX));
                 self.sent(chunk.len() as u64);
                 return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             Some(Err(error)) => self.failed(error),
+            None if self.left.is_none() => {
+                self.observation.complete = true;
+                return Poll::Ready(None);
+            }
             None => self.failed(BodyError::Short),
         }
         self.poll_abort(cx)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0 && self.failure.is_none()
+        self.left == Some(0) && self.failure.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        self.left.map(SizeHint::with_exact).unwrap_or_default()
     }
 }

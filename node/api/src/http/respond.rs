@@ -114,13 +114,16 @@ pub(super) fn finish(
     observation.set_status(response.status());
     let bodiless = response.status() == StatusCode::NO_CONTENT || response.status() == StatusCode::NOT_MODIFIED;
     let len = match response.body() {
-        Body::Empty => 0,
-        _ if bodiless => 0,
-        Body::Full(bytes) => bytes.len() as u64,
+        Body::Empty => Some(0),
+        _ if bodiless => Some(0),
+        Body::Full(bytes) => Some(bytes.len() as u64),
         Body::Blob(_) | Body::Stream(_) | Body::Multipart(_) => content_length(&response),
     };
     let headers = response.headers_mut();
-    if !bodiless && !headers.contains_key(header::CONTENT_LENGTH) {
+    if let Some(len) = len
+        && !bodiless
+        && !headers.contains_key(header::CONTENT_LENGTH)
+    {
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(len));
     }
     if let Ok(value) = HeaderValue::from_bytes(&id.text()) {
@@ -136,7 +139,7 @@ pub(super) fn finish(
     response.map(|body| ObservedBody::new(body, len, multiplexed, observation))
 }
 
-fn content_length(response: &Response<Body>) -> u64 {
+fn content_length(response: &Response<Body>) -> Option<u64> {
     let header = response.headers().get(header::CONTENT_LENGTH);
-    header.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
+    header.and_then(|value| value.to_str().ok()?.parse().ok())
 }
