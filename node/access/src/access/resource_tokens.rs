@@ -20,6 +20,9 @@ const UPLOAD_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// in.
 const LAYER_TOKEN_TTL: Duration = Duration::from_secs(600);
 
+/// How long an agent may take for one blob, once its caller's own token has expired.
+const RESUME_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
+
 /// The contents of an upload id.
 pub struct UploadClaims {
     pub node: NodeId,
@@ -87,7 +90,30 @@ impl Access {
     /// Returns the identity to which [`Access::layer_token`] issued this token, or `None` if the token is not valid for
     /// this blob. The identity's permissions still have to be checked.
     pub async fn sign_in_for_layer(&self, repository: &Name, digest: &Digest, token: &str) -> Option<SignedIn> {
-        let claims = self.decrypt_claims(Purpose::Layer, token)?;
+        self.sign_in_for_blob(Purpose::Layer, repository, digest, token).await
+    }
+
+    /// Issues a token for one blob that outlasts the caller's own, as a running download does. Revoking the caller's
+    /// key revokes it too. Returns `None` if the caller's credentials do not expire.
+    pub fn resume_token(&self, caller: &SignedIn, repository: &Name, digest: &Digest) -> Option<String> {
+        let lasting = caller.ends_at.map(|_| SignedIn { ends_at: None, ..caller.clone() })?;
+        let body = Body::Layer { repository: repository.clone(), digest: *digest };
+        Some(self.issue(Purpose::Resume, lasting, RESUME_TOKEN_TTL, body).ok()?.token)
+    }
+
+    /// Like [`Access::sign_in_for_layer`], for a token from [`Access::resume_token`].
+    pub async fn sign_in_to_resume(&self, repository: &Name, digest: &Digest, token: &str) -> Option<SignedIn> {
+        self.sign_in_for_blob(Purpose::Resume, repository, digest, token).await
+    }
+
+    async fn sign_in_for_blob(
+        &self,
+        purpose: Purpose,
+        repository: &Name,
+        digest: &Digest,
+        token: &str,
+    ) -> Option<SignedIn> {
+        let claims = self.decrypt_claims(purpose, token)?;
         let (session, body) = match claims.body {
             Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
             body => (None, body),

@@ -38,6 +38,8 @@ pub enum Purpose {
     Upload,
     /// The token in a layer download URL. Valid for 10 minutes.
     Layer,
+    /// The token with which an agent finishes the download of one blob. Valid for 12 hours.
+    Resume,
     /// The cookie of a console session. Valid for 12 hours.
     Console,
     /// The token in a link that starts a console session. Valid once, for 15 minutes.
@@ -53,6 +55,7 @@ impl Purpose {
             Self::Session => "token-session",
             Self::Upload => "token-upload",
             Self::Layer => "token-layer",
+            Self::Resume => "token-resume",
             Self::Console => "token-console",
             Self::ConsoleLink => "token-console-link",
         }
