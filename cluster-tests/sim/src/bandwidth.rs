@@ -33,7 +33,6 @@ struct Link {
     bytes_per_second: u64,
     /// The times until which the sending and the receiving direction are reserved.
     busy_until: [Instant; 2],
-    last_arrival: Instant,
 }
 
 impl Bandwidth {
@@ -43,9 +42,7 @@ impl Bandwidth {
 
     /// Limits the node's link. A node without a limit is infinitely fast.
     pub fn set_rate(&self, node: NodeId, bytes_per_second: u64) {
-        self.state()
-            .links
-            .insert(node, Link { bytes_per_second, busy_until: [Instant::now(); 2], last_arrival: Instant::now() });
+        self.state().links.insert(node, Link { bytes_per_second, busy_until: [Instant::now(); 2] });
     }
 
     /// Returns the bytes sent by each sender to each receiver since the last call.
@@ -73,19 +70,6 @@ impl Bandwidth {
             sleep_until(done).await;
             Some((Ok(turn), (links, body, rest, done)))
         }))
-    }
-
-    /// Returns the present for a node that forwards what it has just received. Timers round its arrival up, which would
-    /// add to the delay at every node of a chain.
-    pub(crate) fn exact_now(&self, node: NodeId) -> Instant {
-        let (now, state) = (Instant::now(), self.state());
-        let arrived = state.links.get(&node).map(|link| link.last_arrival);
-        arrived.filter(|arrived| *arrived <= now && now <= *arrived + DELAY).unwrap_or(now)
-    }
-
-    /// Records the exact time at which bytes have reached `node`.
-    pub(crate) fn record_arrival(&self, node: NodeId, at: Instant) {
-        self.state().links.entry(node).and_modify(|link| link.last_arrival = at);
     }
 
     fn turn_bytes(&self, from: NodeId, to: NodeId) -> usize {

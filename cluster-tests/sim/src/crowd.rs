@@ -6,7 +6,7 @@
 
 mod disk;
 pub mod machines;
-mod sending;
+
 mod upstream;
 
 use std::{sync::Arc, time::Duration};

@@ -29,6 +29,7 @@ pub mod invariants;
 pub mod lease_checker;
 pub mod lease_warnings;
 pub mod links;
+pub mod mesh;
 pub mod network;
 pub mod node;
 pub mod oracle;

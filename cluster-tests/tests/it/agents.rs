@@ -6,5 +6,6 @@ mod decisions;
 mod encrypted;
 mod endpoints;
 mod fixture;
+mod patience;
 mod sharing;
 mod trust;

@@ -1,7 +1,15 @@
 //! The agent's blob store. Blobs of encrypted repositories are encrypted with a key that exists only in this process's
 //! memory, so they are unreadable after a restart and are then fetched again.
 
-use std::{collections::HashSet, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use flotilla_base::{ByteLen, Secret};
 use flotilla_oci::Digest;
@@ -13,25 +21,47 @@ use flotilla_storage::{
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use tokio::{sync::oneshot, time::timeout};
+
+use crate::buffers::Buffer;
 
 /// The cache leaves this share of its file system free, because a kubelet evicts pods below a tenth and deletes images
 /// below 15%.
 const FREE_PERCENT: u64 = 15;
 
-/// How often unused buffers and the keys of unused blobs leave memory.
-const FREE_MEMORY_INTERVAL: Duration = Duration::from_secs(5);
+/// On a disk that is fuller than that, the cache may still take this share, in thousandths.
+const MIN_PERMILLE: u64 = 5;
+/// How often the cache looks at the free space, and lets unused buffers and keys leave memory.
+const TIDY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a pull waits for the disk, before it goes on without it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Clone)]
 pub(crate) struct Cache {
+    host: Host,
+    folder: PathBuf,
     store: BlobStore,
     keys: Arc<ProcessKey>,
-    pub size: ByteLen,
+    is_too_large: Arc<AtomicBool>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CacheError {
+    #[error(transparent)]
+    Store(#[from] StorageError),
+    #[error("the disk did not answer within {} s", DISK_TIMEOUT.as_secs())]
+    Hangs,
+}
+
+pub(crate) async fn patiently<T>(work: impl Future<Output = Result<T, StorageError>>) -> Result<T, CacheError> {
+    Ok(timeout(DISK_TIMEOUT, work).await.map_err(|_| CacheError::Hangs)??)
 }
 
 struct ProcessKey {
     private_key: Secret,
     public_key: PublicKey,
-    /// The blobs whose files are about to be created, and must be encrypted.
-    wanted: Mutex<HashSet<Digest>>,
+    /// The blobs whose files are about to be created, and whether each must be encrypted.
+    wanted: Mutex<HashMap<Digest, bool>>,
 }
 
 impl BlobKeys for ProcessKey {
@@ -40,7 +70,7 @@ impl BlobKeys for ProcessKey {
     }
 
     fn recipients(&self, digest: &Digest) -> Vec<PublicKey> {
-        Vec::from_iter(self.wanted.lock().contains(digest).then_some(self.public_key))
+        Vec::from_iter((self.wanted.lock().get(digest) == Some(&true)).then_some(self.public_key))
     }
 
     fn is_in_open_repository(&self, _: &Digest) -> bool {
@@ -59,13 +89,10 @@ impl Cache {
         size: ByteLen,
         registry: &mut Registry,
     ) -> Result<Self, StorageError> {
-        // On a disk that is already fuller than that, the cache may still take half of the rest.
-        let reserve =
-            host.disk.usage(folder).map(|disk| (disk.total_bytes / 100 * FREE_PERCENT).min(disk.free_bytes / 2));
         let config = BlobConfig {
             dir: folder.join("cache"),
             max_bytes: size,
-            reserve: ByteLen(reserve.unwrap_or_default()),
+            reserve: ByteLen(0),
             verify_interval: Duration::from_secs(3600),
             reuse_after: Duration::from_secs(60),
             watermarks: Watermarks::NONE,
@@ -83,13 +110,51 @@ impl Cache {
                 () = watched.watch_quarantine() => {}
             }
         });
-        let (idle, drain) = (store.clone(), host.tasks.drain());
-        host.tasks.spawn("free memory", async move {
-            while tokio::time::timeout(FREE_MEMORY_INTERVAL, drain.begun()).await.is_err() {
-                idle.close_idle();
+        let cache = Self { host: host.clone(), folder: folder.to_owned(), store, keys, is_too_large: Arc::default() };
+        let (idle, drain) = (cache.clone(), host.tasks.drain());
+        host.tasks.spawn("tidy cache", async move {
+            while timeout(TIDY_INTERVAL, drain.begun()).await.is_err() {
+                idle.store.close_idle();
+                Buffer::release_if_idle();
+                idle.is_too_large.store(!idle.make_room(0).await, Ordering::Relaxed);
             }
         });
-        Ok(Self { store, keys, size })
+        Ok(cache)
+    }
+
+    /// Returns whether eviction alone has freed too little of the disk.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.is_too_large.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.store.usage().used.0
+    }
+
+    /// Returns by how many bytes the cache would be too large with `more`.
+    async fn excess(&self, more: u64) -> u64 {
+        let (disk, folder, usage) = (self.host.disk.clone(), self.folder.clone(), self.store.usage());
+        let (disk, used) = (self.host.blocking.run(move || disk.usage(&folder)).await, usage.used.0 + more);
+        let on_disk = disk.map(|disk| {
+            let lacking = (disk.total_bytes / 100 * FREE_PERCENT + more).saturating_sub(disk.free_bytes);
+            lacking.min(used.saturating_sub(disk.total_bytes / 1_000 * MIN_PERMILLE))
+        });
+        on_disk.unwrap_or_default().max(used.saturating_sub(usage.max.0))
+    }
+
+    /// Evicts the least recently used blobs until `more` bytes fit, and returns whether they do. The store alone would
+    /// protect popular blobs from new ones, but other agents need the newest most.
+    async fn make_room(&self, more: u64) -> bool {
+        let excess = self.excess(more).await;
+        if excess == 0 || excess > self.used() {
+            return excess == 0;
+        }
+        let (goal, time_limit) = (EvictionGoal::Freed(ByteLen(excess)), Duration::from_secs(1));
+        let eviction =
+            EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };
+        // The files of interrupted fills are of no use.
+        let _ = self.store.remove_stale_partials(self.host.clock.now()).await;
+        self.store.evict(eviction).await.is_ok() && self.excess(more).await == 0
     }
 
     pub(crate) fn has(&self, digest: &Digest) -> bool {
@@ -98,7 +163,7 @@ impl Cache {
 
     /// Returns a reader of the blob if it is complete. A disk error counts as a miss.
     pub(crate) async fn find(&self, digest: &Digest) -> Option<BlobReader> {
-        match self.store.find(digest).await {
+        match patiently(self.store.find(digest)).await {
             Ok(BlobLookup::Complete(reader)) => Some(reader),
             _ => None,
         }
@@ -108,36 +173,41 @@ impl Cache {
     ///
     /// # Errors
     /// Fails while the copy is being read.
-    pub(crate) async fn remove_if_plain(&self, digest: &Digest) -> Result<(), StorageError> {
-        if self.store.is_plain(digest).await { self.store.remove(digest).await } else { Ok(()) }
+    pub(crate) async fn remove_if_plain(&self, digest: &Digest) -> Result<(), CacheError> {
+        patiently(async { if self.store.is_plain(digest).await { self.store.remove(digest).await } else { Ok(()) } })
+            .await
     }
 
-    /// Starts writing a blob from its first byte. Not cancel safe, and only one call per digest may run at a time.
+    /// Starts writing a blob from its first byte. Returns `None` if it is there or being written. Cancel safe.
     ///
     /// # Errors
     /// Fails if the disk does, or if the blobs that are in use leave no room.
     pub(crate) async fn begin(
         &self,
-        digest: &Digest,
+        digest: Digest,
         len: ByteLen,
         is_encrypted: bool,
-    ) -> Result<PartialWriter, StorageError> {
-        if is_encrypted {
-            self.keys.wanted.lock().insert(*digest);
+    ) -> Result<Option<PartialWriter>, StorageError> {
+        if self.find(&digest).await.is_some() {
+            return Ok(None);
         }
-        let mut begun = self.begin_empty(digest, len).await;
-        if matches!(begun, Err(StorageError::Full { .. })) {
-            // The store protects popular blobs from new ones. Other agents need the newest blob most.
-            let goal = EvictionGoal::Freed(len);
-            let time_limit = Duration::from_secs(1);
-            let eviction =
-                EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };
-            if self.store.evict(eviction).await.is_ok() {
-                begun = self.begin_empty(digest, len).await;
-            }
+        match self.keys.wanted.lock().entry(digest) {
+            Entry::Occupied(_) => return Ok(None),
+            Entry::Vacant(entry) => entry.insert(is_encrypted),
+        };
+        let (cache, (sender, receiver)) = (self.clone(), oneshot::channel());
+        self.host.tasks.spawn_for_request("begin blob", async move {
+            let begun = match cache.make_room(len.0).await {
+                true => cache.begin_empty(&digest, len).await,
+                false => Err(StorageError::Full { digest }),
+            };
+            cache.keys.wanted.lock().remove(&digest);
+            let _ = sender.send(begun);
+        });
+        match receiver.await {
+            Ok(Err(StorageError::Busy { .. } | StorageError::AlreadyComplete { .. })) | Err(_) => Ok(None),
+            Ok(begun) => begun.map(Some),
         }
-        self.keys.wanted.lock().remove(digest);
-        begun
     }
 
     async fn begin_empty(&self, digest: &Digest, len: ByteLen) -> Result<PartialWriter, StorageError> {

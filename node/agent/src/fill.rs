@@ -1,224 +1,285 @@
-//! Fetches one blob into the cache, while local clients and children read it.
+//! Fetches a span of one blob, by carrying out a [`Plan`].
 //!
-//! Three things run side by side: `hashes` gets piece hashes from the nodes, `copy` verifies and stores the bytes of
-//! one source, and `watch` decides when that source is given up. `parents` then finds the next.
+//! `partners` opens the exchanges, `feed` reads from the nodes, and `keep` moves the blocks from memory to the cache. A
+//! fill that writes the whole blob's file runs to its end. Any other stays a window ahead of its foremost reader, and
+//! ends soon after the last one has left.
 
-mod callers;
-mod copy;
-mod hashes;
-mod parents;
-mod watch;
+mod feed;
+mod keep;
+mod partners;
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, causes};
-use flotilla_fleet::{Answer, Ask, Place, Received, SkipReason};
-use flotilla_oci::Digest;
-use flotilla_placement::Rank;
-use flotilla_storage::{BlobReader, PartialWriter, StorageError};
+use flotilla_base::causes;
+use flotilla_fleet::{MAX_BLOCK_BYTES, Place, Received, Skip};
+use flotilla_storage::{BlobChunk, PartialWriter, PieceMismatch};
 use parking_lot::Mutex;
-use tokio::sync::watch as channel;
+use tokio::{
+    sync::{Notify, OwnedSemaphorePermit},
+    time::{Instant, sleep},
+};
 
-use self::{callers::Callers, hashes::Hashes, parents::Parents};
-use crate::{Agent, AskError, Nodes};
+use crate::{
+    Agent, AskError,
+    blob::{Blob, WholeFile, living},
+    exchange::Outbox,
+    plan::{ExchangeId, Plan, TOLD_AT_ONCE, WINDOW},
+};
 
-/// Number of pieces whose unit hashes are kept for children. A child that is further behind costs a second hashing.
-const KEPT_UNIT_HASHES: usize = 32;
-/// How long a finished proof's rollout can still get the blob here.
-const PROOF_TTL: Duration = Duration::from_secs(600);
+/// Maximum number of bytes in the windows of all fills. Three layers at a time get whole ones.
+pub(crate) const MAX_WINDOW_BYTES: usize = 4 * WINDOW as usize * MAX_BLOCK_BYTES as usize;
+/// The least number of blocks in a window. It holds a part.
+const MIN_WINDOW: u32 = 32;
+/// How long a fill waits for a new reader. containerd requests a blob's ranges one after another.
+const LINGER: Duration = Duration::from_secs(2);
 
-/// The state that a fill shares with local clients and children.
+#[derive(Clone)]
+pub(crate) struct Block {
+    pub chunk: BlobChunk,
+    pub path: Vec<[u8; 32]>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    #[default]
+    Running,
+    Ended,
+    Failed,
+}
+
 pub(crate) struct Fill {
-    digest: Digest,
-    len: ByteLen,
-    pub unproven_for: Option<String>,
-    is_encrypted: bool,
-    reader: Mutex<BlobReader>,
-    rank: Mutex<Option<Rank>>,
-    /// Number of bytes that have been verified.
-    offset: channel::Sender<u64>,
-    /// Whether the copy is waiting for this machine's disk or for a node, and not for its source.
-    is_held_up: AtomicBool,
-    hashes: Hashes,
-    unit_hashes: channel::Sender<VecDeque<(usize, Bytes)>>,
-    callers: Callers,
+    pub agent: Arc<Agent>,
+    pub blob: Arc<Blob>,
+    pub span: Range<u32>,
+    window: u32,
+    started: Instant,
+    pub state: Mutex<State>,
+    /// Wakes all waiters when the first missing block, the window or the stage changes.
+    moved: Notify,
+    /// Makes the next review happen now.
+    review: Notify,
 }
 
-/// Why a source is left before the blob is complete.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stop {
-    /// The stream has ended. A parent also ends it to make room for another child.
-    Cut,
-    Skip(SkipReason),
-    /// The source is not at fault, but the agent has a better place.
-    Rejoin,
-}
-
-#[derive(Debug, thiserror::Error)]
-enum FillError {
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    #[error(transparent)]
-    Ask(#[from] AskError),
-    #[error("the nodes' download started over with other bytes")]
-    Restarted,
-    #[error("the nodes sent no more of the blob")]
-    Stalled,
-    #[error("the agent is stopping")]
-    Stopping,
+#[derive(Default)]
+pub(crate) struct State {
+    pub plan: Plan,
+    pub exchanges: Vec<(ExchangeId, Arc<Outbox>)>,
+    pub stage: Stage,
+    pub readers: usize,
+    /// The last block that a reader has waited for.
+    pub wanted: u32,
+    /// The first block that `keep` still needs.
+    kept: u32,
+    limit: u32,
+    pub writes_file: bool,
+    /// Whether a client has gone on with ranges, so that the file is of use only to its present readers.
+    pub is_superseded: bool,
+    /// Whether the first partners have had their time to answer.
+    is_settled: bool,
+    memory: BTreeMap<u32, Block>,
+    reservation: Option<OwnedSemaphorePermit>,
+    skipped: Vec<Skip>,
+    /// Number of `skipped` agents that the tracker has not heard of.
+    unreported: usize,
+    received: Received,
 }
 
 impl Fill {
-    /// Adds a local client. Returns `None` if this fill's bytes, or the way in which they are stored, do not suit it.
-    pub(crate) fn join(&self, answer: &Answer, nodes: Arc<dyn Nodes>) -> Option<BlobReader> {
-        let is_suitable = answer.unproven_for == self.unproven_for && answer.len == self.len;
-        (is_suitable && (self.is_encrypted || !answer.is_encrypted)).then(|| {
-            self.callers.add(nodes);
-            self.reader()
-        })
-    }
-
-    pub(crate) fn reader(&self) -> BlobReader {
-        self.reader.lock().reopen()
-    }
-
-    /// Returns this agent's rank, or `None` once it waits for no parent.
-    pub(crate) fn rank(&self) -> Option<Rank> {
-        self.rank.lock().filter(|_| self.offset() < self.len.0)
-    }
-
-    pub(crate) fn offset(&self) -> u64 {
-        *self.offset.borrow()
-    }
-
-    /// Waits until the fill has reached `piece`, and returns that piece's unit hashes if they are still kept.
-    pub(crate) async fn unit_hashes(&self, piece: usize) -> Option<Bytes> {
-        let mut kept = self.unit_hashes.subscribe();
-        let kept = kept.wait_for(|kept| kept.back().is_some_and(|(last, _)| *last >= piece)).await.ok()?;
-        kept.iter().rfind(|(number, _)| *number == piece).map(|(_, list)| list.clone())
-    }
-
-    fn keep_unit_hashes(&self, piece: usize, list: Bytes) {
-        self.unit_hashes.send_modify(|kept| {
-            if kept.len() >= KEPT_UNIT_HASHES {
-                kept.pop_front();
-            }
-            kept.push_back((piece, list));
+    /// Starts a fill, which writes `file` if there is one. Returns `None` if other fills leave too little memory.
+    pub(crate) fn start(
+        agent: &Arc<Agent>,
+        blob: &Arc<Blob>,
+        span: Range<u32>,
+        place: Option<Place>,
+        file: Option<PartialWriter>,
+    ) -> Option<Arc<Self>> {
+        let block_bytes = blob.blocks.block_bytes as u32;
+        let window = (agent.window_bytes.available_permits() as u32 / 2 / block_bytes).clamp(MIN_WINDOW, WINDOW);
+        let bytes = window.min(span.len() as u32) * block_bytes;
+        let reservation = Some(agent.window_bytes.clone().try_acquire_many_owned(bytes).ok()?);
+        let (mut plan, writes_file) = (Plan::new(span.clone(), blob.blocks.count()), file.is_some());
+        place.as_ref().inspect(|place| plan.place(place.member));
+        let state = State { plan, wanted: span.start, kept: span.start, writes_file, reservation, ..State::default() };
+        let fill = Arc::new(Self {
+            agent: agent.clone(),
+            blob: blob.clone(),
+            span,
+            window,
+            started: Instant::now(),
+            state: Mutex::new(state),
+            moved: Notify::new(),
+            review: Notify::new(),
         });
+        file.as_ref().inspect(|file| *blob.file.lock() = WholeFile::Growing(Box::new(file.reader())));
+        blob.fills.lock().push(Arc::downgrade(&fill));
+        agent.metrics.fills.inc();
+        agent.host.tasks.spawn_for_request("fill", Box::pin(fill.clone().run(place, file)));
+        Some(fill)
     }
 
-    /// Runs `work`, and meanwhile keeps the source from being blamed for the pause.
-    async fn held_up_by<T>(&self, work: impl Future<Output = T>) -> T {
-        self.is_held_up.store(true, Ordering::Relaxed);
-        let result = work.await;
-        self.is_held_up.store(false, Ordering::Relaxed);
-        result
-    }
-}
-
-/// Starts the fill of the blob that `writer` is for. It runs to its end even without local clients, because children
-/// may depend on it.
-pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer, nodes: Arc<dyn Nodes>) {
-    let Answer { len, is_encrypted, unproven_for, hashes, place, is_busy, .. } = answer;
-    writer.expect_root();
-    let reader = writer.reader();
-    let digest = *reader.digest();
-    let fill = Arc::new(Fill {
-        digest,
-        len,
-        unproven_for,
-        is_encrypted,
-        reader: Mutex::new(reader),
-        rank: Mutex::new(place.as_ref().map(|place| place.rank)),
-        offset: channel::Sender::new(0),
-        is_held_up: AtomicBool::new(false),
-        hashes: Hashes::new(len, hashes, is_busy),
-        unit_hashes: channel::Sender::default(),
-        callers: Callers::new(nodes),
-    });
-    agent.fills.lock().insert(digest, fill.clone());
-    agent.metrics.fills.inc();
-    agent.host.tasks.clone().spawn_for_request("fill", async move {
-        let mut received = Received::default();
-        let drain = agent.host.tasks.drain();
-        let copied = tokio::select! {
-            copied = copy_all(&agent, &fill, &mut writer, place, &mut received) => copied,
-            error = fill.hashes.fetch(&fill) => Err(error),
-            () = drain.begun() => Err(FillError::Stopping),
+    async fn run(self: Arc<Self>, place: Option<Place>, file: Option<PartialWriter>) {
+        let (agent, digest, drain) = (&self.agent, self.blob.digest, self.agent.host.tasks.drain());
+        let fetch = async {
+            agent.intake.lock().fills += 1;
+            let fetched = tokio::select! {
+                biased;
+                error = self.follow_hashes() => Err(error),
+                () = self.until(|state| (state.plan.is_complete() || state.is_superseded && state.readers == 0).then_some(())) => Ok(()),
+                () = self.until_abandoned() => Ok(()),
+                never = partners::maintain(&self, place) => match never {},
+                error = feed::run(&self) => Err(error),
+                () = drain.begun() => Err(AskError::Failed("the agent is stopping".to_owned())),
+            };
+            if let Err(error) = &fetched {
+                tracing::warn!(%digest, error = causes(error), "a fill has failed, so its clients go on from a node");
+                agent.blobs.forget(&self.blob);
+            }
+            agent.intake.lock().fills -= 1;
+            self.flush_offers();
+            self.change(|state, _| state.stage = if fetched.is_ok() { Stage::Ended } else { Stage::Failed });
         };
-        match (finish(&fill, writer, copied).await, &fill.unproven_for) {
-            (Ok(()), Some(repository)) => agent.proofs.put((digest, repository.clone()), (), PROOF_TTL),
-            (Ok(()), None) => {}
-            (Err(error), _) => tracing::warn!(%digest, error = causes(&error), "failed to fetch a blob"),
-        }
+        tokio::join!(fetch, keep::run(&self, file));
+        let received = self.state.lock().received;
         tracing::info!(%digest, from_agents = received.agents, from_nodes = received.nodes, "a fill has ended");
-        agent.fills.lock().remove(&digest);
+        partners::report_faulty(&self).await;
         agent.metrics.fills.dec();
-        agent.report(fill.callers.latest(), received);
-    });
-}
-
-async fn finish(fill: &Fill, mut writer: PartialWriter, copied: Result<(), FillError>) -> Result<(), FillError> {
-    match copied.and_then(|()| fill.hashes.root().ok_or(FillError::Stalled)) {
-        Ok(root) => {
-            // A node gives the last hash only after the digest has matched, so the agent need not compute that again.
-            writer.verify_by_root(root);
-            Ok(writer.publish().await.map(drop)?)
-        }
-        Err(error) => {
-            writer.discard().await;
-            Err(error)
-        }
+        self.blob.callers.latest().into_iter().for_each(|nodes| agent.report(nodes, received));
     }
-}
 
-async fn copy_all(
-    agent: &Arc<Agent>,
-    fill: &Arc<Fill>,
-    writer: &mut PartialWriter,
-    place: Option<Place>,
-    received: &mut Received,
-) -> Result<(), FillError> {
-    if place.as_ref().is_some_and(|place| place.parents.is_empty()) {
-        agent.host.tasks.spawn_for_request("first wave", end_first_wave(agent.clone(), fill));
-    }
-    let mut parents = Parents::new(agent, fill, place);
-    loop {
-        let (source, units) = parents.attach().await?;
-        let (before, is_parent) = (writer.resume_at(), source.parent().is_some());
-        let counter = if is_parent { &agent.metrics.from_agents } else { &agent.metrics.from_nodes };
-        let stop = tokio::select! {
-            biased;
-            stop = copy::copy(fill, writer, units, counter) => stop?,
-            stop = watch::watch(&mut parents, &source) => Some(stop),
+    async fn follow_hashes(&self) -> AskError {
+        let mut changes = self.blob.hashes.changes();
+        let apply = async {
+            loop {
+                self.change(|_, _| ());
+                self.moved.notify_waiters();
+                self.review.notify_one();
+                let _ = changes.changed().await;
+            }
         };
-        let gained = writer.resume_at() - before;
-        *(if is_parent { &mut received.agents } else { &mut received.nodes }) += gained;
-        fill.offset.send_replace(writer.resume_at());
-        fill.is_held_up.store(false, Ordering::Relaxed);
-        match stop.filter(|_| fill.offset() < fill.len.0) {
-            Some(stop) => parents.leave(&source, stop, gained)?,
-            None => return Ok(()),
+        tokio::select! {
+            biased;
+            Err(error) = self.blob.hashes.fetch(&self.blob.callers) => error,
+            never = apply => never,
         }
+    }
+
+    async fn until_abandoned(&self) {
+        let mut wanted = None;
+        loop {
+            sleep(LINGER).await;
+            let state = self.state.lock();
+            if wanted.replace(state.wanted) == Some(state.wanted) && state.readers == 0 && !state.writes_file {
+                return;
+            }
+        }
+    }
+
+    /// Waits until `check` returns a value. Cancel safe.
+    pub(crate) async fn until<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
+        loop {
+            let moved = pin!(self.moved.notified());
+            if let Some(value) = check(&self.state.lock()) {
+                return value;
+            }
+            moved.await;
+        }
+    }
+
+    /// Changes the state, and acts on the result. `change` also gets the plan's time.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
+        let state = &mut *self.state.lock();
+        let (now, position) = (self.started.elapsed(), |it: &State| {
+            (it.plan.progress().next, it.limit, it.stage, it.readers, it.is_superseded)
+        });
+        let (before, told) = (position(state), state.plan.progress());
+        let value = change(state, now);
+
+        let passed = if state.writes_file { state.kept } else { state.kept.min(state.wanted) };
+        state.limit = state.limit.max(passed + self.window);
+        state.plan.allow(state.limit, self.blob.hashes.end());
+        // Partners are a little behind, and the file shows a piece only once it has all of it.
+        while let Some(oldest) = state.memory.first_entry().filter(|it| it.key() + self.window / 4 < passed)
+            && (!state.writes_file || self.blob.file_has(&self.agent, *oldest.key()))
+        {
+            oldest.remove();
+        }
+        let first_if_over = |it: &State| it.exchanges.first().filter(|_| it.stage != Stage::Running).map(|(id, _)| *id);
+        while let Some(spare) = state.plan.spare_exchange().or(first_if_over(state)) {
+            state.end_exchange(spare);
+        }
+        let (requests, progress) = (state.plan.requests(now), state.plan.progress());
+        for (id, outbox) in &state.exchanges {
+            let wants = requests.iter().filter(|(exchange, _)| exchange == id).map(|(_, block)| *block);
+            outbox.update(Some(progress), wants, (progress.imports, progress.stripes) != (told.imports, told.stripes));
+        }
+        if position(state) != before {
+            self.moved.notify_waiters();
+        }
+        value
+    }
+
+    /// Verifies and keeps a block from a partner, or else from the feed.
+    pub(crate) fn accept(
+        &self,
+        number: u32,
+        path: Vec<[u8; 32]>,
+        bytes: Bytes,
+        from: Option<ExchangeId>,
+    ) -> Result<(), PieceMismatch> {
+        let (Self { agent, blob, .. }, len) = (self, bytes.len() as u64);
+        let hash = blob.hashes.of(number).filter(|_| self.span.contains(&number)).ok_or(PieceMismatch)?;
+        let chunk = blob.blocks.piece(number).verify(hash, blob.blocks.range(number), bytes, &path)?;
+        self.change(|state, now| {
+            if state.plan.received(number, from, now) {
+                state.memory.insert(number, Block { chunk, path });
+                let mut outboxes =
+                    Vec::from_iter(living(&blob.outboxes).into_iter().map(|it| (it.offer([number]), it)));
+                outboxes.sort_by_key(|(waiting, _)| *waiting);
+                outboxes
+                    .iter()
+                    .rev()
+                    .take(TOLD_AT_ONCE)
+                    .filter(|(waiting, _)| *waiting > 0)
+                    .for_each(|(_, outbox)| outbox.flush());
+                agent.intake.lock().bytes += len;
+                let (total, counter) = match from {
+                    Some(_) => (&mut state.received.agents, &agent.metrics.from_agents),
+                    None => (&mut state.received.nodes, &agent.metrics.from_nodes),
+                };
+                *total += len;
+                counter.inc_by(len);
+            }
+        });
+        Ok(())
+    }
+
+    fn flush_offers(&self) {
+        living(&self.blob.outboxes).iter().filter(|outbox| outbox.offer([]) > 0).for_each(|outbox| outbox.flush());
+    }
+
+    pub(crate) fn block(&self, number: u32) -> Option<Block> {
+        self.state.lock().memory.get(&number).cloned()
+    }
+
+    pub(crate) fn in_memory(&self) -> Vec<u32> {
+        self.state.lock().memory.keys().copied().collect()
+    }
+
+    /// Waits until the fill has got past a block, or has stopped. Returns the block if it is in memory. Cancel safe.
+    pub(crate) async fn wait_for(&self, number: u32) -> Option<BlobChunk> {
+        self.until(|state| {
+            let chunk = || state.memory.get(&number).map(|block| block.chunk.clone());
+            (state.plan.progress().next > number || state.stage != Stage::Running).then(chunk)
+        })
+        .await
     }
 }
 
-/// Returns a task that tells the tracker when the rollout's first agent has an eighth of the blob.
-fn end_first_wave(agent: Arc<Agent>, fill: &Fill) -> impl Future<Output = ()> + use<> {
-    let (mut offset, eighth, callers) = (fill.offset.subscribe(), fill.len.0 / 8, fill.callers.clone());
-    async move {
-        if offset.wait_for(|offset| *offset >= eighth).await.is_ok() {
-            let ask = Ask::Place { contact: agent.contact().await, keeps_rank: true, skipped: Vec::new() };
-            // Without this ask, the wave ends after a fixed time.
-            let _ = callers.ask(&ask, 0).await;
-        }
+impl State {
+    /// Stops asking a partner. The exchange stays open while that one still asks this agent.
+    pub(crate) fn end_exchange(&mut self, id: ExchangeId) {
+        self.plan.end_exchange(id);
+        self.exchanges.extract_if(.., |(other, _)| *other == id).for_each(|(_, outbox)| outbox.update(None, [], true));
     }
 }

@@ -3,7 +3,9 @@
 
 mod blobs;
 mod clients;
+mod content;
 mod endpoints;
+mod pull;
 mod server;
 
 use std::{error::Error, net::IpAddr, sync::Arc, time::Duration};
@@ -74,9 +76,9 @@ impl Proxy {
         let Some(request) = forwarded(client, &self.endpoints, request).await else {
             return refusal(StatusCode::BAD_REQUEST, "the request is malformed or too long");
         };
-        let response = match blobs::shared_blob(&self.agent, &request) {
+        let response = match blobs::requested(&request) {
             Some(digest) => Box::pin(blobs::get(&self.agent, &self.endpoints, request, digest)).await,
-            None => self.endpoints.send(&request).await.map(relayed),
+            None => self.endpoints.send_for_client(&request).await.map(relayed),
         };
         let mut response = response.unwrap_or_else(|why| {
             tracing::warn!(error = why, "failed to pass a request to the nodes");

@@ -20,17 +20,12 @@ impl Metrics {
         let (sent, fills) = (Counter::default(), Gauge::default());
         registry.register("flotilla_agent_received_bytes", "Bytes of shared blobs, by source", received.clone());
         registry.register("flotilla_agent_sent_bytes", "Bytes sent to other agents", sent.clone());
-        registry.register("flotilla_agent_skipped_parents", "Parents that were given up, by reason", skipped.clone());
+        registry.register("flotilla_agent_skipped_parents", "Partners that were given up, by reason", skipped.clone());
         registry.register("flotilla_agent_fills_in_flight", "Blobs being fetched into the cache", fills.clone());
         let [from_agents, from_nodes] =
             ["agents", "nodes"].map(|source| received.get_or_create(&[("source", source)]).clone());
         let skipped = ["gone", "slow", "wrong"].map(|reason| skipped.get_or_create(&[("reason", reason)]).clone());
         Self { from_agents, from_nodes, sent, fills, skipped }
-    }
-
-    /// Returns the bytes that all fills have received so far.
-    pub(crate) fn received(&self) -> u64 {
-        self.from_agents.get() + self.from_nodes.get()
     }
 
     pub(crate) fn count_skip(&self, reason: SkipReason) {

@@ -1,13 +1,14 @@
 //! The agent's interfaces to the nodes and to other agents, and the messages between agents.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, ops::Range, pin::Pin, time::Duration};
 
-use flotilla_fleet::{Answer, Ask, Key, Parent, Ticket};
+use bytes::Bytes;
+use flotilla_fleet::{Answer, Ask, Key, Partner, Ticket};
 use flotilla_runtime::{BoxFuture, ByteStream};
+use futures_util::{Sink, stream::BoxStream};
 use serde::{Deserialize, Serialize};
 
-/// Number of attempts, from the first on, whose connections are kept. Each of those reaches the same node every time.
-pub const KEPT_WAYS: usize = 3;
+use crate::plan::Progress;
 
 /// The nodes, as one caller's pull of one blob reaches them.
 pub trait Nodes: Send + Sync + 'static {
@@ -17,8 +18,8 @@ pub trait Nodes: Send + Sync + 'static {
 
 pub enum NodeReply {
     Answer(Box<Answer>),
-    Feed(ByteStream),
-    /// The node has declined, or the ask needs no answer.
+    Stream(ByteStream),
+    /// The node has declined or does not know the ask, or the ask needs no answer.
     Empty,
 }
 
@@ -26,8 +27,12 @@ pub enum NodeReply {
 pub enum AskError {
     #[error("the cluster no longer allows the pull: it answered {0}")]
     Refused(u16),
+    /// A node cannot deliver the blob, so a direct download would probably have ended too.
     #[error("{0}")]
     Failed(String),
+    /// The request got no node's decision. A running download would not have noticed that.
+    #[error("{0}")]
+    Unanswered(String),
 }
 
 /// The network between agents.
@@ -35,64 +40,41 @@ pub trait Network: Send + Sync + 'static {
     /// Returns where other agents reach this one, and the fingerprint of its certificate.
     fn identity(&self) -> BoxFuture<'_, (SocketAddr, Key)>;
 
-    /// Connects to a parent's machine, without waiting for the agent there.
-    fn connect(&self, parent: &Parent) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
+    fn connect(&self, partner: &Partner) -> BoxFuture<'static, io::Result<Connection>>;
 }
 
-pub trait Connection: Send {
-    /// Sends the connection's only request. After [`ParentReply::Has`], the stream is the blob's
-    /// [`unit_stream`](flotilla_fleet::unit_stream).
-    fn call(self: Box<Self>, request: Request) -> BoxFuture<'static, io::Result<(ParentReply, ByteStream)>>;
+pub struct Connection {
+    /// Takes messages that share their packets. Only the last of them may be a block.
+    pub sender: Pin<Box<dyn Sink<Vec<Message>, Error = io::Error> + Send>>,
+    pub receiver: BoxStream<'static, io::Result<Message>>,
+    pub round_trip: Duration,
 }
 
-/// A request to a parent. It is JSON, like the messages of `flotilla-fleet`.
+/// A message between two agents. A change of its encoding needs a new ALPN.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Request {
-    pub ticket: Ticket,
-    pub purpose: Purpose,
-    /// The offset of the first wanted unit.
-    pub from: u64,
+pub enum Message {
+    /// Opens an exchange for the blocks of `span`. Both sides then send a note, unless the receiver closes the
+    /// connection.
+    Hello {
+        ticket: Ticket,
+        span: Range<u32>,
+    },
+    Note(Note),
+    /// Answers a want. The bytes follow the encoded message.
+    Block {
+        number: u32,
+        path: Vec<[u8; 32]>,
+        #[serde(skip)]
+        bytes: Bytes,
+    },
+    /// Answers a want with the blocks that the sender has lost since it offered them.
+    Lacks(Range<u32>),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Purpose {
-    /// Makes the requester a child.
-    Download,
-    /// Asks for a moment's bytes, to measure the rate.
-    Test,
-    /// Asks only how much the parent has. An expired ticket is enough.
-    Status,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ParentReply {
-    /// The parent has this many bytes of the blob.
-    Has(u64),
-    /// The parent has no room for the requester.
-    Busy,
-    /// The requester's own child has taken its place.
-    Replaced,
-    Expired,
-    /// The ticket is not valid here, or the parent does not have the blob.
-    Missing,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Released agents send these texts, so they must never change.
-    #[test]
-    fn the_first_format_is_understood_even_with_unknown_members() {
-        let ticket = r#"{"terms":"{}","seal":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE"}"#;
-        for (text, purpose) in [("download", Purpose::Download), ("test", Purpose::Test), ("status", Purpose::Status)] {
-            let request = format!(r#"{{"ticket":{ticket},"purpose":"{text}","from":0,"later":1}}"#);
-            assert_eq!(serde_json::from_str::<Request>(&request).unwrap().purpose, purpose);
-        }
-        let replies =
-            [ParentReply::Has(1), ParentReply::Busy, ParentReply::Replaced, ParentReply::Expired, ParentReply::Missing];
-        assert_eq!(serde_json::to_string(&replies).unwrap(), r#"[{"has":1},"busy","replaced","expired","missing"]"#);
-    }
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Note {
+    /// `None` once the sender wants nothing more. The exchange ends when both sides have said that.
+    pub progress: Option<Progress>,
+    pub offers: Vec<Range<u32>>,
+    pub wants: Vec<u32>,
 }

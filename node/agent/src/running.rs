@@ -14,16 +14,19 @@ use flotilla_fleet::MAX_LABEL_BYTES;
 use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
 use flotilla_storage::{StorageError, lock_with_retry};
 use prometheus_client::registry::Registry;
-use tokio::net::TcpListener;
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::{
     Agent, AgentParts,
     http::{self, Endpoints, Proxy},
-    port::Port,
+    port::{Port, may_connect},
 };
 
 /// The TCP port on which agents serve each other.
 pub const DEFAULT_PEER_PORT: u16 = 5002;
+/// Below this rate, partners would take the agent for a stalled one.
+const MIN_UPLOAD_LIMIT: ByteLen = ByteLen::kib(512);
 /// How long a stopping agent lets running responses finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,6 +37,9 @@ pub struct AgentConfig {
     pub mirror_listen: Option<SocketAddr>,
     /// `None` stands for [`DEFAULT_PEER_PORT`] on all addresses, or for any free port if that one is taken.
     pub peer_listen: Option<SocketAddr>,
+    /// The address that other agents dial, if it is not that of the listener.
+    pub peer_advertise: Option<SocketAddr>,
+    pub upload_limit: Option<ByteLen>,
     pub folder: PathBuf,
     pub cache_size: ByteLen,
     pub zone: String,
@@ -47,6 +53,10 @@ pub enum AgentError {
     Endpoint(String),
     #[error("a zone's name has at most {MAX_LABEL_BYTES} characters of printable ASCII")]
     Zone,
+    #[error("other agents cannot dial {0}: give --peer-advertise this machine's address and port as they see them")]
+    Advertised(SocketAddr),
+    #[error("--upload-limit is in bytes per second, and must be at least {MIN_UPLOAD_LIMIT}")]
+    UploadLimit,
     #[error("{} holds no certificate that can be trusted", .0.display())]
     NoCertificate(PathBuf),
     #[error("cannot use {}", path.display())]
@@ -78,7 +88,15 @@ impl RunningAgent {
     /// # Errors
     /// Fails if a setting is invalid, or if the folder or a port cannot be used.
     pub async fn start(config: AgentConfig, host: Host) -> Result<Self, AgentError> {
-        let AgentConfig { endpoints, ca_file, listen, mirror_listen, peer_listen, folder, cache_size, zone } = config;
+        let AgentConfig { endpoints, ca_file, listen, mirror_listen, peer_listen, folder, cache_size, zone, .. } =
+            config;
+        let AgentConfig { peer_advertise, upload_limit, .. } = config;
+        if let Some(address) = peer_advertise.filter(|it| it.port() == 0 || !may_connect(it.ip(), it.ip())) {
+            return Err(AgentError::Advertised(address));
+        }
+        if upload_limit.is_some_and(|limit| limit < MIN_UPLOAD_LIMIT) {
+            return Err(AgentError::UploadLimit);
+        }
         if zone.len() > MAX_LABEL_BYTES || !zone.bytes().all(|c| c.is_ascii_graphic() || c == b' ') {
             return Err(AgentError::Zone);
         }
@@ -86,10 +104,11 @@ impl RunningAgent {
         let lock = lock(&host, &folder)?;
         let (peers, peer_address) = match peer_listen {
             Some(address) => bind(address).await?,
-            None => bind_default(&endpoints).await?,
+            None => bind_default().await?,
         };
-        let (port, mut registry) = (Arc::new(Port::new(peer_address, endpoints.clone())?), Registry::default());
-        let parts = AgentParts { host: host.clone(), network: port.clone(), folder, cache_size, zone };
+        let (port, mut registry) =
+            (Arc::new(Port::new(peer_advertise.unwrap_or(peer_address), endpoints.clone())?), Registry::default());
+        let parts = AgentParts { host: host.clone(), network: port.clone(), folder, cache_size, zone, upload_limit };
         let agent = Agent::new(parts, &mut registry).await?;
         port.serve(peers, &agent);
         let (proxy, clients) = (Arc::new(Proxy { agent, endpoints, registry }), Tasks::default());
@@ -135,12 +154,25 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), AgentErr
     bound.map_err(|source| AgentError::Listen { address, source })
 }
 
-async fn bind_default(endpoints: &Endpoints) -> Result<(TcpListener, SocketAddr), AgentError> {
-    let is_ipv6 = endpoints.local_address().await.is_some_and(|address| address.is_ipv6());
-    let any = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    if let Ok(bound) = bind(SocketAddr::new(any, DEFAULT_PEER_PORT)).await {
+/// Listens for IPv6 and IPv4, because the machine may get its addresses only later.
+async fn bind_everywhere(port: u16) -> Result<(TcpListener, SocketAddr), AgentError> {
+    let both = TcpSocket::new_v6().and_then(|socket| {
+        SockRef::from(&socket).set_only_v6(false)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+        let address = socket.local_addr()?;
+        Ok((socket.listen(1_024)?, address))
+    });
+    match both {
+        Ok(bound) => Ok(bound),
+        Err(_) => bind((Ipv4Addr::UNSPECIFIED, port).into()).await,
+    }
+}
+
+async fn bind_default() -> Result<(TcpListener, SocketAddr), AgentError> {
+    if let Ok(bound) = bind_everywhere(DEFAULT_PEER_PORT).await {
         return Ok(bound);
     }
     tracing::warn!("port {DEFAULT_PEER_PORT} is taken, so other agents are served on a port that a firewall may block");
-    bind(SocketAddr::new(any, 0)).await
+    bind_everywhere(0).await
 }

@@ -92,6 +92,7 @@ async fn route(
         },
     };
     let session_policy = identity.session_policy();
+    let resume_token = agents::resume_token(app, &endpoint, &head.headers, &identity);
     let SignedIn { principal: identity, scope, .. } = identity;
     let identity = principal.insert(identity).clone();
     context.log.update(|fields| {
@@ -169,7 +170,7 @@ async fn route(
                     return Err(ask_to_sign_in());
                 }
                 let error = match serve_content(app, context, permit, &target, &endpoint, &head, lookup).await {
-                    Ok(served) => return Ok(served),
+                    Ok(served) => return Ok(agents::with_resume_token(served, resume_token)),
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
                         return Err(ask_to_sign_in());
@@ -201,9 +202,12 @@ async fn route(
     }
 }
 
-/// Authenticates a blob request by the token in a `GetDownloadUrlForLayer` URL, if it has a valid one.
+/// Authenticates a blob request by the token in a `GetDownloadUrlForLayer` URL or in an agent's ask, if it is valid.
 async fn sign_in_with_layer_token(app: &AppState, endpoint: &Endpoint, head: &request::Parts) -> Option<SignedIn> {
     let Endpoint::Blob { name, digest } = endpoint else { return None };
+    if let Some(identity) = agents::sign_in(app, endpoint, &head.headers).await {
+        return Some(identity);
+    }
     let mut query = url::form_urlencoded::parse(head.uri.query()?.as_bytes());
     let (_, token) = query.find(|(parameter, _)| parameter == LAYER_TOKEN)?;
     app.services.access.sign_in_for_layer(name, digest, &token).await

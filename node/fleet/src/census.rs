@@ -29,6 +29,8 @@ pub struct FleetOverview {
     /// Number of agents by zone. The names come from the agents.
     pub zones: BTreeMap<String, u64>,
     pub versions: BTreeMap<String, u64>,
+    /// Number of agents that cannot share, by the reason that they give.
+    pub obstacles: BTreeMap<String, u64>,
     /// The bytes that agents have reported since each node started.
     pub bytes_from_agents: u64,
     pub bytes_from_nodes: u64,
@@ -48,6 +50,7 @@ impl FleetOverview {
         ] {
             *sum = sum.saturating_add(part);
         }
+        other.obstacles.iter().for_each(|(obstacle, agents)| count(&mut self.obstacles, obstacle, *agents));
         other.zones.iter().for_each(|(zone, agents)| count(&mut self.zones, zone, *agents));
         other.versions.iter().for_each(|(version, agents)| count(&mut self.versions, version, *agents));
     }
@@ -68,6 +71,7 @@ pub(crate) struct Report {
     pub zone: String,
     pub version: String,
     pub received: Received,
+    pub obstacle: Option<String>,
 }
 
 pub(crate) struct Census {
@@ -104,6 +108,7 @@ impl Census {
         latest.retain(|_, (_, at)| at.elapsed() < COUNTED_FOR);
         for (report, _) in latest.values().filter(|(report, _)| is_own(&report.machine)) {
             part.agents += 1;
+            report.obstacle.iter().for_each(|obstacle| count(&mut part.obstacles, obstacle, 1));
             count(&mut part.zones, &report.zone, 1);
             count(&mut part.versions, &report.version, 1);
         }

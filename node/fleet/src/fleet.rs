@@ -1,37 +1,36 @@
 //! Answers agents' asks. Bytes come from this node's copy of the blob, and places from the blob's tracker.
 
+mod follow;
 mod protocol;
 
-use std::{io, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, ByteRange, NodeId};
-use flotilla_oci::Digest;
+use flotilla_base::{ByteRange, NodeId};
+use flotilla_oci::range::{self, RangeRequest};
 use flotilla_peer::{Health, Peers};
 use flotilla_placement::{MAX_OWNERS, RingKey};
-use flotilla_runtime::{ByteStream, Flight, Host, Published, SingleFlight, StreamError};
+use flotilla_runtime::{ByteStream, Host, Published};
 use flotilla_state::View;
-use flotilla_storage::{PIECE_BYTES, Piece, UNIT_BYTES};
+use flotilla_storage::PIECE_BYTES;
 use flotilla_transfer::Reader;
-use futures_util::{future::join_all, stream};
+use futures_util::{TryStreamExt, future::join_all, stream};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 
 use self::protocol::{AvoidMachine, CountAgent, PlaceAgent, TakeCensus};
 use crate::{
-    Answer, Ask, Contact, FleetOverview, Key, Place, Received,
+    Answer, Ask, Blocks, Contact, FleetOverview, Key, MAX_UNSHARED, Place, Received, Selection,
     census::{Census, Report},
     messages::MAX_HASHES,
     metrics::Metrics,
     tracker::{Machine, PlaceRequest, Tracker},
-    unit_stream,
-    units::stream_len,
 };
 
-/// A blob up to this size is sent as to any client. A place and a handshake would cost a good part of that.
-const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
-/// From this many agents on, their hashes would take a noticeable part of the link that feeds the first of them.
-const MANY_AGENTS: usize = 32;
+/// Maximum number of optional feeds that a node sends at once. A stalled crowd thus cannot flood it.
+const MAX_OPTIONAL_FEEDS: usize = 4;
+/// How long an answer waits for the first hashes of a growing blob.
+const HEAD_WAIT: Duration = Duration::from_millis(10);
 /// Maximum time that an ask waits for a piece.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
@@ -56,11 +55,8 @@ pub struct AllowedBlob {
 
 pub enum Reply {
     Answer(Answer),
-    /// The blob's [`unit_stream`].
-    Feed {
-        len: u64,
-        body: ByteStream,
-    },
+    /// A feed, or batches of hashes.
+    Stream(ByteStream),
     /// The node declines to send the blob, or the ask needs no answer.
     Empty,
     /// The node sends the blob as to any client.
@@ -72,8 +68,9 @@ pub struct Fleet {
     parts: FleetParts,
     tracker: Mutex<Tracker>,
     census: Census,
-    /// The blobs that this node is sending to an agent.
-    feeds: SingleFlight<Digest, ()>,
+    optional_feeds: Arc<Semaphore>,
+    /// Each stream of hashes holds a clone.
+    followers: Arc<()>,
     fed_bytes: Counter,
 }
 
@@ -81,7 +78,15 @@ impl Fleet {
     pub fn new(parts: FleetParts, registry: &mut Registry) -> Arc<Self> {
         let metrics = Metrics::register(registry);
         let (census, fed_bytes) = (Census::new(metrics.clone()), metrics.fed_bytes);
-        Arc::new(Self { parts, tracker: Mutex::default(), census, feeds: SingleFlight::default(), fed_bytes })
+        let optional_feeds = Arc::new(Semaphore::new(MAX_OPTIONAL_FEEDS));
+        Arc::new(Self {
+            parts,
+            tracker: Mutex::default(),
+            census,
+            optional_feeds,
+            followers: Arc::default(),
+            fed_bytes,
+        })
     }
 
     /// Answers an ask about `blob`. Cancel safe.
@@ -92,18 +97,31 @@ impl Fleet {
             reader.hurry();
             Reply::Plain
         };
-        let Some(stored) = reader.stored().filter(|_| len > MAX_UNSHARED) else { return plain(reader) };
+        let Some(stored) = reader.stored().filter(|_| len > MAX_UNSHARED) else {
+            let wants_blob = matches!(ask, Ask::Join { range: None, .. } | Ask::Pass {});
+            return if wants_blob { plain(reader) } else { Reply::Empty };
+        };
         let (from, placing) = match ask {
-            Ask::Open { cache, .. } if len > cache => return plain(reader),
-            Ask::Open { contact, .. } => (Some(0), contact.map(|contact| (contact, false, Vec::new()))),
-            Ask::Place { contact, keeps_rank, skipped } => (None, Some((contact, keeps_rank, skipped))),
+            Ask::Join { contact, known, range } => {
+                let from = match range.map(|text| range::parse(&text, len.0)) {
+                    Some(RangeRequest::Ranges(ranges)) => ranges.first().map_or(0, |first| first.start),
+                    _ => 0,
+                };
+                (Some(known), contact.map(|contact| (contact, from, Vec::new())))
+            }
+            Ask::Partners { contact, from, skipped } => (None, Some((contact, from, skipped))),
+            Ask::Follow { from, earlier } => {
+                return follow::hashes(reader, from, earlier, self.followers.clone()).await;
+            }
             Ask::Hashes { from } => {
                 let pieces = len.0.div_ceil(PIECE_BYTES) as usize;
                 let _ = timeout(MAX_WAIT, reader.piece_hashes(from.saturating_add(1).min(pieces))).await;
                 (Some(from), None)
             }
-            Ask::Feed { from, insists, wait_ms } => {
-                return self.feed(reader, from, insists, Duration::from_millis(wait_ms).min(MAX_WAIT)).await;
+            Ask::Blocks { selection, is_optional } => return self.feed(reader, selection, 0, is_optional).await,
+            Ask::Feed { from } => {
+                let span = Blocks::of(len).covering(ByteRange { start: from.min(len.0), end: len.0 });
+                return self.feed(reader, Selection { span, stripes: vec![u64::MAX] }, from.min(len.0), false).await;
             }
             Ask::Pass {} => return plain(reader),
             Ask::Done { .. } => return Reply::Empty,
@@ -111,60 +129,32 @@ impl Fleet {
         let is_proven = is_proven || stored.is_verified();
         let unproven_for = (!is_proven).then(|| repository.clone());
         let mut place = None;
-        if let Some((contact, keeps_rank, skipped)) = placing {
-            let digest = *reader.digest();
-            let request = PlaceRequest { digest, len, repository, is_proven, client, contact, keeps_rank, skipped };
+        if let Some((contact, from, skipped)) = placing {
+            let (digest, from) = (*reader.digest(), from - from % PIECE_BYTES);
+            let request = PlaceRequest { digest, len, repository, is_proven, client, contact, from, skipped };
             place = Some(self.place(&request).await);
         }
-        let is_head = self.head(RingKey::of(&reader.digest().hash())) == self.parts.node;
-        let is_busy = is_head && self.tracker.lock().known_agents() > MANY_AGENTS;
+        if from.is_some() && !stored.is_verified() {
+            // The region head may have the whole blob, while this node's copy has only begun.
+            let _ = timeout(HEAD_WAIT, reader.piece_hashes(1)).await;
+        }
         let all = if from.is_some() { reader.piece_hashes(0).await } else { Vec::new() };
         let (earlier, later) = all.split_at(from.unwrap_or_default().min(all.len()));
         let hashes = later.iter().take(MAX_HASHES).copied().map(Key).collect();
-        Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place, is_busy })
+        let (earlier, is_growing) = (Key::of_all(earlier), (all.len() as u64) < len.0.div_ceil(PIECE_BYTES));
+        Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier, place, is_busy: false, is_growing })
     }
 
-    /// Sends the blob, if this node's link is free for it and its copy is far enough. A node that sent it twice would
-    /// halve the rate of a whole chain, so the agent had better try another node.
-    async fn feed(&self, reader: Reader, from: u64, insists: bool, wait: Duration) -> Reply {
-        let (len, flight) = (reader.len(), self.feeds.claim(*reader.digest()));
-        let Some(stored) = reader.stored() else { return Reply::Empty };
-        // A background copy of a complete blob has already handed megabytes to the transport, and cannot give way.
-        let is_taken = matches!(flight, Flight::Follow(_)) || reader.is_forwarding(stored.is_verified());
-        // The node from which a background copy comes is a hop nearer, and has a free link as soon as it feeds.
-        if ((is_taken || reader.is_background()) && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
+    async fn feed(&self, reader: Reader, selection: Selection, from: u64, is_optional: bool) -> Reply {
+        let Ok(permit) = self.optional_feeds.clone().try_acquire_many_owned(is_optional.into()) else {
             return Reply::Empty;
-        }
-        let end = Piece::containing(from, len).range.end;
-        if stored.readable().0 < end {
-            if wait.is_zero() {
-                return Reply::Empty;
-            }
-            reader.hurry();
-            let mut last_byte = stored.reopen().range(ByteRange { start: end - 1, end });
-            if !matches!(timeout(wait, last_byte.chunk()).await, Ok(Some(Ok(_)))) {
-                return Reply::Empty;
-            }
-        }
-        reader.hurry();
-        let held = (flight, reader.begin_feeding());
-        let mut units = unit_stream(
-            move || stored.reopen(),
-            from,
-            Arc::new(|_| Box::pin(async { None })),
-            self.parts.host.blocking,
-        );
+        };
+        let Some(mut body) = reader.feed(selection, from).await else { return Reply::Empty };
         let fed_bytes = self.fed_bytes.clone();
-        let body = stream::poll_fn(move |cx| {
-            let _held = &held;
-            units.poll_chunk(cx).map(|chunk| match chunk? {
-                Ok(_) if !insists && reader.is_forwarding(false) => {
-                    Some(Err(StreamError(Box::new(io::Error::other("another node now needs this node's link")))))
-                }
-                chunk => Some(chunk.inspect(|chunk| _ = fed_bytes.inc_by(chunk.len() as u64))),
-            })
-        });
-        Reply::Feed { len: stream_len(from, len), body: ByteStream::new(body) }
+        Reply::Stream(ByteStream::new(stream::poll_fn(move |cx| body.poll_chunk(cx)).inspect_ok(move |chunk| {
+            let _permit = &permit;
+            fed_bytes.inc_by(chunk.len() as u64);
+        })))
     }
 
     /// Returns the first node that is not suspect among those that its region's ring names for `key`.
@@ -213,10 +203,12 @@ impl Fleet {
     }
 
     /// Counts a pull that an agent at the address `client` has finished. Cancel safe.
-    pub async fn count(&self, contact: Contact, client: IpAddr, received: Received) {
+    pub async fn count(&self, contact: Contact, client: IpAddr, received: Received, obstacle: Option<String>) {
         let machine = Machine { seen: client, advertised: contact.address };
-        let (node, report) =
-            (self.counter_of(&machine), Report { machine, zone: contact.zone, version: contact.version, received });
+        let (node, report) = (
+            self.counter_of(&machine),
+            Report { machine, zone: contact.zone, version: contact.version, received, obstacle },
+        );
         if node == self.parts.node || self.parts.peers.call::<CountAgent>(node, &report).await.is_err() {
             self.census.record(report);
         }

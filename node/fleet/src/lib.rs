@@ -8,17 +8,18 @@
 
 mod census;
 mod fleet;
+mod mesh;
 mod messages;
 mod metrics;
 mod ticket;
 mod tracker;
-mod units;
 
 pub use census::FleetOverview;
 pub use fleet::{AllowedBlob, Fleet, FleetParts, Reply};
+pub use flotilla_transfer::{Blocks, MAX_BLOCK_BYTES, STRIPES, Selection};
+pub use mesh::{IMPORTERS, Member};
 pub use messages::{
     ANSWER_TYPE, ASK_HEADER, Answer, Ask, Contact, FEED_TYPE, Key, MAX_ANSWER_BYTES, MAX_LABEL_BYTES, MAX_SKIPPED,
-    MIRROR_HEADER, Parent, Place, Received, Skip, SkipReason,
+    MAX_UNSHARED, MIRROR_HEADER, Partner, Place, RESUME_HEADER, Received, Skip, SkipReason,
 };
 pub use ticket::{TICKET_LIFETIME, Terms, Ticket};
-pub use units::{KnownUnitHashes, unit_stream};

@@ -5,23 +5,26 @@ use std::{fmt, net::SocketAddr};
 
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use flotilla_base::{ByteLen, NodeId};
-use flotilla_placement::Rank;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use crate::Ticket;
+use crate::{Member, Selection, Ticket};
 
 /// The header that adds an [`Ask`] to a request for a blob. A node that does not understand it sends the blob.
 pub const ASK_HEADER: &str = "flotilla-agent";
 /// The header that marks a request to an agent's mirror port. The node answers as its own mirror port would.
 pub const MIRROR_HEADER: &str = "flotilla-mirror";
+/// The header of an answer whose token lets later asks sign in after the caller's own token has expired.
+pub const RESUME_HEADER: &str = "flotilla-resume";
 /// The media type of an [`Answer`].
 pub const ANSWER_TYPE: &str = "application/vnd.flotilla.agent.v1+json";
-/// The media type of a [`unit_stream`](crate::unit_stream).
+/// The media type of the streams that answer [`Ask::Blocks`] and [`Ask::Follow`].
 pub const FEED_TYPE: &str = "application/vnd.flotilla.units.v1";
 
-/// Maximum number of parents that an agent gives up for one blob, before it turns to the nodes.
-pub const MAX_SKIPPED: usize = 8;
-/// Maximum length of an agent's zone or version.
+/// A blob up to this size is sent as to any client. A place and a handshake would cost a good part of that.
+pub const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
+/// Maximum number of agents that one ask names as skipped.
+pub const MAX_SKIPPED: usize = 32;
+/// Maximum length of an agent's zone, version or obstacle.
 pub const MAX_LABEL_BYTES: usize = 64;
 /// Maximum number of piece hashes in one answer.
 pub(crate) const MAX_HASHES: usize = 4_096;
@@ -32,19 +35,24 @@ pub const MAX_ANSWER_BYTES: usize = 512 << 10;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ask {
-    /// Begins a pull. Without a contact, the agent has a place already. A blob above `cache` is sent as to any client.
-    Open { contact: Option<Contact>, cache: ByteLen },
-    /// Asks for new parents. Unless `keeps_rank` is set, the agent moves to the end of the rollout.
-    Place { contact: Contact, keeps_rank: bool, skipped: Vec<Skip> },
-    /// Waits for the hashes from the piece `from` on.
+    /// Begins a pull. Without a contact, the agent needs no place. It has the hashes of `known` pieces. `range` is its
+    /// client's header, which a proxy would apply to the answer if it were sent as one.
+    Join { contact: Option<Contact>, known: usize, range: Option<String> },
+    /// Asks for a place among the agents that want the blob from the offset `from` on.
+    Partners { contact: Contact, from: u64, skipped: Vec<Skip> },
+    /// Asks for all hashes from the piece `from` on, as they arrive. Each batch starts with its count in two bytes, and
+    /// may be empty. The node declines if its hashes before those are not `earlier`.
+    Follow { from: usize, earlier: Key },
+    /// Waits for one batch of hashes, for a proxy that holds back an unfinished response.
     Hashes { from: usize },
-    /// Asks for the bytes from the offset `from` on. The node declines unless it has their piece within `wait_ms`. It
-    /// also declines while it sends the blob elsewhere, unless the agent `insists`.
-    Feed { from: u64, insists: bool, wait_ms: u64 },
-    /// Asks for the blob as any client gets it, after an `Open` that has already counted the request.
+    /// Asks for a feed. A node sends only a few `is_optional` ones at a time, and declines others.
+    Blocks { selection: Selection, is_optional: bool },
+    /// Asks for the feed from the offset `from` on. An agent of 0.3.0 thus finishes what it began with an older node.
+    Feed { from: u64 },
+    /// Asks for the blob as any client gets it, after a `Join` that has already counted the request.
     Pass {},
-    /// Reports where the bytes of a pull came from.
-    Done { contact: Contact, received: Received },
+    /// Reports where the bytes of the last pulls came from, and why the agent cannot share, if it cannot.
+    Done { contact: Contact, received: Received, obstacle: Option<String> },
 }
 
 impl Ask {
@@ -52,10 +60,12 @@ impl Ask {
     pub fn parse(header: &[u8]) -> Option<Self> {
         let is_short = |contact: &Contact| contact.zone.len().max(contact.version.len()) <= MAX_LABEL_BYTES;
         serde_json::from_slice(header).ok().filter(|ask| match ask {
-            Self::Open { contact, .. } => contact.as_ref().is_none_or(is_short),
-            Self::Place { contact, skipped, .. } => is_short(contact) && skipped.len() <= MAX_SKIPPED,
-            Self::Done { contact, .. } => is_short(contact),
-            Self::Hashes { .. } | Self::Feed { .. } | Self::Pass {} => true,
+            Self::Join { contact, .. } => contact.as_ref().is_none_or(is_short),
+            Self::Partners { contact, skipped, .. } => is_short(contact) && skipped.len() <= MAX_SKIPPED,
+            Self::Done { contact, obstacle, .. } => {
+                is_short(contact) && obstacle.as_ref().is_none_or(|text| text.len() <= MAX_LABEL_BYTES)
+            }
+            Self::Follow { .. } | Self::Hashes { .. } | Self::Blocks { .. } | Self::Feed { .. } | Self::Pass {} => true,
         })
     }
 }
@@ -63,7 +73,7 @@ impl Ask {
 /// An agent's description of itself, which no node can check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Contact {
-    /// A random value for the life of the agent's process. Nodes make the tickets for this agent's children with it.
+    /// A random value for the life of the agent's process. Nodes make the tickets for this agent with it.
     pub secret: Key,
     pub address: SocketAddr,
     /// The BLAKE3 hash of the agent's TLS certificate.
@@ -82,7 +92,7 @@ impl Contact {
     }
 }
 
-/// A parent that an agent has given up.
+/// A partner that an agent has given up.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Skip {
     pub agent: NodeId,
@@ -92,11 +102,11 @@ pub struct Skip {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SkipReason {
-    /// The parent has stopped, or no longer has the blob. That is no reason to avoid its machine.
+    /// The partner has stopped, or no longer has the blob. That is no reason to avoid its machine.
     Gone,
-    /// The parent was silent, or slower than an earlier agent.
+    /// The partner took requests, and sent nothing.
     Slow,
-    /// The parent sent bytes that do not match their hashes.
+    /// The partner sent bytes that do not match their hashes.
     Wrong,
 }
 
@@ -108,7 +118,7 @@ pub struct Received {
     pub cache: u64,
 }
 
-/// A node's answer to any ask but [`Ask::Feed`] and [`Ask::Done`].
+/// A node's answer to [`Ask::Join`], [`Ask::Partners`] and [`Ask::Hashes`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Answer {
     pub len: ByteLen,
@@ -123,30 +133,28 @@ pub struct Answer {
     /// The [`Key::of_all`] of the hashes before those. It differs if the node's download has started over.
     pub earlier: Key,
     pub place: Option<Place>,
-    /// Whether the agent should ask another node for further hashes.
+    /// Always `false`. An agent of 0.3.0 needs the member.
     pub is_busy: bool,
+    /// Whether the node's download is still running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_growing: bool,
 }
 
 /// An agent's place in a rollout.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Place {
-    pub rank: Rank,
-    /// The possible parents, best first.
-    pub parents: Vec<Parent>,
-    /// Whether the nodes come directly before the last of `parents`.
-    pub is_near_nodes: bool,
-    /// The size of the rollout, which bounds how long the first byte may take.
-    pub members: u32,
+    pub member: Member,
+    pub partners: Vec<Partner>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Parent {
-    pub id: NodeId,
+pub struct Partner {
+    pub member: Member,
     pub address: SocketAddr,
     pub fingerprint: Key,
     pub ticket: Ticket,
-    /// The agent before this one, if it is among the possible parents too.
-    pub follows: Option<NodeId>,
+    /// Whether the partner's own pull was allowed so recently that it may take blocks in return.
+    pub may_take: bool,
 }
 
 /// A hash or a secret, encoded as Base64.
@@ -197,10 +205,7 @@ mod tests {
     fn the_first_format_is_understood_even_with_unknown_members() {
         let contact = contact("a");
         for ask in [
-            format!(r#"{{"open":{{"contact":{contact},"cache":100,"later":1}}}}"#),
-            format!(
-                r#"{{"place":{{"contact":{contact},"keeps_rank":true,"skipped":[{{"agent":7,"reason":"slow"}}]}}}}"#
-            ),
+            format!(r#"{{"join":{{"contact":{contact},"known":0,"later":1}}}}"#),
             format!(r#"{{"done":{{"contact":{contact},"received":{{"agents":1,"nodes":2,"cache":3}}}}}}"#),
             r#"{"hashes":{"from":3}}"#.to_owned(),
             r#"{"pass":{}}"#.to_owned(),
@@ -208,12 +213,7 @@ mod tests {
         ] {
             assert!(Ask::parse(ask.as_bytes()).is_some(), "{ask}");
         }
-        let rank = r#"{"is_background":false,"group":1,"ticket":2,"node":7}"#;
-        let ticket = format!(r#"{{"terms":"{{}}","seal":"{KEY}"}}"#);
-        let rest = format!(r#""fingerprint":"{KEY}","ticket":{ticket},"follows":2"#);
-        let parent = format!(r#"{{"id":3,"address":"10.0.0.3:5002",{rest}}}"#);
-        let place = format!(r#"{{"rank":{rank},"parents":[{parent}],"is_near_nodes":true,"members":3}}"#);
-        let rest = format!(r#""place":{place},"is_busy":false"#);
+        let rest = r#""place":null,"is_busy":false"#;
         let answer = format!(
             r#"{{"len":9,"is_encrypted":false,"unproven_for":null,"hashes":["{KEY}"],"earlier":"{KEY}",{rest}}}"#
         );
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_unknown_or_oversized_ask_is_no_ask() {
-        let long = format!(r#"{{"open":{{"contact":{},"cache":100}}}}"#, contact(&"z".repeat(MAX_LABEL_BYTES + 1)));
+        let long = format!(r#"{{"join":{{"contact":{},"known":0}}}}"#, contact(&"z".repeat(MAX_LABEL_BYTES + 1)));
         for ask in [&long, r#"{"later":{}}"#, r#"{"feed":{"from":-1,"insists":false,"wait_ms":0}}"#, ""] {
             assert!(Ask::parse(ask.as_bytes()).is_none(), "{ask}");
         }

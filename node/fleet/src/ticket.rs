@@ -1,20 +1,18 @@
-//! A *ticket* lets one agent get one blob from one parent. A node seals it with the parent's own secret. The parent
+//! A *ticket* lets one agent get one blob from one partner. A node seals it with the partner's own secret. The partner
 //! therefore needs no key of the cluster to check it, and cannot use it at any other agent.
 
 use std::time::Duration;
 
-use flotilla_base::NodeId;
-use flotilla_placement::Rank;
 use serde::{Deserialize, Serialize};
 
-use crate::Key;
+use crate::{Key, Member};
 
 /// How long a ticket can start a download. A download that has started may take longer, as one from a node may.
 pub const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ticket {
-    /// The encoded [`Terms`]. The child passes them on unread, so it may be older than the node and the parent.
+    /// The encoded [`Terms`]. The holder passes them on unread, so it may be older than the node and the partner.
     terms: String,
     seal: Key,
 }
@@ -22,14 +20,12 @@ pub struct Ticket {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     pub digest: String,
-    /// As [`Answer::unproven_for`](crate::Answer::unproven_for), for the child's pull.
+    /// As [`Answer::unproven_for`](crate::Answer::unproven_for), for the holder's pull.
     pub unproven_for: Option<String>,
-    pub child: Rank,
-    /// Maximum number of children that the parent may then have for the blob.
-    pub fan_out: usize,
-    /// The agents whose place the child may take.
-    pub replaces: Vec<NodeId>,
-    /// The parent's uptime at which the ticket expires.
+    pub holder: Member,
+    /// Whether the holder has been reported, so that nothing should be asked of it.
+    pub is_avoided: bool,
+    /// The partner's uptime at which the ticket expires.
     pub expires_ms: u64,
 }
 
@@ -38,10 +34,10 @@ fn seal(secret: &Key, terms: &str) -> blake3::Hash {
 }
 
 impl Ticket {
-    pub fn new(parent_secret: &Key, terms: &Terms) -> Self {
-        // These types always encode. An empty text would only make the parent refuse the ticket.
+    pub fn new(secret: &Key, terms: &Terms) -> Self {
+        // These types always encode. An empty text would only make the partner refuse the ticket.
         let terms = serde_json::to_string(terms).unwrap_or_default();
-        Self { seal: Key(seal(parent_secret, &terms).into()), terms }
+        Self { seal: Key(seal(secret, &terms).into()), terms }
     }
 
     /// Returns the terms, if the ticket was made with `secret`. It may have expired.

@@ -25,7 +25,7 @@ pub struct AgentArguments {
     /// Folder for the cache; it is created if necessary, and may be deleted while the agent is stopped
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     data: PathBuf,
-    /// Maximum size of the cache; a larger blob comes straight from a node
+    /// Maximum size of the cache; of a larger blob, it keeps the latest parts
     #[arg(long, value_name = "SIZE", default_value = "10GiB")]
     cache_size: ByteLen,
     /// This machine's zone; agents prefer others in the same zone
@@ -38,6 +38,12 @@ pub struct AgentArguments {
     /// the endpoint
     #[arg(long, value_name = "ADDR")]
     peer_listen: Option<SocketAddr>,
+    /// Address and port at which other agents reach this one, if it is behind NAT
+    #[arg(long, value_name = "ADDR")]
+    peer_advertise: Option<SocketAddr>,
+    /// Maximum bytes per second that this agent sends to others, such as 50MiB; default: no limit
+    #[arg(long, value_name = "SIZE")]
+    upload_limit: Option<ByteLen>,
 }
 
 /// Runs `flotilla agent` until it gets SIGTERM or SIGINT.
@@ -45,13 +51,25 @@ pub struct AgentArguments {
 /// # Errors
 /// Fails if the agent cannot start.
 pub fn run(arguments: AgentArguments, client: ClientOptions) -> Result<(), NodeError> {
-    let AgentArguments { listen, data, cache_size, zone, mirror_listen, peer_listen } = arguments;
+    let AgentArguments { listen, data, cache_size, zone, mirror_listen, peer_listen, peer_advertise, upload_limit } =
+        arguments;
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let endpoints =
         if client.endpoint.is_empty() { Vec::from_iter(variable("FLOTILLA_ENDPOINT")) } else { client.endpoint };
     let ca_file = client.ca_file.or_else(|| variable("AWS_CA_BUNDLE").map(PathBuf::from));
     let zone = zone.unwrap_or_default();
-    let config = AgentConfig { endpoints, ca_file, listen, mirror_listen, peer_listen, folder: data, cache_size, zone };
+    let config = AgentConfig {
+        endpoints,
+        ca_file,
+        listen,
+        mirror_listen,
+        peer_listen,
+        peer_advertise,
+        upload_limit,
+        folder: data,
+        cache_size,
+        zone,
+    };
     telemetry::check(&LogConfig::default())?;
     telemetry::start(&LogConfig::default()).map_err(NodeError::Usage)?;
     forbid_dumps();
@@ -72,7 +90,11 @@ async fn serve(config: AgentConfig) -> Result<(), NodeError> {
     let mut signals = Signals::listen(true).map_err(NodeError::Signals)?;
     let host = Host::system();
     let agent = RunningAgent::start(config, host.clone()).await.map_err(|error| match error {
-        AgentError::NoEndpoint | AgentError::Endpoint(_) | AgentError::Zone => NodeError::Usage(error.to_string()),
+        AgentError::NoEndpoint
+        | AgentError::Endpoint(_)
+        | AgentError::Zone
+        | AgentError::Advertised(_)
+        | AgentError::UploadLimit => NodeError::Usage(error.to_string()),
         error => NodeError::Unusable(flotilla_base::causes(&error)),
     })?;
     println!("peer {}", agent.peer_address);

@@ -110,17 +110,8 @@ impl Rollout {
         self.members.insert(rank, zone.to_owned());
     }
 
-    /// Returns the number of members, including the source.
-    pub fn size(&self) -> usize {
-        self.members.len()
-    }
-
-    pub fn rank_of(&self, node: NodeId) -> Option<Rank> {
-        self.members.keys().find(|rank| rank.node == node).copied()
-    }
-
     /// Returns the members of the same zone that come before the member `rank`, in their order.
-    pub fn earlier_in_zone(&self, rank: Rank) -> impl Iterator<Item = NodeId> + '_ {
+    fn earlier_in_zone(&self, rank: Rank) -> impl Iterator<Item = NodeId> + '_ {
         let own_zone = self.members.get(&rank);
         self.members.range(..rank).filter(move |(_, zone)| Some(*zone) == own_zone).map(|(rank, _)| rank.node)
     }

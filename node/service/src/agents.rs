@@ -30,7 +30,7 @@ impl Agents {
         self.fleet.mount(router)
     }
 
-    /// Answers an agent's ask, and returns the blob that it is about. Only [`Ask::Open`] counts as a request for the
+    /// Answers an agent's ask, and returns the blob that it is about. Only [`Ask::Join`] counts as a request for the
     /// blob. Cancel safe.
     ///
     /// # Errors
@@ -47,11 +47,11 @@ impl Agents {
         let is_proven = self.servable.link(&target.repository, digest)?.is_some()
             || target.origin.as_ref().is_none_or(|origin| self.transfer.is_trusted(origin, digest));
         let served = match ask {
-            Ask::Done { contact, received } => {
-                self.fleet.count(contact, client, received).await;
+            Ask::Done { contact, received, obstacle } => {
+                self.fleet.count(contact, client, received, obstacle).await;
                 return Ok((Reply::Empty, None));
             }
-            Ask::Open { .. } => {
+            Ask::Join { .. } => {
                 self.pull.count_blob(target, self.pull.open_blob(permit, target, digest, true).await)?
             }
             _ => self.pull.open_blob(permit, target, digest, true).await?,

@@ -30,7 +30,7 @@ pub use integrity::{
     checksum::Checksum,
     damage::DamagedBlobs,
     pieces::{BlobChunk, PIECE_BYTES, PieceMismatch, PieceVerifier},
-    units::{Piece, UNIT_BYTES, UnitVerifier},
+    units::{Piece, UNIT_BYTES},
 };
 pub use read::reader::BlobReader;
 pub(crate) use space::StorageClass;

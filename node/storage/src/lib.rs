@@ -21,8 +21,8 @@ pub use blob::{
     AlwaysEvictable, BadUploadId, Begun, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection,
     BlobStore, BlobTotals, BlobUsage, Checksum, DamagedBlobs, Decryptor, DiskHealth, EarlierBytes, EncryptedFile,
     Encryptor, Evictable, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, HiddenBlob, PIECE_BYTES,
-    PartialWriter, Piece, PieceMismatch, PieceVerifier, StorageError, UNIT_BYTES, UnitVerifier, Upload, UploadError,
-    UploadId, UploadReader, Watermarks, public_key_of,
+    PartialWriter, Piece, PieceMismatch, PieceVerifier, StorageError, UNIT_BYTES, Upload, UploadError, UploadId,
+    UploadReader, Watermarks, public_key_of,
 };
 pub use keyring::{DecryptError, ExportedKeys, Keyring, KeyringError};
 pub use passphrase::Passphrase;

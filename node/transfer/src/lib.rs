@@ -17,6 +17,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
+mod blocks;
 mod bucket;
 mod cluster;
 mod core;
@@ -38,6 +39,7 @@ mod tests;
 mod transfer;
 mod wanted;
 
+pub use blocks::{Blocks, MAX_BLOCK_BYTES, STRIPES, Selection};
 pub use bucket::{
     BucketReport, HeldBack, keep_lists,
     landmarks::{Landmarks, Sighting},
@@ -57,7 +59,7 @@ pub use lease::{HeldBy, Lease, LeaseGuard, LeaseKey};
 pub use origins::{
     OriginError, Origins, ResolvedOrigin, credentials::CredentialError, fetch::Fetch, limits::UpstreamHost,
 };
-pub use reader::{FillCompletion, Reader, feeding::Feeding};
+pub use reader::{FillCompletion, Reader};
 pub use records::{NoRecords, Records};
 pub use replicas::{
     availability::Availability, eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings,

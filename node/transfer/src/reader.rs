@@ -1,4 +1,5 @@
 mod ahead;
+pub(crate) mod feed;
 pub(crate) mod feeding;
 pub(crate) mod piece_hashes;
 pub(crate) mod resume;

@@ -40,7 +40,7 @@ use crate::{
         limits::{FillQuotas, PassThroughLimiter},
     },
     ranges::{Ranges, ReadRange},
-    reader::{ReadFallback, piece_hashes::ReadPieceHashes},
+    reader::{ReadFallback, feed::ReadFeed, piece_hashes::ReadPieceHashes},
     replicas::{
         census::Lengths,
         handover::{Verifier, Verify},
@@ -192,7 +192,11 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self).mount::<ReadPieceHashes>(self);
+        let router = router
+            .mount::<ReadRange>(self)
+            .mount::<DeliveryProgress>(self)
+            .mount::<ReadPieceHashes>(self)
+            .mount::<ReadFeed>(self);
         let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
         let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self).mount::<DoubtObject>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))

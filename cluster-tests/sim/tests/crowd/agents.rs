@@ -96,7 +96,7 @@ async fn a_stored_blob_leaves_the_nodes_once_and_a_late_machine_gets_it_in_its_z
     sleep(Duration::from_secs(900)).await;
     let figures = roll_out(&all, late, &blob, AT_ONCE).await;
     figures.assert_shared_within(1.05, 0.01);
-    assert_eq!(figures.between_machines_zones(), 0.0);
+    assert!(figures.between_machines_zones() < 0.03, "only notes may cross");
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,7 +114,7 @@ async fn an_image_reaches_machines_that_arrive_one_after_another() {
 async fn dead_slow_and_lying_machines_delay_the_others_only_briefly() {
     let (all, blob) = start(MACHINES).await;
     let ids = all.ids();
-    // The first two are neighbours in the chain, and one is its head.
+    // The first two import for the first zone.
     let (dead, slow, liar) = ([ids[0], ids[3], ids[13]], ids[7], ids[17]);
     all.crowd.bandwidth.set_rate(slow, RATE / 10);
     all.set_fault(liar, MachineFault::Lies);
@@ -125,7 +125,7 @@ async fn dead_slow_and_lying_machines_delay_the_others_only_briefly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_that_lied_or_stalled_is_nobodys_parent_for_the_next_blob() {
+async fn a_machine_that_lied_or_stalled_is_not_asked_for_the_next_blob() {
     for fault in [MachineFault::Lies, MachineFault::Stalls] {
         let (all, blob) = start(MACHINES).await;
         let faulty = all.ids()[10];
@@ -133,8 +133,9 @@ async fn a_machine_that_lied_or_stalled_is_nobodys_parent_for_the_next_blob() {
         roll_out(&all, &all.ids(), &blob, AT_ONCE).await.assert_shared_within(2.0, 1.5);
         let next = all.crowd.add_blob(LEN - 1, "hub");
         let figures = roll_out(&all, &all.ids(), &next, AT_ONCE).await;
-        figures.assert_shared_within(1.35, 1.3);
-        assert!(figures.sent.keys().all(|(from, _)| *from != faulty), "{fault:?}");
+        // The avoided machine takes without giving, so its zone has a tenth less to send with.
+        figures.assert_shared_within(1.65, 1.3);
+        assert!(figures.sent.iter().all(|((from, _), sent)| *from != faulty || *sent < 0.01), "{fault:?}");
     }
 }
 
@@ -154,13 +155,25 @@ async fn machines_that_cannot_reach_each_other_get_the_blob_from_the_nodes_at_on
     }
 }
 
-/// The last zone's first agents join while the rollout is small, and then wait ten seconds for their first byte.
 #[tokio::test(start_paused = true)]
-async fn the_wait_at_the_end_of_a_long_chain_is_not_taken_for_a_stall() {
-    let (all, blob) = start(400).await;
-    let figures = roll_out(&all, &all.ids(), &blob, AT_ONCE).await;
-    let by_agents = figures.sent.iter().filter(|((from, _), _)| from.0 >= FIRST_MACHINE);
-    assert_eq!(by_agents.count(), 399, "some agent changed its parent: {}", figures.summary());
+async fn slow_machines_do_not_hold_up_the_others() {
+    let (all, blob) = start(MACHINES).await;
+    let slow = Vec::from_iter(all.ids().into_iter().step_by(4));
+    slow.iter().for_each(|machine| all.crowd.bandwidth.set_rate(*machine, RATE / 2));
+    finish(&all.crowd, pull_on_all(&all, &blob, &slow), LEN, RATE).await.assert_shared_within(1.6, 1.5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_holder_is_little_worse_than_none() {
+    for slowdown in [2, 10, 100] {
+        let (all, blob) = start(4).await;
+        let (holder, late) = (all.ids()[0], all.ids()[3]);
+        store_on_owners(&all.crowd, &blob).await;
+        roll_out(&all, &[holder], &blob, AT_ONCE).await;
+        sleep(Duration::from_secs(60)).await;
+        all.crowd.bandwidth.set_rate(holder, RATE / slowdown);
+        roll_out(&all, &[late], &blob, AT_ONCE).await.assert_shared_within(1.4, 1.1);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,21 +188,18 @@ async fn a_rollout_outlives_its_tracker() {
 
 /// Prints the figures in `docs/performance.md`. `CROWD` is a list of cases, each written as `AGENTSxMIB`.
 #[tokio::test(start_paused = true)]
-#[ignore = "takes half an hour and 5 GiB of memory"]
+#[ignore = "takes minutes"]
 async fn curve() {
-    const FORTY_MBIT: u64 = 5_000_000;
+    const GBIT: u64 = 125_000_000;
     // A prime, so that no misplaced piece or unit looks right.
     const PERIOD: usize = 65_521;
-    for case in std::env::var("CROWD").unwrap_or_else(|_| "1000x256 10000x256".to_owned()).split_whitespace() {
+    for case in std::env::var("CROWD").unwrap_or_else(|_| "1000x256".to_owned()).split_whitespace() {
         let (agents, mib) = case.split_once('x').expect("AGENTSxMIB");
         let len = mib.parse::<usize>().unwrap() << 20;
-        let crowd = Crowd::start_with_period(Layout { regions: &[REGION], nodes: 3 }, FORTY_MBIT, len, PERIOD).await;
+        let crowd = Crowd::start_with_period(Layout { regions: &[REGION], nodes: 3 }, GBIT, len, PERIOD).await;
         let blob = [crowd.add_blob(len, "hub")];
-        let all = Machines::start(crowd, agents.parse().unwrap(), FORTY_MBIT, seed()).await;
-        if std::env::var_os("EVERY_RECORD").is_none() {
-            all.deliver_in_batches();
-        }
-        let figures = finish(&all.crowd, pull_on(&all, &all.ids(), &blob, Duration::ZERO), len, FORTY_MBIT).await;
+        let all = Machines::start(crowd, agents.parse().unwrap(), GBIT, seed()).await;
+        let figures = finish(&all.crowd, pull_on(&all, &all.ids(), &blob, Duration::ZERO), len, GBIT).await;
         println!("{agents} agents, {mib} MiB: {}", figures.summary());
         assert_eq!(figures.upstream, 1.0);
     }

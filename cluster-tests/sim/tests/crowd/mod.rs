@@ -1,6 +1,7 @@
 //! Rollouts on links of limited rate. Time is simulated, so the durations do not depend on this machine.
 
 mod agents;
+mod mesh;
 
 use std::{collections::BTreeMap, time::Duration};
 

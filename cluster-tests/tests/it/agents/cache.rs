@@ -6,7 +6,7 @@ use cluster_tests::{Agent, Image, ports, process::files_below, wait_for};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::fixture::{Download, Site, Source, files_of, pause, source_of, wait_until_idle};
+use super::fixture::{Download, Site, Source, files_of, pause, received, source_of, wait_until_idle};
 use crate::support::{
     cluster::{download_with_retries, wait_until_all_recorded},
     common::{APP, MIB, WAIT_TIMEOUT, blob_path, pull},
@@ -21,23 +21,34 @@ fn stored_bytes(agent: &Agent) -> u64 {
 fn a_full_cache_keeps_its_size_and_still_shares_new_blobs() {
     let site = Site::start(1);
     let (mut small, [other]) = (site.agent_of(0).args(&["--cache-size", "5MiB"]).start(), site.agents());
-    let larger = site.cold_blob(4310, 5 * MIB + 1);
-    assert_eq!(source_of(&small, APP, &larger), Source::NoFill);
-    assert!(files_of(&small, &larger).is_empty());
-
     for blob in [4311, 4312].map(|seed| site.cold_blob(seed, 2 * MIB)) {
         assert_eq!(source_of(&small, APP, &blob), Source::Nodes);
         site.assert_cached(&small, APP, &blob);
     }
     small.restart();
-    // A blob that was used in the last seconds is not evicted, so the new one passes through at first.
+    // A blob that was used in the last seconds is not evicted, so the new one is not stored at first.
     let newest = site.cold_blob(4313, 2 * MIB);
     wait_for("the new blob to be stored", WAIT_TIMEOUT, || {
         let source = source_of(&small, APP, &newest);
-        assert!(stored_bytes(&small) <= 5 * MIB, "{} B", stored_bytes(&small));
-        source == Source::Nodes
+        wait_until_idle(&small);
+        assert!(stored_bytes(&small) <= 5 * MIB + 4_096, "{} B", stored_bytes(&small));
+        source == Source::NoFill
     });
     assert_eq!(source_of(&other, APP, &newest), Source::Agents);
+}
+
+#[test]
+fn a_blob_above_the_caches_size_is_shared() {
+    let site = Site::start(1);
+    let agents = [(); 2].map(|()| site.agent_of(0).args(&["--cache-size", "3MiB"]).start());
+    let blob = site.cold_blob(4310, 20 * MIB);
+    pause(&site.hub, &blob);
+    let downloads = agents.each_ref().map(|agent| Download::until_pause(agent, APP, &blob));
+    site.hub.heal();
+    // The first client outruns the second by more than its agent can keep.
+    downloads.into_iter().for_each(|download| download.finish(&blob));
+    assert!(received(&agents[1])[0] >= 2 * MIB, "{:?}", received(&agents[1]));
+    assert!(agents.iter().all(|agent| stored_bytes(agent) <= 3 * MIB + 4_096));
 }
 
 #[test]
@@ -103,7 +114,7 @@ fn a_damaged_file_is_replaced(site: &Site, agent: &mut Agent) {
     agent.restart();
     Damage::Flip(2 * MIB + 7).apply(&files_of(agent, &blob)[0]).unwrap();
     let [child] = site.agents();
-    // The restarted agent must pull again to be offered as a parent. A first byte is enough for that.
+    // The restarted agent must pull again to be offered as a partner. A first byte is enough for that.
     assert_eq!(agent.client().request("GET", &blob_path(APP, &blob), &[("Range", "bytes=0-0")], b"").status, 206);
     assert_eq!(source_of(&child, APP, &blob), Source::Both, "the child must get the damaged piece from a node");
 }
@@ -164,6 +175,8 @@ fn wrong_options_are_explained() {
         ("--listen", &taken, "cannot listen on"),
         ("--peer-listen", &taken, "cannot listen on"),
         ("--mirror-listen", &taken, "cannot listen on"),
+        ("--upload-limit", "100", "at least"),
+        ("--peer-advertise", "0.0.0.0:5002", "cannot dial"),
         ("--cache-size", "much", "--cache-size"),
         ("--zone", "z\u{fc}rich", "printable ASCII"),
         ("--ca-file", missing, "missing.crt"),

@@ -154,7 +154,9 @@ fn pulls_through_agents_are_counted_and_audited_as_direct_ones() {
     let partial = broken.data().join("cache/partial");
     std::fs::remove_dir_all(&partial).and_then(|()| std::fs::write(&partial, "")).unwrap();
     pull(&broken.client(), APP, "latest", &image);
-    assert_eq!(received(&broken), [0, 0]);
+    wait_for("the status to name the obstacle", WAIT_TIMEOUT, || {
+        site.node(0).run(&["status"]).contains("cannot write its cache (1)")
+    });
 
     assert_eq!(site.sum("flotilla_pulls_total", &["kind=\"blob\""]), 9.0, "four times two blobs, and one range");
     let whole = image.blobs.iter().chain([&image.manifest]).map(Content::len).sum::<u64>();

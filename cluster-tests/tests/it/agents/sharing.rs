@@ -22,6 +22,8 @@ fn agents_of_three_nodes_share_blobs_and_answer_as_the_nodes_do() {
     cold_blobs_of_every_size_are_fetched_once(&site, &agents);
     a_pushed_blob_is_shared(&site, &agents);
     growing_blobs_are_shared(&site, &agents);
+    ranges_are_shared(&site, &agents);
+    a_small_read_fetches_little_and_ranges_end_an_abandoned_fill(&site, &agents[0]);
     answers_equal_those_of_a_node(&site, &agents);
 }
 
@@ -50,6 +52,40 @@ fn a_pushed_blob_is_shared(site: &Site, agents: &[Agent; 3]) {
         source_since(&agents[agent], before)
     });
     assert_eq!(sources, [Source::Nodes, Source::Agents, Source::Agents]);
+}
+
+fn ranges_are_shared(site: &Site, [first, second, _]: &[Agent; 3]) {
+    let blob = Content::seeded(4205, 9 * MIB + 5);
+    push::blob(&push::root(site, 0), "team/app", &blob);
+    (0..2).for_each(|node| assert!(site.client(node).fetch(&blob_path("team/app", &blob), &[]).matches(&blob)));
+    for (agent, source) in [(first, Source::Nodes), (second, Source::Agents), (second, Source::NoFill)] {
+        let before = received(agent);
+        for (start, end) in [(8 * MIB + 9, blob.len()), (2 * MIB - 1, 3 * MIB), (5 * MIB, 5 * MIB + 300_000)] {
+            let range = format!("bytes={start}-{}", end - 1);
+            let part = agent.client().request("GET", &blob_path("team/app", &blob), &[("Range", &range)], b"");
+            assert!(part.status == 206 && part.body == blob.range(start, end), "{range}");
+        }
+        wait_until_idle(agent);
+        assert_eq!(source_since(agent, before), source);
+        assert!(received(agent).iter().sum::<u64>() - before.iter().sum::<u64>() <= 4 * MIB + 5);
+    }
+}
+
+fn a_small_read_fetches_little_and_ranges_end_an_abandoned_fill(site: &Site, agent: &Agent) {
+    let blob = site.cold_blob(4206, 8 * MIB);
+    pause(&site.hub, &blob);
+    assert!(Download::begin(&site.client(0), APP, &blob, &[]).read_up_to(2 * MIB));
+    let read =
+        |range| assert_eq!(agent.client().request("GET", &blob_path(APP, &blob), &[("Range", range)], b"").status, 206);
+    let before = received(agent)[1];
+    read("bytes=1500000-1549999");
+    wait_until_idle(agent);
+    assert!(received(agent)[1] - before <= 96 * KIB);
+    // Ollama learns the location from a plain request, and then asks for ranges.
+    drop(Download::until_pause(agent, APP, &blob));
+    read("bytes=0-1048575");
+    wait_until_idle(agent);
+    site.hub.heal();
 }
 
 /// The operator-added host has proven nothing until its last byte.
@@ -81,11 +117,11 @@ fn lasting_headers(response: &Response) -> BTreeMap<String, &str> {
         .collect()
 }
 
-fn answers_equal_those_of_a_node(site: &Site, [with_blob, without_blob, _]: &[Agent; 3]) {
+fn answers_equal_those_of_a_node(site: &Site, [with_blob, without_blob, third]: &[Agent; 3]) {
     let image = Image::oci(4220, &[2 * MIB]);
     let blob = &image.layers()[0];
     site.hub.put("library/app", "latest", &image);
-    (0..2).for_each(|node| pull(&site.client(node), APP, "latest", &image));
+    (0..3).for_each(|node| pull(&site.client(node), APP, "latest", &image));
     wait_until_all_recorded(site);
     let (path, etag) = (blob_path(APP, blob), format!("\"{}\"", blob.digest()));
     let assert_same = |agent: &Agent, method: &str, path: &str, headers: &[(&str, &str)], status: u16| {
@@ -114,10 +150,10 @@ fn answers_equal_those_of_a_node(site: &Site, [with_blob, without_blob, _]: &[Ag
         let parts = agent.client().request("GET", &path, &[("Range", "bytes=0-1,500-509")], b"");
         assert!(parts.status == 206 && parts.header("content-type").unwrap().starts_with("multipart/byteranges"));
     }
-    assert!(files_of(without_blob, blob).is_empty(), "a request for a part must start no fill");
-    let before = received(without_blob);
-    assert_same(without_blob, "GET", &path, &[("Range", "bytes=0-")], 206);
-    assert_eq!(source_since(without_blob, before), Source::Agents, "a range of all bytes must be shared");
+    assert!(files_of(without_blob, blob).is_empty(), "a request for a part must not fetch the whole blob");
+    let before = received(third);
+    assert_same(third, "GET", &path, &[("Range", "bytes=0-")], 206);
+    assert_eq!(source_since(third, before), Source::Agents, "a range of all bytes must be shared");
     for method in ["GET", "HEAD"] {
         assert_same(with_blob, method, &manifest_path(APP, image.digest()), &[], 200);
     }

@@ -12,9 +12,9 @@ use cluster_tests::{
     upstream::{Fault, On, Times},
     wait_for,
 };
-use flotilla_agent::{ParentReply, Purpose, Request};
-use flotilla_base::ByteLen;
-use flotilla_fleet::{ASK_HEADER, Answer, Ask, Contact, Key, Parent, Terms, Ticket};
+use flotilla_agent::{Message, Note};
+use flotilla_base::{ByteLen, codec};
+use flotilla_fleet::{ASK_HEADER, Answer, Ask, Contact, Key, Partner, Terms, Ticket};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -29,14 +29,14 @@ use crate::support::{
     push,
 };
 
-/// Joins the blob's rollout as an agent at `address`, and returns the parents that the tracker offers.
-fn join_as(site: &Site, address: SocketAddr, repository: &str, blob: &Content) -> Vec<Parent> {
+/// Joins the blob's rollout as an agent at `address`, and returns the partners that the tracker offers.
+fn join_as(site: &Site, address: SocketAddr, repository: &str, blob: &Content) -> Vec<Partner> {
     let secret = Key(blake3::hash(address.to_string().as_bytes()).into());
     let (zone, version) = (String::new(), "test".to_owned());
     let contact = Contact { secret, address, fingerprint: Key([0; 32]), zone, version, uptime_ms: 0 };
-    let ask = serde_json::to_string(&Ask::Open { contact: Some(contact), cache: ByteLen::mib(100) }).unwrap();
+    let ask = serde_json::to_string(&Ask::Join { contact: Some(contact), known: 0, range: None }).unwrap();
     let answer = site.client(0).request("GET", &blob_path(repository, blob), &[(ASK_HEADER, &ask)], b"");
-    serde_json::from_slice::<Answer>(&answer.body).unwrap().place.unwrap().parents
+    serde_json::from_slice::<Answer>(&answer.body).unwrap().place.unwrap().partners
 }
 
 /// Accepts the certificate that an agent under test has made for itself.
@@ -79,22 +79,25 @@ fn exchange(mut stream: impl Read + Write, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Sends one message to the agent's port for other agents.
-fn send_message(agent: &Agent, text: &[u8]) -> Vec<u8> {
+/// Sends messages to the agent's port for other agents.
+fn send_messages(agent: &Agent, messages: &[Vec<u8>]) -> Vec<u8> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let config = config.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate)).with_no_client_auth();
     let tls = ClientConnection::new(Arc::new(config), agent.peer_address().ip().into()).unwrap();
     let stream = StreamOwned::new(tls, TcpStream::connect(agent.peer_address()).unwrap());
-    exchange(stream, &[&(text.len() as u16).to_be_bytes()[..], text].concat())
+    let frames = messages.iter().flat_map(|it| [&((it.len() as u64) << 32).to_be_bytes()[..], it].concat());
+    exchange(stream, &Vec::from_iter(frames))
 }
 
-/// Returns the agent's reply to a request, and the bytes after it.
-fn present(agent: &Agent, ticket: &Ticket, purpose: Purpose) -> (ParentReply, Vec<u8>) {
-    let request = Request { ticket: ticket.clone(), purpose, from: 0 };
-    let answer = send_message(agent, &serde_json::to_vec(&request).unwrap());
-    let (reply, rest) = answer[2..].split_at(u16::from_be_bytes([answer[0], answer[1]]).into());
-    (serde_json::from_slice(reply).unwrap(), rest.to_vec())
+/// Shows a ticket, and returns the number of blocks that the agent offers, or `None` if it says nothing.
+fn present(agent: &Agent, ticket: &Ticket) -> Option<usize> {
+    let messages = [Message::Hello { ticket: ticket.clone(), span: 0..u32::MAX }, Message::Note(Note::default())];
+    let answer = send_messages(agent, &messages.map(|it| codec::encode(1, &it).unwrap()));
+    let Ok(Message::Note(note)) = codec::decode_version(1, ByteLen::kib(1), answer.get(8..)?) else {
+        panic!("{answer:?}")
+    };
+    Some(note.offers.into_iter().flatten().count())
 }
 
 #[test]
@@ -112,28 +115,25 @@ fn knowing_a_digest_is_never_enough() {
 fn only_the_right_ticket_opens_the_port(site: &Site, agents: &[Agent; 2], private: &Content) {
     let public = site.cold_blob(4271, 100_000);
     agents.iter().for_each(|agent| _ = source_of(agent, APP, &public));
-    let parents = join_as(site, ports::free(), APP, &public);
+    let partners = join_as(site, ports::free(), APP, &public);
     let [agent, other] = agents;
-    let ticket = &parents.iter().find(|parent| parent.address == agent.peer_address()).expect("an offer").ticket;
-    let (reply, units) = present(agent, ticket, Purpose::Download);
-    assert!(reply == ParentReply::Has(public.len()) && units.ends_with(&public.bytes()), "{reply:?}");
+    let ticket = &partners.iter().find(|partner| partner.address == agent.peer_address()).expect("an offer").ticket;
+    assert_eq!(present(agent, ticket), Some(4));
 
     let edited = serde_json::to_string(ticket).unwrap().replace(public.digest(), private.digest());
     let edited: serde_json::Value = serde_json::from_str(&edited).unwrap();
     let terms: Terms = serde_json::from_str(edited["terms"].as_str().unwrap()).unwrap();
-    let fingerprint = parents.iter().find(|parent| parent.address == agent.peer_address()).unwrap().fingerprint;
+    let fingerprint = partners.iter().find(|partner| partner.address == agent.peer_address()).unwrap().fingerprint;
     for (why, agent, ticket) in [
         ("for another agent", other, ticket.clone()),
         ("for another blob", agent, serde_json::from_value(edited).unwrap()),
         ("sealed with a public value", agent, Ticket::new(&fingerprint, &terms)),
     ] {
-        for purpose in [Purpose::Download, Purpose::Test, Purpose::Status] {
-            assert_eq!(present(agent, &ticket, purpose), (ParentReply::Missing, Vec::new()), "a ticket {why}");
-        }
+        assert_eq!(present(agent, &ticket), None, "a ticket {why}");
     }
     let bare = format!(r#"{{"digest":"{}","purpose":"download","from":0}}"#, private.digest());
     for garbage in [bare.as_bytes(), b"", b"\xff\x00{"] {
-        assert_eq!(send_message(agent, garbage), b"");
+        assert_eq!(send_messages(agent, &[garbage.to_vec()]), b"");
     }
     let plain = format!("GET {} HTTP/1.1\r\nHost: localhost\r\n\r\n", blob_path("team/private", private));
     let answer = exchange(TcpStream::connect(agent.peer_address()).unwrap(), plain.as_bytes());
@@ -163,9 +163,9 @@ fn a_hosts_claim_opens_no_cache(site: &mut Site, agents: &[Agent; 2], pushed: &C
     let [mut download, _] =
         [&agents[0], &newcomer].map(|agent| Download::begin(&agent.client(), ADDED_APP, &evicted, &[]));
     // The agent with the cached blob has asked for it under this name, so the tracker offers it.
-    let parents = join_as(site, ports::free(), ADDED_APP, &evicted);
-    let offer = parents.iter().find(|parent| parent.address == agents[0].peer_address()).expect("an offer");
-    assert_eq!(present(&agents[0], &offer.ticket, Purpose::Download), (ParentReply::Missing, Vec::new()));
+    let partners = join_as(site, ports::free(), ADDED_APP, &evicted);
+    let offer = partners.iter().find(|partner| partner.address == agents[0].peer_address()).expect("an offer");
+    assert_eq!(present(&agents[0], &offer.ticket), None);
     wait_for("the newcomer to be refused", WAIT_TIMEOUT, || count(&newcomer, "skipped_parents", &[]) > 0);
     site.added.off();
     assert!(!download.read_up_to(1), "the host has sent nothing, so these bytes come from a cache");
@@ -174,10 +174,10 @@ fn a_hosts_claim_opens_no_cache(site: &mut Site, agents: &[Agent; 2], pushed: &C
 }
 
 #[test]
-fn wrong_bytes_and_dead_parents_harm_no_pull() {
+fn wrong_bytes_and_dead_partners_harm_no_pull() {
     let site = Site::start(3);
     an_upstreams_wrong_bytes_never_complete_a_response(&site);
-    unreachable_parents_are_passed_over(&site);
+    unreachable_partners_are_passed_over(&site);
     a_liar_is_avoided(&site);
 }
 
@@ -207,12 +207,12 @@ fn an_upstreams_wrong_bytes_never_complete_a_response(site: &Site) {
             });
             wait_until_idle(agent);
             assert!(files_of(agent, &blob).iter().all(|file| std::fs::read(file).unwrap() == blob.bytes()));
-            assert_eq!(count(agent, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest parent was blamed");
+            assert_eq!(count(agent, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
         }
     }
 }
 
-fn unreachable_parents_are_passed_over(site: &Site) {
+fn unreachable_partners_are_passed_over(site: &Site) {
     // Linux drops connection attempts to a port whose queue is full, as a firewall does.
     let full = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     full.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).and_then(|()| full.listen(0)).unwrap();
@@ -220,14 +220,13 @@ fn unreachable_parents_are_passed_over(site: &Site) {
     let _queued = TcpStream::connect(dropping).unwrap();
     assert!(TcpStream::connect_timeout(&dropping, Duration::from_millis(100)).is_err());
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    // Only a parent that accepts the connection may cost its child a timeout.
-    for (seed, (address, timeouts)) in
-        (4285..).zip([(ports::free(), 0), (dropping, 0), (silent.local_addr().unwrap(), 1)])
-    {
+    for (seed, address) in (4285..).zip([ports::free(), dropping, silent.local_addr().unwrap()]) {
         let (blob, agent) = (site.cold_blob(seed, MIB), site.agent_of(1).start());
         assert!(join_as(site, address, APP, &blob).is_empty());
         assert_eq!(source_of(&agent, APP, &blob), Source::Nodes);
-        assert_eq!(count(&agent, "skipped_parents", &["reason=\"slow\""]), timeouts, "seed {seed}");
+        let expected = format!("reaches no other agent ({})", seed - 4284);
+        wait_for("the status to name the obstacle", WAIT_TIMEOUT, || site.node(0).run(&["status"]).contains(&expected));
+        assert!(agent.log().iter().any(|line| line.contains("WARN") && line.contains("firewall")));
     }
 }
 
@@ -236,6 +235,7 @@ fn a_liar_is_avoided(site: &Site) {
     let ([child, next], blob) = (site.agents(), site.cold_blob(4290, 2 * MIB));
     assert_eq!(source_of(&liar, APP, &blob), Source::Nodes);
     source_of(&child, APP, &blob);
+    wait_until_idle(&child);
     assert_eq!(count(&child, "skipped_parents", &["reason=\"wrong\""]), 1);
     assert_eq!(source_of(&next, APP, &blob), Source::Agents);
     // Other blobs have other trackers.

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::time::{Instant, timeout};
 
-use crate::{AgentError, KEPT_WAYS};
+use crate::AgentError;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node's machine may leave packets unacknowledged.
@@ -44,8 +44,8 @@ pub(super) struct Clients {
     /// `None` unless the certificates came from a regular file. A pipe cannot be read twice.
     watched: Option<PathBuf>,
     blocking: Blocking,
-    /// A client for each kept way, then one that keeps no connections.
-    by_way: Mutex<[HttpClient; KEPT_WAYS + 1]>,
+    /// A client that keeps its connections, then one that keeps none, and so may reach another node.
+    by_way: Mutex<[HttpClient; 2]>,
     read_at: Mutex<Instant>,
     /// The file's text at the last reading, or `None` if that failed. It stays locked during a reading.
     last_read: Arc<tokio::sync::Mutex<Option<String>>>,
@@ -64,8 +64,8 @@ impl Clients {
         }))
     }
 
-    pub(super) fn request(&self, way: usize, request: Request<Full<Bytes>>) -> ResponseFuture {
-        self.by_way.lock()[way].request(request)
+    pub(super) fn request(&self, is_fresh: bool, request: Request<Full<Bytes>>) -> ResponseFuture {
+        self.by_way.lock()[usize::from(is_fresh)].request(request)
     }
 
     pub(super) async fn reload_if_due(self: &Arc<Self>) {
@@ -108,7 +108,7 @@ fn read(path: &Path) -> Result<String, AgentError> {
 }
 
 /// Builds clients that trust the system's authorities, and those in `ca_file`, which is a path and its text.
-fn build(has_tls: bool, ca_file: Option<(&Path, &str)>) -> Result<[HttpClient; KEPT_WAYS + 1], AgentError> {
+fn build(has_tls: bool, ca_file: Option<(&Path, &str)>) -> Result<[HttpClient; 2], AgentError> {
     let mut roots = TrustStore::default();
     if has_tls {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -128,7 +128,7 @@ fn build(has_tls: bool, ca_file: Option<(&Path, &str)>) -> Result<[HttpClient; K
     let tls = HttpsConnectorBuilder::new().with_tls_config(roots.into_client_config()?);
     let connector = tls.https_or_http().enable_http1().wrap_connector(tcp);
     Ok(std::array::from_fn(|way| {
-        let kept = if way < KEPT_WAYS { MAX_IDLE_CONNECTIONS } else { 0 };
+        let kept = if way == 0 { MAX_IDLE_CONNECTIONS } else { 0 };
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(kept);
         builder.build(connector.clone())

@@ -13,18 +13,22 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::causes;
 use flotilla_runtime::{Blocking, TtlCache};
-use http::{HeaderMap, Method, Request, Response, Uri, uri::PathAndQuery};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, uri::PathAndQuery};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::{CONNECT_TIMEOUT, Clients};
-use crate::{AgentError, KEPT_WAYS};
+use crate::AgentError;
 
 /// How long a node may take to begin its response. A manifest may wait for its upstream, and then for a scan.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a response may be pending before its node is checked, and how long the node then has to answer.
 const CHECK_PAUSE: Duration = Duration::from_secs(4);
+/// How long a proxy's rate limit is taken to remember a request.
+const LIMIT_PERIOD: Duration = Duration::from_secs(60);
+/// How long a client waits for such a limit. containerd waits 30 s for a response to begin.
+const LIMIT_PATIENCE: Duration = Duration::from_secs(20);
 /// The least time between two lookups of the route to the nodes.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
 
@@ -41,6 +45,7 @@ pub(crate) struct Endpoints {
     urls: Vec<Uri>,
     current: AtomicUsize,
     clients: Arc<Clients>,
+    has_sent_extra: TtlCache<(), ()>,
     local_address: TtlCache<(), Option<IpAddr>>,
 }
 
@@ -52,7 +57,13 @@ impl Endpoints {
             return Err(AgentError::NoEndpoint);
         }
         let clients = Clients::new(urls.iter().any(|url| url.scheme_str() == Some("https")), ca_file, blocking)?;
-        Ok(Self { urls, current: AtomicUsize::new(0), clients, local_address: TtlCache::new(1) })
+        Ok(Self {
+            urls,
+            current: AtomicUsize::new(0),
+            clients,
+            has_sent_extra: TtlCache::new(1),
+            local_address: TtlCache::new(1),
+        })
     }
 
     /// Returns whether `host`, with its port if it has one, is one of the endpoints.
@@ -60,40 +71,59 @@ impl Endpoints {
         self.urls.iter().filter_map(Uri::authority).any(|own| own == host)
     }
 
-    /// Sends `request` to the first node that answers.
-    ///
-    /// # Errors
-    /// Returns a text that says why the last one did not.
-    pub(crate) async fn send(&self, request: &Forwarded) -> Result<Response<Incoming>, String> {
-        let (first, mut attempt) = (self.current.load(Ordering::Relaxed), 0);
+    /// Sends a client's request. A proxy's limit may have been used up by the agent's own, so its refusal is waited
+    /// out.
+    pub(crate) async fn send_for_client(&self, request: &Forwarded) -> Result<Response<Incoming>, String> {
+        let began = Instant::now();
         loop {
-            match self.send_to(first + attempt, request, if attempt == 0 { 0 } else { KEPT_WAYS }).await {
-                Ok(response) => {
-                    self.current.store((first + attempt) % self.urls.len(), Ordering::Relaxed);
-                    return Ok(response);
-                }
-                Err(why) if attempt >= self.urls.len() => return Err(why),
-                Err(_) => attempt += 1,
+            let response = self.send(request, 0).await?;
+            let may_be_own_fault =
+                is_throttled(&response) && !is_from_node(&response) && self.has_sent_extra.get(&()).is_some();
+            if !may_be_own_fault || began.elapsed() >= LIMIT_PATIENCE {
+                return Ok(response);
             }
+            sleep(began.elapsed() / 4 + Duration::from_millis(200)).await;
         }
     }
 
-    /// Sends `request` to another node than the usual one, as far as another connection achieves that.
-    pub(crate) async fn send_elsewhere(
-        &self,
-        request: &Forwarded,
-        attempt: usize,
-    ) -> Result<Response<Incoming>, String> {
-        self.send_to(self.current.load(Ordering::Relaxed) + attempt, request, attempt.min(KEPT_WAYS)).await
+    /// Sends a request that a direct pull would not have needed.
+    pub(crate) async fn send_extra(&self, request: &Forwarded, skip: usize) -> Result<Response<Incoming>, String> {
+        self.has_sent_extra.put((), (), LIMIT_PERIOD);
+        self.send(request, skip).await
     }
 
-    async fn send_to(&self, number: usize, request: &Forwarded, way: usize) -> Result<Response<Incoming>, String> {
-        let url = &self.urls[number % self.urls.len()];
+    /// Sends `request` to the first node that can serve it, beginning `skip` endpoints after the usual one.
+    ///
+    /// # Errors
+    /// Returns a text that says why the last one did not answer, if none did.
+    async fn send(&self, request: &Forwarded, skip: usize) -> Result<Response<Incoming>, String> {
+        let (first, mut outcome) = (self.current.load(Ordering::Relaxed) + skip, Err(String::new()));
+        // A kept connection may have been closed, so the first endpoint gets a second chance if no other answers.
+        for attempt in 0..=self.urls.len() {
+            if attempt == self.urls.len() && outcome.is_ok() {
+                break;
+            }
+            let number = (first + attempt) % self.urls.len();
+            match self.send_to(number, request, attempt + skip > 0).await {
+                Ok(response) if !may_differ_elsewhere(&response) => {
+                    if skip == 0 && self.current.swap(number, Ordering::Relaxed) != number && attempt > 0 {
+                        tracing::info!(endpoint = %self.urls[number], "moved to another endpoint, because the last one failed");
+                    }
+                    return Ok(response);
+                }
+                failure => outcome = outcome.or(failure),
+            }
+        }
+        outcome
+    }
+
+    async fn send_to(&self, number: usize, request: &Forwarded, is_fresh: bool) -> Result<Response<Incoming>, String> {
+        let url = &self.urls[number];
         let mut sent = Request::new(Full::new(request.body.clone()));
         *sent.uri_mut() = with_target(url, request.target.clone())?;
         (*sent.method_mut(), *sent.headers_mut()) = (request.method.clone(), request.headers.clone());
         self.clients.reload_if_due().await;
-        let response = self.clients.request(way, sent);
+        let response = self.clients.request(is_fresh, sent);
         let response = tokio::select! {
             biased;
             response = timeout(HEAD_TIMEOUT, response) => response,
@@ -119,7 +149,7 @@ impl Endpoints {
             let Ok(health) = with_target(url, PathAndQuery::from_static("/healthz")) else { continue };
             let mut check = Request::default();
             *check.uri_mut() = health;
-            if timeout(CHECK_PAUSE, self.clients.request(0, check)).await.is_err() {
+            if timeout(CHECK_PAUSE, self.clients.request(false, check)).await.is_err() {
                 return;
             }
         }
@@ -134,7 +164,7 @@ impl Endpoints {
         let resolved =
             timeout(CONNECT_TIMEOUT, tokio::net::lookup_host((url.host()?.trim_matches(['[', ']']), 443))).await;
         let mut nodes: Vec<_> = resolved.into_iter().flatten().flatten().collect();
-        // The agents' port is on IPv4 by default.
+        // More machines have IPv4 than IPv6.
         nodes.sort_by_key(|node| node.is_ipv6());
         let found = nodes.into_iter().find_map(|node| {
             // Connecting a UDP socket sends nothing.
@@ -142,9 +172,25 @@ impl Endpoints {
             let socket = UdpSocket::bind((any, 0)).ok()?;
             socket.connect(node).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
         });
-        self.local_address.put((), found, REFRESH_PAUSE);
+        found.inspect(|_| self.local_address.put((), found, REFRESH_PAUSE));
         found
     }
+}
+
+/// Returns whether a node has made the response, and not a proxy before it.
+pub(super) fn is_from_node(response: &Response<Incoming>) -> bool {
+    response.headers().contains_key("docker-distribution-api-version")
+}
+
+/// nginx answers 503 at its limits, and most others 429.
+pub(super) fn is_throttled(response: &Response<Incoming>) -> bool {
+    matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// A node's 502 and 504 are about its upstream, which another node would only wait for again.
+fn may_differ_elsewhere(response: &Response<Incoming>) -> bool {
+    let blames_gateway = matches!(response.status(), StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
+    response.status().is_server_error() && !(blames_gateway && is_from_node(response))
 }
 
 fn with_target(url: &Uri, target: PathAndQuery) -> Result<Uri, String> {

@@ -1,5 +1,5 @@
-//! TLS between agents. Each process has a certificate of its own making, and a node tells a child its fingerprint. The
-//! child proves nothing in the handshake, because its ticket follows.
+//! TLS between agents. Each process has a certificate of its own making, and a node tells a partner its fingerprint.
+//! That partner proves nothing in the handshake, because its ticket follows.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use rustls::{
     version::TLS13,
 };
 
-const ALPN: &[u8] = b"flotilla-agent/1";
+const ALPN: &[u8] = b"flotilla-agent/2";
 
 pub(super) struct Identity {
     pub server: Arc<ServerConfig>,

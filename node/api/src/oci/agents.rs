@@ -1,16 +1,17 @@
 //! Answers a request for a blob that carries an agent's ask.
 
 use flotilla_base::ByteRange;
-use flotilla_fleet::{ANSWER_TYPE, ASK_HEADER, Ask, FEED_TYPE, Reply};
+use flotilla_fleet::{ANSWER_TYPE, ASK_HEADER, Ask, FEED_TYPE, RESUME_HEADER, Reply};
 use flotilla_oci::{
     Digest,
     range::{self, RangeRequest},
 };
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::Permit;
-use http::{HeaderMap, Response, StatusCode, header};
+use flotilla_service::{Permit, SignedIn};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use super::{
+    Endpoint,
     blobs::{self, BlobFailure},
     reply,
 };
@@ -33,11 +34,23 @@ pub(super) async fn get(
     headers: &HeaderMap,
     ask: Ask,
 ) -> Result<Response<Body>, BlobFailure> {
-    let (begins_pull, repeats_pull) = (matches!(ask, Ask::Open { .. }), matches!(ask, Ask::Pass {}));
+    let (begins_pull, repeats_pull) = (matches!(ask, Ask::Join { .. }), matches!(ask, Ask::Pass {}));
+    let range = if let Ask::Join { range, .. } = &ask { range.clone() } else { None };
     // A proxy must not give one agent's tickets to another.
     let response = Response::builder().header(header::CACHE_CONTROL, "no-store");
-    Ok(match app.services.agents.serve(permit, target, digest, ask).await? {
-        (Reply::Plain, Some(served)) if begins_pull => blobs::respond(app, context, target, digest, headers, served)?,
+    let (reply, served) = app.services.agents.serve(permit, target, digest, ask).await?;
+    let is_plain = matches!(reply, Reply::Plain) && range.is_none();
+    if let Some(served) = served.as_ref().filter(|_| begins_pull && !is_plain) {
+        context.log.update(|fields| fields.source = Some("agent"));
+        // The history counts what clients received, whichever machine sent it.
+        if let Some(counter) = app.services.pull_counts.traffic.served_bytes(target) {
+            counter.inc_by(wanted_bytes(range.as_deref(), served.len.0));
+        }
+    }
+    Ok(match (reply, served) {
+        (Reply::Plain, Some(served)) if begins_pull && is_plain => {
+            blobs::respond(app, context, target, digest, headers, served)?
+        }
         (Reply::Plain, Some(served)) if repeats_pull => {
             let response = blobs::respond(app, context, target, digest, headers, served)?;
             // The history has counted these bytes when the pull began.
@@ -47,18 +60,14 @@ pub(super) async fn get(
         (Reply::Answer(answer), served) => {
             let mut response = response.header(header::CONTENT_TYPE, ANSWER_TYPE);
             if let Some(served) = served.filter(|_| begins_pull) {
-                context.log.update(|fields| fields.source = Some("agent"));
-                // The history counts what clients received, whichever machine sent it.
-                if let Some(counter) = app.services.pull_counts.traffic.served_bytes(target) {
-                    counter.inc_by(wanted_bytes(headers, answer.len.0));
-                }
                 response = response.header(reply::CACHE_STATUS, reply::cache_status(served.freshness));
             }
             // These types always encode.
             reply::finish(response, serde_json::to_vec(&answer).unwrap_or_default().into())
         }
-        (Reply::Feed { len, body }, _) => {
-            let response = response.header(header::CONTENT_TYPE, FEED_TYPE).header(header::CONTENT_LENGTH, len);
+        (Reply::Stream(body), _) => {
+            // nginx would otherwise hold back hashes until its buffer is full.
+            let response = response.header(header::CONTENT_TYPE, FEED_TYPE).header("x-accel-buffering", "no");
             reply::finish(response, Body::Stream(body))
         }
         (Reply::Empty | Reply::Plain, _) => reply::finish(response.status(StatusCode::NO_CONTENT), Body::Empty),
@@ -66,11 +75,40 @@ pub(super) async fn get(
 }
 
 /// Returns how many bytes of a blob of `len` bytes the agent's client has requested.
-fn wanted_bytes(headers: &HeaderMap, len: u64) -> u64 {
-    let wanted = headers.get(header::RANGE).and_then(|text| text.to_str().ok());
+fn wanted_bytes(wanted: Option<&str>, len: u64) -> u64 {
     match wanted.map_or(RangeRequest::FullBody, |text| range::parse(text, len)) {
         RangeRequest::FullBody => len,
         RangeRequest::Ranges(ranges) => ranges.iter().map(ByteRange::len).sum(),
         RangeRequest::Unsatisfiable | RangeRequest::TooMany => 0,
     }
+}
+
+/// Authenticates an ask that continues a pull, if it has a valid token from [`resume_token`].
+pub(super) async fn sign_in(app: &AppState, endpoint: &Endpoint, headers: &HeaderMap) -> Option<SignedIn> {
+    let Endpoint::Blob { name, digest } = endpoint else { return None };
+    let token = headers.get(RESUME_HEADER)?.to_str().ok()?;
+    ask(headers).filter(|ask| !matches!(ask, Ask::Join { .. }))?;
+    Box::pin(app.services.access.sign_in_to_resume(name, digest, token)).await
+}
+
+/// Returns the token for the later asks of a pull, if the request begins one with credentials that expire.
+pub(super) fn resume_token(
+    app: &AppState,
+    endpoint: &Endpoint,
+    headers: &HeaderMap,
+    caller: &SignedIn,
+) -> Option<HeaderValue> {
+    let Endpoint::Blob { name, digest } = endpoint else { return None };
+    ask(headers).filter(|ask| matches!(ask, Ask::Join { .. }))?;
+    app.services.access.resume_token(caller, name, digest)?.try_into().ok()
+}
+
+pub(super) fn with_resume_token(mut response: Response<Body>, token: Option<HeaderValue>) -> Response<Body> {
+    // Only an answer is kept out of a proxy's cache.
+    if let Some(token) = token
+        && response.headers().get(header::CONTENT_TYPE).is_some_and(|own| own == ANSWER_TYPE)
+    {
+        response.headers_mut().insert(RESUME_HEADER, token);
+    }
+    response
 }

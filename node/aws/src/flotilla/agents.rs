@@ -13,6 +13,8 @@ shapes! {
         zones: Vec<AgentGroup>,
         /// The 100 versions with the most agents, largest first.
         versions: Vec<AgentGroup>,
+        /// The agents that cannot share blobs, by the reason that they give. Absent if there are none.
+        obstacles: Option<Vec<AgentGroup>>,
         /// The blob bytes that agents received from other agents.
         bytes_from_agents: u64,
         /// The blob bytes that agents received from nodes.
@@ -23,7 +25,7 @@ shapes! {
         silent_nodes: u64,
     }
 
-    /// The agents that share a zone or a version.
+    /// The agents that share a zone, a version or an obstacle.
     AgentGroup {
         /// The name as the agents gave it. Agents are not trusted, so it may contain any character.
         name: String,

@@ -10,12 +10,15 @@ const NAMED_GROUPS: usize = 5;
 pub(super) fn facts(agents: Option<&AgentsStatus>) -> Vec<(&'static str, Option<String>)> {
     let Some(agents) = agents.filter(|agents| agents.count > 0) else { return Vec::new() };
     let has_zones = agents.zones.iter().any(|zone| !zone.name.is_empty());
-    vec![
+    let obstacles = agents.obstacles.as_ref().map(|all| groups(all, 0));
+    let mut facts = vec![
         ("agents", Some(summary(agents))),
         ("agent zones", has_zones.then(|| groups(&agents.zones, agents.count))),
         ("agent versions", Some(groups(&agents.versions, agents.count))),
         ("agent bytes", Some(traffic(agents))),
-    ]
+    ];
+    facts.extend(obstacles.map(|text| ("agents not sharing", Some(text))));
+    facts
 }
 
 fn summary(agents: &AgentsStatus) -> String {

@@ -21,6 +21,7 @@ pub(super) fn summary(agents: &AgentsStatus) -> Option<Html> {
         ("Exchanged between agents", share + detail(sources)),
         ("Served from their caches", text(bytes(agents.bytes_from_cache))),
         ("Zones", if has_zones { groups(&agents.zones, agents.count) } else { Html::default() }),
+        ("Not sharing", agents.obstacles.as_ref().map(|all| groups(all, 0)).unwrap_or_default()),
         ("Versions", groups(&agents.versions, agents.count)),
     ]);
     let incomplete = (agents.silent_nodes > 0)
@@ -49,6 +50,7 @@ mod tests {
     #[test]
     fn the_card_shows_the_agents_and_the_share_that_they_exchanged() {
         let agents = AgentsStatus {
+            obstacles: None,
             count: 1_200,
             avoided: 2,
             zones: vec![group("a", 1_190), group("", 10)],

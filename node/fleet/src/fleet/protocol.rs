@@ -1,4 +1,6 @@
 //! The requests between nodes that concern agents. A node that gets no answer does the work itself.
+//!
+//! Release 0.3.0 uses the kinds 0x0501, 0x0503 and 0x0504 for other forms of them.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -43,7 +45,7 @@ macro_rules! protocol {
 
 protocol!(
     /// Asks a blob's tracker to place an agent.
-    PlaceAgent = 0x0501, 3, PlaceRequest => Place, |fleet, request| fleet.place_here(&request)
+    PlaceAgent = 0x0505, 3, PlaceRequest => Place, |fleet, request| fleet.place_here(&request)
 );
 protocol!(
     /// Tells the trackers of other blobs about a reported machine, and the address that reported it.
@@ -52,11 +54,11 @@ protocol!(
 );
 protocol!(
     /// Passes an agent's report to the node that counts its machine.
-    CountAgent = 0x0503, 3, Report => (), |fleet, report| fleet.census.record(report)
+    CountAgent = 0x0506, 3, Report => (), |fleet, report| fleet.census.record(report)
 );
 protocol!(
     /// Asks for a node's part of the overview.
-    TakeCensus = 0x0504, 1, () => FleetOverview, |fleet, ()| fleet.count_here()
+    TakeCensus = 0x0507, 1, () => FleetOverview, |fleet, ()| fleet.count_here()
 );
 
 impl Fleet {

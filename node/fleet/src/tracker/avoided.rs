@@ -1,5 +1,5 @@
-//! Remembers the machines that agents have reported as slow or lying. Such a machine still gets its blobs, but last, so
-//! that no other agent depends on it.
+//! Remembers the machines that agents have reported as stalling or lying. Such a machine still gets its blobs,
+//! but no agent asks it for any.
 
 use std::{
     collections::BTreeMap,

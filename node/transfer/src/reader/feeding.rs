@@ -1,4 +1,4 @@
-//! Gives a blob's first agent this node's link. Copies that no client waits for would halve the rate of all agents, so
+//! Gives the agents this node's link. Copies that no client waits for would halve the rate of all agents, so
 //! they only trickle meanwhile.
 
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use super::Reader;
-use crate::fill::urgency::{CountedFill, FillCount, Urgency};
+use crate::fill::urgency::{FillCount, Urgency};
 
 /// The rate of a background copy while this node feeds an agent, in bytes per second.
 const TRICKLE_RATE: u64 = 16 << 10;
@@ -17,29 +17,10 @@ pub(crate) const TRICKLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The longest time for which one copy trickles, so that it also finishes on a node that always feeds agents.
 const MAX_TRICKLE_TIME: Duration = Duration::from_secs(300);
 
-/// Counts this node as feeding an agent, until it is dropped.
-pub struct Feeding(#[expect(dead_code, reason = "only its drop matters")] CountedFill);
-
 impl Reader {
     /// Records that a client waits for this node's copy after all, although it was opened for an agent.
     pub fn hurry(&self) {
         self.follow.as_ref().inspect(|follow| follow.fill().raise_urgency(Urgency::Client));
-    }
-
-    /// Returns whether this node's copy is still arriving as a background copy.
-    pub fn is_background(&self) -> bool {
-        self.follow.as_ref().is_some_and(|follow| follow.fill().urgency() == Urgency::Nobody)
-    }
-
-    /// Makes background copies from this node give way to an agent that gets the blob here.
-    pub fn begin_feeding(&self) -> Feeding {
-        Feeding(self.fallback.core.feeds.add())
-    }
-
-    /// Returns whether this node is sending the blob to another node of a rollout. A background copy counts only
-    /// `with_background`.
-    pub fn is_forwarding(&self, with_background: bool) -> bool {
-        self.fallback.core.cluster.children.has_any(&self.digest, with_background)
     }
 }
 

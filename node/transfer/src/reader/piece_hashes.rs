@@ -132,19 +132,25 @@ impl Serve<ReadPieceHashes> for Transfer {
         HashRequest { digest, proof_origin, from }: HashRequest,
         _: ByteStream,
     ) -> Result<Answer<Option<MoreHashes>>, Fault> {
-        let core = &self.core;
-        let fill = core.fill_of(&digest).filter(|fill| fill.proof_origin == proof_origin);
-        let was_delivered = |origin| core.delivered.get(&(digest, origin)).is_some();
-        let reader = match core.blobs.peek(&digest).await {
-            Ok(BlobLookup::Complete(reader)) if proof_origin.is_none_or(was_delivered) => reader,
-            // If the fill has ended, the partial blob belongs to a later one, whose source is unknown.
-            Ok(BlobLookup::Partial(reader)) if fill.is_some_and(|fill| fill.is_streaming()) => reader,
-            _ => return Ok(Answer::head(None)),
+        let Some(reader) = open_for_agents(&self.core, digest, proof_origin).await else {
+            return Ok(Answer::head(None));
         };
         let _ = timeout(HEAD_WAIT, wait_for_pieces(reader.reopen(), from.saturating_add(1))).await;
         let all = reader.readable_pieces();
         let (earlier, later) = all.split_at(from.min(all.len()));
         let later = later.iter().take(MAX_HASHES).copied().collect();
         Ok(Answer::head(Some(MoreHashes { earlier: hash_of_all(earlier), later })))
+    }
+}
+
+/// Opens this node's copy, unless it has a source that a fill with `proof_origin` does not accept.
+pub(super) async fn open_for_agents(core: &Core, digest: Digest, proof_origin: Option<Origin>) -> Option<BlobReader> {
+    let fill = core.fill_of(&digest).filter(|fill| fill.proof_origin == proof_origin);
+    let was_delivered = |origin| core.delivered.get(&(digest, origin)).is_some();
+    match core.blobs.peek(&digest).await {
+        Ok(BlobLookup::Complete(reader)) if proof_origin.is_none_or(was_delivered) => Some(reader),
+        // If the fill has ended, the partial blob belongs to a later one, whose source is unknown.
+        Ok(BlobLookup::Partial(reader)) if fill.is_some_and(|fill| fill.is_streaming()) => Some(reader),
+        _ => None,
     }
 }

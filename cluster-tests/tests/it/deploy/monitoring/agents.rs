@@ -45,10 +45,11 @@ fn status_and_the_console_show_two_agents_that_exchanged_half_of_their_bytes() {
     assert_eq!(reported["zones"], json!([{"name": "<b>rack", "count": 2}]), "{reported}");
     assert_eq!((&reported["count"], &reported["bytesFromAgents"]), (&json!(2), &json!(layer)), "{reported}");
 
+    // The config passes through from a node.
     let text = node.run(&["status"]);
-    assert!(text.contains("2 pulled in the last 24h\n") && text.contains("MiB from agents (50 %)"), "{text}");
+    assert!(text.contains("2 pulled in the last 24h\n") && text.contains("MiB from agents (49.9 %)"), "{text}");
     let page = overview().text();
-    assert!(page.contains("2 agents") && page.contains("50% <small>1"), "{page}");
+    assert!(page.contains("2 agents") && page.contains("49.9% <small>1"), "{page}");
     assert!(page.contains("rack (2)") && !page.contains("<b>rack"), "{page}");
 
     assert_eq!(cluster.sum("flotilla_agents", &[]), 2.0);

@@ -1,18 +1,21 @@
-//! Verifies a piece in *units* of 16 KiB, so that bytes from an untrusted sender can be forwarded before the whole
-//! piece has arrived.
+//! Verifies a piece in *blocks*, so that bytes from an untrusted sender can be forwarded before the whole piece has
+//! arrived.
 //!
-//! Each unit is hashed as a BLAKE3 subtree, so the unit hashes merge into the piece's hash. The sender can therefore
-//! supply them, and only the piece's hash must come from a trusted source.
+//! A block is a BLAKE3 subtree of its piece. Its *path* is the hashes of the subtrees beside it, from the top down. The
+//! sender can supply those, so only the piece's hash must come from a trusted source.
 
 use std::sync::Arc;
 
-use blake3::{Hasher, hazmat::HasherExt};
+use blake3::{
+    Hasher,
+    hazmat::{HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root},
+};
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange};
 
 use super::pieces::{self, BlobChunk, HASH_BYTES, Hash, PIECE_BYTES, PieceMismatch};
 
-/// The size of a unit. A smaller one would not fill BLAKE3's widest vector instructions, or a TLS record.
+/// The size of a *unit*, the subtree whose hashes a node sends. Every block consists of whole units.
 pub const UNIT_BYTES: u64 = 16 << 10;
 
 /// One piece of a blob that is longer than a unit.
@@ -53,17 +56,55 @@ impl Piece {
         list.into()
     }
 
-    /// Returns a verifier for this piece's units.
+    /// Returns the subtrees beside `block`, from the top down.
+    fn beside(&self, block: ByteRange) -> Vec<ByteRange> {
+        let (mut own, mut beside) = (self.range, Vec::new());
+        while own != block && own.len() > UNIT_BYTES {
+            let middle = own.start + own.len().next_power_of_two() / 2;
+            let mut halves = [ByteRange { end: middle, ..own }, ByteRange { start: middle, ..own }];
+            halves.rotate_left(usize::from(block.start >= middle));
+            own = halves[0];
+            beside.push(halves[1]);
+        }
+        beside
+    }
+
+    /// Returns the path of `block`.
+    ///
+    /// # Panics
+    /// If `unit_hashes` is shorter than [`Piece::unit_hashes_len`].
+    pub fn path(&self, unit_hashes: &[u8], block: ByteRange) -> Vec<Hash> {
+        let (units, _) = unit_hashes.as_chunks::<HASH_BYTES>();
+        let unit = |offset: u64| (offset - self.range.start).div_ceil(UNIT_BYTES) as usize;
+        self.beside(block).iter().map(|tree| pieces::subtree(&units[unit(tree.start)..unit(tree.end)])).collect()
+    }
+
+    /// Verifies the `bytes` of `block`, which must be a subtree of this piece and less than the whole blob.
     ///
     /// # Errors
-    /// Fails unless the list `unit_hashes` merges into the piece's `hash`.
-    pub fn verifier(self, hash: Hash, unit_hashes: Bytes) -> Result<UnitVerifier, PieceMismatch> {
-        let (units, _) = unit_hashes.as_chunks::<HASH_BYTES>();
-        let merged = || if self.is_whole_blob { pieces::root(units) } else { pieces::subtree(units) };
-        if units.is_empty() || unit_hashes.len() != self.unit_hashes_len() || merged() != hash {
+    /// Fails unless the bytes and their `path` merge into the piece's `hash`.
+    pub fn verify(
+        &self,
+        hash: Hash,
+        block: ByteRange,
+        bytes: Bytes,
+        path: &[Hash],
+    ) -> Result<BlobChunk, PieceMismatch> {
+        let beside = self.beside(block);
+        if bytes.len() as u64 != block.len() || path.len() != beside.len() {
             return Err(PieceMismatch);
         }
-        Ok(UnitVerifier { piece: self, hash: Arc::new([hash]), unit_hashes })
+        let mut merged = unit_hasher(block.start).update(&bytes).finalize_non_root();
+        for (depth, (tree, other)) in beside.iter().zip(path).enumerate().rev() {
+            let (left, right) = if tree.start < block.start { (other, &merged) } else { (&merged, other) };
+            merged = match depth == 0 && self.is_whole_blob {
+                true => merge_subtrees_root(left, right, Mode::Hash).into(),
+                false => merge_subtrees_non_root(left, right, Mode::Hash),
+            };
+        }
+        (merged == hash)
+            .then(|| BlobChunk { bytes, hashes: Some((self.number, Arc::new([hash]))) })
+            .ok_or(PieceMismatch)
     }
 }
 
@@ -73,55 +114,32 @@ fn unit_hasher(offset: u64) -> Hasher {
     hasher
 }
 
-/// Verifies the units of one piece.
-pub struct UnitVerifier {
-    piece: Piece,
-    hash: Arc<[Hash]>,
-    unit_hashes: Bytes,
-}
-
-impl UnitVerifier {
-    /// Verifies `bytes`, which must be whole units from the blob's `offset` on.
-    ///
-    /// # Errors
-    /// Fails if a unit does not match its hash, or lies outside the piece.
-    pub fn verify(&self, offset: u64, bytes: Bytes) -> Result<BlobChunk, PieceMismatch> {
-        let within = offset.checked_sub(self.piece.range.start).filter(|within| within.is_multiple_of(UNIT_BYTES));
-        let first = (within.ok_or(PieceMismatch)? / UNIT_BYTES) as usize;
-        let (expected, _) = self.unit_hashes.as_chunks::<HASH_BYTES>();
-        for (number, unit) in bytes.chunks(UNIT_BYTES as usize).enumerate() {
-            let hash = unit_hasher(offset + number as u64 * UNIT_BYTES).update(unit).finalize_non_root();
-            if expected.get(first + number) != Some(&hash) {
-                return Err(PieceMismatch);
-            }
-        }
-        Ok(BlobChunk { bytes, hashes: Some((self.piece.number, self.hash.clone())) })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{super::pieces::PieceHasher, *};
 
     #[test]
-    fn units_match_their_piece_and_a_changed_byte_does_not() {
+    fn blocks_match_their_piece_and_a_changed_byte_does_not() {
         let unit = UNIT_BYTES;
-        for len in [unit + 1, 3 * unit, PIECE_BYTES, PIECE_BYTES + 1, PIECE_BYTES + 5 * unit + 7, 2 * PIECE_BYTES] {
+        for len in [2 * unit + 1, 3 * unit, PIECE_BYTES, PIECE_BYTES + 1, PIECE_BYTES + 5 * unit + 7, 2 * PIECE_BYTES] {
             let blob: Bytes = (0..len).map(|at| (at % 251) as u8).collect();
             for start in (0..len).step_by(PIECE_BYTES as usize) {
                 let piece = Piece::containing(start, ByteLen(len));
                 let content = blob.slice(start as usize..piece.range.end as usize);
                 let hash = PieceHasher::hash_piece(start, len, &content).unwrap();
                 let list = piece.hash_units(&[content.slice(..1), content.slice(1..)]);
-                let verifier = piece.verifier(hash, list.clone()).unwrap();
-                assert_eq!(verifier.verify(start, content.clone()).unwrap().hash_at(start), Some(hash));
+                for at in (start..piece.range.end).step_by(2 * unit as usize) {
+                    let block = ByteRange { start: at, end: len.min(at + 2 * unit) };
+                    let (bytes, path) = (blob.slice(at as usize..block.end as usize), piece.path(&list, block));
+                    assert_eq!(piece.verify(hash, block, bytes.clone(), &path).unwrap().hash_at(at), Some(hash));
 
-                let mut wrong = content.to_vec();
-                *wrong.last_mut().unwrap() ^= 1;
-                let wrong = Bytes::from(wrong);
-                assert!(piece.verifier(hash, piece.hash_units(std::slice::from_ref(&wrong))).is_err(), "{len}");
-                assert!(verifier.verify(start, wrong).is_err(), "{len}");
-                assert!(piece.verifier(hash, list.slice(HASH_BYTES..)).is_err(), "{len}");
+                    let mut wrong = bytes.to_vec();
+                    wrong[0] ^= 1;
+                    for wrong in [wrong.into(), bytes.slice(1..), blob.clone()] {
+                        assert!(piece.verify(hash, block, wrong, &path).is_err(), "{len}");
+                    }
+                    assert!(piece.verify(hash, block, bytes, &[&path[..], &[hash]].concat()).is_err(), "{len}");
+                }
             }
         }
     }

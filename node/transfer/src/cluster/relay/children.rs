@@ -73,12 +73,6 @@ impl Children {
         self.lock().is_empty()
     }
 
-    /// Returns whether this node is forwarding the blob `digest`. A background copy counts only `with_background`.
-    pub(crate) fn has_any(&self, digest: &Digest, with_background: bool) -> bool {
-        let counts = |child: &Child| with_background || !child.rank.is_background || child.rank.is_guest();
-        self.lock().iter().any(|((blob, _), children)| blob == digest && children.iter().any(counts))
-    }
-
     /// Runs `change` on the rollout `key`, which `start` creates if necessary. `change` also gets the rollout's age in
     /// milliseconds. Changes of one rollout run one at a time.
     pub(super) fn with_rollout<T>(

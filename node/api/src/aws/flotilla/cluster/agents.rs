@@ -14,6 +14,7 @@ pub(super) fn agents_shape(fleet: FleetOverview) -> AgentsStatus {
         avoided: fleet.avoided,
         zones: largest(fleet.zones),
         versions: largest(fleet.versions),
+        obstacles: Some(largest(fleet.obstacles)).filter(|groups| !groups.is_empty()),
         bytes_from_agents: fleet.bytes_from_agents,
         bytes_from_nodes: fleet.bytes_from_nodes,
         bytes_from_cache: fleet.bytes_from_cache,

@@ -1,4 +1,4 @@
-//! Asks the nodes in the name of a fill's local clients. One that has lost its permission does not end the others'
+//! Asks the nodes in the name of a blob's local clients. One that has lost its permission does not end the others'
 //! pulls.
 
 use std::sync::Arc;
@@ -11,16 +11,12 @@ use crate::{AskError, NodeReply, Nodes};
 /// Maximum number of clients whose credentials are kept.
 const MAX_CALLERS: usize = 4;
 
-/// The nodes as each of the latest clients reaches them, oldest first. The list is never empty. Clones share it.
-#[derive(Clone)]
-pub(super) struct Callers(Arc<Mutex<Vec<Arc<dyn Nodes>>>>);
+/// The nodes as each of the latest clients reaches them, oldest first.
+#[derive(Default)]
+pub(crate) struct Callers(Mutex<Vec<Arc<dyn Nodes>>>);
 
 impl Callers {
-    pub(super) fn new(first: Arc<dyn Nodes>) -> Self {
-        Self(Arc::new(Mutex::new(vec![first])))
-    }
-
-    pub(super) fn add(&self, caller: Arc<dyn Nodes>) {
+    pub(crate) fn add(&self, caller: Arc<dyn Nodes>) {
         let mut callers = self.0.lock();
         if callers.len() >= MAX_CALLERS {
             // The first client has waited longest, so its credentials stay.
@@ -29,15 +25,14 @@ impl Callers {
         callers.push(caller);
     }
 
-    pub(super) fn latest(&self) -> Arc<dyn Nodes> {
-        let callers = self.0.lock();
-        callers[callers.len() - 1].clone()
+    pub(crate) fn latest(&self) -> Option<Arc<dyn Nodes>> {
+        self.0.lock().last().cloned()
     }
 
     /// Sends an ask for the latest client that the cluster still allows. Cancel safe.
-    pub(super) async fn ask(&self, ask: &Ask, attempt: usize) -> Result<NodeReply, AskError> {
+    pub(crate) async fn ask(&self, ask: &Ask, attempt: usize) -> Result<NodeReply, AskError> {
         loop {
-            let caller = self.latest();
+            let Some(caller) = self.latest() else { return Ok(NodeReply::Empty) };
             let reply = caller.ask(ask, attempt).await;
             let mut callers = self.0.lock();
             if !matches!(reply, Err(AskError::Refused(_))) || callers.iter().all(|other| Arc::ptr_eq(other, &caller)) {
