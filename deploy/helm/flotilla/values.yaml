@@ -193,6 +193,8 @@ agent:
   # A folder on the machine. It stays when the release is uninstalled.
   cacheDir: /var/lib/flotilla-agent
   cacheSize: 10GiB
+  # The most bytes per second that a machine sends to others, such as 50MiB. Default: no limit.
+  uploadLimit: ""
   resources:
     requests: {cpu: 10m, memory: 64Mi}
 

@@ -48,6 +48,9 @@ So this container declares no ports, which would keep the pod from being schedul
     - --listen=127.0.0.1:{{ int $agent.port }}
     - --data=/cache/data
     - --cache-size={{ $agent.cacheSize }}
+    {{- with $agent.uploadLimit }}
+    - --upload-limit={{ . }}
+    {{- end }}
   env:
     - name: CA
       value: /etc/flotilla/ca/ca.crt

@@ -50,7 +50,7 @@ mirror:
   nodeSelector: {pool: workers}
   priorityClassName: system-node-critical
   resources: {limits: {memory: 64Mi}}
-agent: {enabled: true, port: 5005, cacheDir: /mnt/fast/flotilla, cacheSize: 50GiB}
+agent: {enabled: true, port: 5005, cacheDir: /mnt/fast/flotilla, cacheSize: 50GiB, uploadLimit: 50MiB}
 reporter: {enabled: true, cluster: prod, loginSecret: reporter}
 nodeSelector: {pool: storage}
 tolerations: [{key: storage, operator: Exists}]

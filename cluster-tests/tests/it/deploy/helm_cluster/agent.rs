@@ -100,7 +100,7 @@ fn a_pod_starts_through_the_agent_and_an_upgrade_fails_no_pull() {
     let command = site.sh("kubectl exec daemonset/flotilla-mirror -c agent -- ps -o user,args");
     assert!(command.lines().any(|line| line.starts_with("flotilla") && line.contains("--zone zone-1")), "{command}");
 
-    site.upgrade_while_pulling("--set agent.cacheSize=1GiB");
+    site.upgrade_while_pulling("--set agent.cacheSize=1GiB,agent.uploadLimit=50MiB");
     site.kubelet_pulls_through_the_agent(OWN_NAME, 4202);
 
     site.uninstall();
