@@ -29,6 +29,8 @@ pub enum Rates {
     Mixed,
     /// Every fourth machine sends at 0.4 of the rate.
     SlowSenders,
+    /// Every machine sends at a sixteenth of the rate.
+    Asymmetric,
     /// Each link has between a quarter of the rate and the whole, and changes every few seconds.
     Random,
 }
@@ -140,6 +142,7 @@ impl Scene {
             _ if at >= self.machines => 1.0,
             Rates::Mixed if is_fourth => 0.5,
             Rates::SlowSenders if is_fourth && is_sending => 0.4,
+            Rates::Asymmetric if is_sending => 0.0625,
             Rates::Random => 0.25 + (self.member(at).draw(!((now / RATE_PERIOD) as u64)) % 750) as f64 / 1e3,
             _ => 1.0,
         };

@@ -17,6 +17,8 @@ const MIN_GAIN: f64 = 1.3;
 const LONG_RELIEF: Duration = Duration::from_secs(8);
 /// A fill that keeps more partners busy than this is rarely held up by one of them.
 const FEW_EXCHANGES: usize = 3;
+/// A fill with more time left tries a relief anyway, which then costs little. All its partners may be slow.
+const LONG_PULL_SECONDS: f64 = 20.0;
 /// Number of periods between the reliefs of a crowd's ordinary members, taken together.
 const CROWD_PAUSE: u32 = 16;
 /// How long a fill may get nothing before it asks for a relief, and before the node must not decline that.
@@ -150,11 +152,15 @@ impl Plan {
         let Relief { rates, periods, failures, .. } = self.relief;
         let crowd = self.companions().map(|exchange| exchange.member.number.max(self.own.number)).max();
         let seconds_left = f64::from(self.span.end - self.progress.level) * self.gap;
+        // While the nodes are still downloading, a relief would take from the one link that feeds everybody.
+        let is_long =
+            self.hashed >= self.span.end && seconds_left >= LONG_PULL_SECONDS * f64::from(intake.fills.max(1));
         let pause = match crowd {
             None => 1,
             // A crowd's rate says little while its first blocks spread, or its last.
             Some(_) if rates[0] >= rates[1] * MIN_GAIN || seconds_left < 2.0 * STALL.0.as_secs_f64() => return false,
-            Some(crowd) if busy_exchanges * intake.fills.max(1) as usize > FEW_EXCHANGES => {
+            Some(_) if intake.relieved.is_some_and(|rate| rate > 2.0 * rates[0]) => 2,
+            Some(crowd) if !is_long && busy_exchanges * intake.fills.max(1) as usize > FEW_EXCHANGES => {
                 2 * CROWD_PAUSE + self.turn(2 * CROWD_PAUSE * crowd)
             }
             Some(crowd) if self.own.is_importer => 2 + crowd.min(4) + self.turn(crowd.min(4)),
