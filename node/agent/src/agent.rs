@@ -173,7 +173,7 @@ impl Agent {
                 .for_each(|fill| fill.change(|state, _| state.is_superseded |= state.writes_file));
         }
         let wanted = blob.blocks.covering(range);
-        let mut cursor = Cursor { agent: self.clone(), blob: blob.clone(), rest: range, fill: None };
+        let mut cursor = Cursor { agent: self.clone(), blob: blob.clone(), rest: range, fill: None, cached: 0 };
         if blob.is_stored(self, wanted.start) {
             return Some(Download::of(cursor));
         }

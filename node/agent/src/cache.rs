@@ -4,10 +4,7 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +18,10 @@ use flotilla_storage::{
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{
+    sync::{oneshot, watch},
+    time::timeout,
+};
 
 use crate::buffers::Buffer;
 
@@ -42,7 +42,7 @@ pub(crate) struct Cache {
     folder: PathBuf,
     store: BlobStore,
     keys: Arc<ProcessKey>,
-    is_too_large: Arc<AtomicBool>,
+    is_too_large: watch::Sender<bool>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -110,21 +110,22 @@ impl Cache {
                 () = watched.watch_quarantine() => {}
             }
         });
-        let cache = Self { host: host.clone(), folder: folder.to_owned(), store, keys, is_too_large: Arc::default() };
+        let cache =
+            Self { host: host.clone(), folder: folder.to_owned(), store, keys, is_too_large: watch::Sender::default() };
         let (idle, drain) = (cache.clone(), host.tasks.drain());
         host.tasks.spawn("tidy cache", async move {
             while timeout(TIDY_INTERVAL, drain.begun()).await.is_err() {
                 idle.store.close_idle();
                 Buffer::release_if_idle();
-                idle.is_too_large.store(!idle.make_room(0).await, Ordering::Relaxed);
+                idle.is_too_large.send_replace(!idle.make_room(0).await);
             }
         });
         Ok(cache)
     }
 
-    /// Returns whether eviction alone has freed too little of the disk.
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.is_too_large.load(Ordering::Relaxed)
+    /// Waits until eviction alone frees too little of the disk. Cancel safe.
+    pub(crate) async fn until_too_large(&self) {
+        let _ = self.is_too_large.subscribe().wait_for(|it| *it).await;
     }
 
     pub(crate) fn used(&self) -> u64 {

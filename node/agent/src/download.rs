@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange};
-use flotilla_fleet::Place;
+use flotilla_fleet::{Place, Received};
 use flotilla_oci::Digest;
 
 use crate::{
@@ -35,6 +35,8 @@ pub(crate) struct Cursor {
     pub blob: Arc<Blob>,
     pub rest: ByteRange,
     pub fill: Option<Arc<Fill>>,
+    /// Number of bytes that have needed no fill.
+    pub cached: u64,
 }
 
 impl Download {
@@ -85,6 +87,9 @@ impl Cursor {
                 bytes = self.blob.read_stored(&self.agent, number, wanted).await.map(|chunks| Buffer::join(&chunks));
             }
             if bytes.is_some() {
+                if self.fill.is_none() {
+                    self.cached += wanted.len();
+                }
                 self.rest.start = wanted.end;
                 return bytes;
             }
@@ -131,6 +136,9 @@ impl Cursor {
 
 impl Drop for Cursor {
     fn drop(&mut self) {
+        if let Some(nodes) = self.blob.callers.latest().filter(|_| self.cached > 0) {
+            self.agent.report(nodes, Received { cache: self.cached, ..Received::default() });
+        }
         self.follow(None);
     }
 }

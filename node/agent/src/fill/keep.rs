@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use flotilla_base::{ByteLen, causes};
-use flotilla_storage::{BlobChunk, PartialWriter, StorageError};
+use flotilla_storage::{BlobChunk, PIECE_BYTES, PartialWriter, StorageError};
 use futures_util::{StreamExt, stream};
 
 use super::Fill;
@@ -31,8 +31,10 @@ pub(super) async fn run(fill: &Fill, file: Option<PartialWriter>) {
     if let Err(error) = &stored {
         tracing::warn!(digest = %blob.digest, error = causes(error), "the cache cannot keep a blob for later pulls");
     }
-    let keeps_any = stored.is_ok() || fill.state.lock().kept > fill.span.start;
-    agent.reports.set(Obstacle::NoCache, !keeps_any);
+    let keeps_any = fill.state.lock().kept > fill.span.start;
+    if keeps_any || stored.is_err() {
+        agent.reports.set(Obstacle::NoCache, !keeps_any);
+    }
     fill.change(|state, _| {
         (state.writes_file, state.kept) = (false, fill.span.end);
         if blob.file_has(agent, fill.span.end - 1) {
@@ -46,7 +48,12 @@ async fn write_file(fill: &Fill, mut file: PartialWriter) -> Result<bool, CacheE
     // A node gives the last hash only after the digest has matched, so the agent need not compute that again.
     file.expect_root();
     for number in fill.span.clone() {
-        let Some(chunk) = fill.wait_for(number).await.filter(|_| !fill.agent.cache.is_too_large()) else {
+        let chunk = tokio::select! {
+            biased;
+            () = fill.agent.cache.until_too_large() => None,
+            chunk = fill.wait_for(number) => chunk,
+        };
+        let Some(chunk) = chunk else {
             file.discard().await;
             return Ok(false);
         };
@@ -68,7 +75,7 @@ async fn write_parts(fill: &Fill) -> Result<(), CacheError> {
     while let Some(Some((end, written))) = parts.next().await {
         match written {
             // The store evicts nothing that was used in the last seconds, so there is room again soon.
-            Err(CacheError::Store(StorageError::Full { .. })) if fill.agent.cache.used() > 0 => {}
+            Err(CacheError::Store(StorageError::Full { .. })) if fill.agent.cache.used() >= PIECE_BYTES => {}
             written => written?,
         }
         fill.change(|state, _| state.kept = end);
