@@ -152,9 +152,10 @@ impl Plan {
         let Relief { rates, periods, failures, .. } = self.relief;
         let crowd = self.companions().map(|exchange| exchange.member.number.max(self.own.number)).max();
         let seconds_left = f64::from(self.span.end - self.progress.level) * self.gap;
+        // A later zone starts slowly, which makes its pull look longer than it is.
+        let slowdown = intake.fills.max(1) + u32::from(self.own.zone > 0);
         // While the nodes are still downloading, a relief would take from the one link that feeds everybody.
-        let is_long =
-            self.hashed >= self.span.end && seconds_left >= LONG_PULL_SECONDS * f64::from(intake.fills.max(1));
+        let is_long = self.hashed >= self.span.end && seconds_left >= LONG_PULL_SECONDS * f64::from(slowdown);
         let pause = match crowd {
             None => 1,
             // A crowd's rate says little while its first blocks spread, or its last.

@@ -107,6 +107,8 @@ fn an_importer_takes_over_from_a_silent_partner_and_from_a_zone_that_lags() {
         assert!(fed(&mut plan).len() < 800);
         let now = Duration::from_secs(seconds);
         (0..=own_blocks).for_each(|block| _ = plan.received(block, None, now));
+        // The node declines the first order, which may be a relief.
+        plan.review(&mut Intake::default(), now);
         plan.feed_ended();
         let Some(FeedOrder::Start { selection, .. }) = plan.review(&mut Intake::default(), now) else {
             panic!("zone {zone}")
