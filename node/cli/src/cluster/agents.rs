@@ -75,14 +75,16 @@ mod tests {
             "count": 40, "avoided": 2, "silentNodes": 1,
             "zones": [{"name": "a", "count": 30}, {"name": "", "count": 10}],
             "versions": [{"name": "0.2.0", "count": 40}],
+            "obstacles": [{"name": "reaches no other agent", "count": 3}],
             "bytesFromAgents": 7 << 20, "bytesFromNodes": 1 << 20, "bytesFromCache": 2048,
         });
         let lines = [
-            "agents          40 pulled in the last 24h, 2 avoided as slow or faulty; \
+            "agents              40 pulled in the last 24h, 2 avoided as slow or faulty; \
              incomplete, as 1 node did not report",
-            "agent zones     a (30), none (10)",
-            "agent versions  0.2.0 (40)",
-            "agent bytes     7 MiB from agents (87.5 %), 1 MiB from nodes; 2 KiB served from their caches",
+            "agent zones         a (30), none (10)",
+            "agent versions      0.2.0 (40)",
+            "agent bytes         7 MiB from agents (87.5 %), 1 MiB from nodes; 2 KiB served from their caches",
+            "agents not sharing  reaches no other agent (3)",
         ];
         assert_eq!(agent_lines(agents.clone()).await, lines);
         let printed = status(&json!({"agents": agents}), &["status", "--json"]).await;
