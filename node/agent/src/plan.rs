@@ -50,7 +50,7 @@ const AVERAGED: f64 = 32.0;
 pub struct Progress {
     /// The first missing block.
     pub next: u32,
-    /// What `next` would be if the blocks had arrived in order.
+    /// The value that `next` would have if the blocks had arrived in order.
     pub level: u32,
     /// Whether the agent takes its share of the stripes into its zone.
     pub imports: bool,

@@ -23,7 +23,7 @@ pub(super) struct Standby {
     response: BlobResponse,
     /// The download's bytes per second before the standby.
     rate: f64,
-    /// What is left of [`PATIENCE`].
+    /// The unused part of [`PATIENCE`].
     patience: Duration,
     next_keep_alive: Instant,
     has_compared: bool,
