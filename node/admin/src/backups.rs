@@ -37,8 +37,6 @@ const MAX_OPEN_EXPORTS: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an export waits for the end of another.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The suggested retry delay when the state changes too quickly to be exported. The value is a guess.
-const BUSY_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Exports the state, the keys and the blobs for `flotilla backup`.
 pub struct Backups {
@@ -350,7 +348,6 @@ fn is_disk_full(error: &SnapshotError) -> bool {
 
 fn export_error(error: SnapshotError) -> ServiceError {
     match error {
-        SnapshotError::Store(StoreError::FrozenTooLong) => ServiceError::Unavailable { retry_after: BUSY_RETRY_AFTER },
         SnapshotError::Store(error) => error.into(),
         error if is_disk_full(&error) => {
             ServiceError::NotNow("this node has no room for another copy of the state".into())

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::ByteLen;
+
 #[cfg(any(test, feature = "test-support"))]
 mod contract;
 #[cfg(any(test, feature = "test-support"))]
@@ -59,13 +61,16 @@ pub trait Store: Rows + 'static {
     /// [`StoreError::Io`], in which case any write since the last successful call may be lost.
     fn make_durable(&self) -> Result<(), StoreError>;
 
-    /// Returns a snapshot that later writes do not change. Creating it is cheap. While it exists, however, writes must
-    /// save the old values for it, so drop it soon.
+    /// Returns a *frozen view*, which later writes do not change. While it exists, the store keeps the old values on disk.
     ///
     /// # Errors
-    /// Same as [`Rows::get`]. If the saved old values exceed the store's limit, reads of the snapshot fail with
-    /// [`StoreError::FrozenTooLong`]. The reader must then start again with a new snapshot.
+    /// Same as [`Rows::get`].
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError>;
+
+    /// Returns the approximate size of the rows on disk, without garbage. Does no I/O.
+    fn size(&self) -> ByteLen {
+        ByteLen(0)
+    }
 }
 
 /// A set of writes that are applied atomically. The last write of a key wins, and `None` removes the key.
@@ -122,6 +127,4 @@ pub enum StoreError {
     /// The row was written by a newer release. This is not damage, so rebuilding the store does not help.
     #[error("a row in table {} has format {found}, this program knows {known}: start a newer one", table.0)]
     UnknownVersion { table: Table, found: u8, known: u8 },
-    #[error("frozen view is too old to be read")]
-    FrozenTooLong,
 }

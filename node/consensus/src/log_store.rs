@@ -218,6 +218,11 @@ impl LogStore {
         self.0.len_bytes.load(Ordering::Relaxed)
     }
 
+    /// Makes the next compaction due, however little log has been written.
+    pub(crate) fn request_compaction(&self) {
+        self.0.bytes_since_compaction.store(u64::MAX / 2, Ordering::Relaxed);
+    }
+
     /// Returns whether at least `bytes` of log have been written since the last compaction. If so, restarts the count.
     pub(crate) fn compaction_due(&self, bytes: u64) -> bool {
         let due = self.0.bytes_since_compaction.load(Ordering::Relaxed) >= bytes.max(1);

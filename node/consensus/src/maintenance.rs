@@ -23,6 +23,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// `CLOCK_WARNING_PERIOD` checks.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CLOCK_WARNING_PERIOD: u32 = 60;
+/// For each such amount of state, the log may grow by `compact_after` once more. A snapshot reads the whole state, so
+/// at a fixed interval its cost for each change would grow with the registry.
+const STATE_STEP: ByteLen = ByteLen::mib(256);
 
 pub(crate) struct Maintenance {
     pub blocking: Blocking,
@@ -104,7 +107,8 @@ impl Maintenance {
         // `has_leader` is false if the known leader has lost its majority, even if no new leader has been elected yet.
         let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
-        if self.log.compaction_due(self.compact_bytes) {
+        let steps = 1 + self.view.load().stored_size().0 / STATE_STEP.0;
+        if self.log.compaction_due(self.compact_bytes.saturating_mul(steps)) {
             // Take a snapshot, after which openraft purges the log. Ignore the error, which only means that Raft has
             // shut down.
             let _ = self.leader_client.writer.raft.trigger().snapshot().await;

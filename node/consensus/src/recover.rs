@@ -5,8 +5,11 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use flotilla_base::{ByteLen, LogIndex, causes, codec, store::StoreError};
-use flotilla_runtime::{Host, Published, Publisher, read_file};
+use flotilla_base::{
+    ByteLen, LogIndex, causes,
+    store::{Store, StoreError},
+};
+use flotilla_runtime::{Host, Published, Publisher};
 use flotilla_state::{BOOKKEEPING, Tables, View};
 use flotilla_storage::SegmentLogConfig;
 
@@ -17,18 +20,20 @@ use crate::{
     log_store::{LogStore, applied_mark::AppliedMark},
     snapshot::{SnapshotFolder, builder::SnapshotBuilderContext},
     state_machine::{
-        AppliedState, POINTER_FORMAT, StateMachine, StateMachineInner,
+        AppliedState, StateMachine, StateMachineInner,
         applied_record::AppliedRecord,
         clear_generation,
         hash_history::HashHistory,
         marker_files::{Marker, MarkerFiles, catch_store_panic, is_damage},
-        restore, set_current_generation,
+        pointer::{read_current_generation, set_current_generation},
+        restore,
         store_factory::{Generation, StoreFactory},
     },
     types::{LogId, SnapshotFile, SnapshotMeta},
 };
 
-const POINTER_LIMIT: ByteLen = ByteLen(64);
+/// The size up to which a state is checked before every start that follows a crash. That takes under a second.
+const QUICKLY_CHECKED: ByteLen = ByteLen::mib(16);
 const LARGEST_SEGMENT: u64 = 8 << 20;
 
 pub(crate) struct Recovered {
@@ -36,6 +41,21 @@ pub(crate) struct Recovered {
     pub state: StateMachine,
     pub view: Published<View>,
     pub halt: Halt,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastStop {
+    Clean,
+    /// The process ended abruptly, but its machine kept running, and so has lost no write.
+    Killed,
+    Unknown,
+}
+
+impl LastStop {
+    /// Returns whether the rows are checked after the start, by writing a snapshot, so that clients need not wait.
+    fn defers_check(self, store: &Generation) -> bool {
+        self == Self::Killed && store.size() > QUICKLY_CHECKED
+    }
 }
 
 /// Opens the log, the snapshots and the state in `dir`, rebuilding the state if necessary. Does blocking I/O.
@@ -64,7 +84,7 @@ pub(crate) fn recover(
 
     let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
-    let number = read_current_generation(host, &pointer)?;
+    let number = read_current_generation(&*host.disk, &pointer)?;
     // The stored state is usable only if it includes all log entries up to `min_applied`, because those will not be
     // applied again:
     // - Purged entries are no longer in the log.
@@ -73,12 +93,20 @@ pub(crate) fn recover(
     let mark_error =
         |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
     let is_marked = markers.is_set(Marker::Damaged).map_err(mark_error)?;
-    let is_clean = markers
-        .content(Marker::Clean)
-        .is_some_and(|then| store_factory.fingerprint(number).is_ok_and(|now| now == then));
+    let boot = store_factory.machine_boot();
+    let is_same_boot = boot.is_some() && markers.content(Marker::Opened) == boot;
+    let last_stop = match (markers.content(Marker::Clean), store_factory.fingerprint(number)) {
+        (Some(then), Ok(now)) if now == then => LastStop::Clean,
+        (None, Ok(_)) if is_same_boot => LastStop::Killed,
+        _ => LastStop::Unknown,
+    };
+    // A check that is interrupted must be repeated.
+    if last_stop == LastStop::Unknown {
+        markers.remove(Marker::Opened).map_err(mark_error)?;
+    }
     // Remove the clean-shutdown marker before anything is applied, so that a crash in this run is detected.
     markers.remove(Marker::Clean).map_err(mark_error)?;
-    let opened = if is_marked { None } else { open_state(&store_factory, number, min_applied, is_clean, max_level)? };
+    let opened = if is_marked { None } else { open_state(&store_factory, number, min_applied, last_stop, max_level)? };
     let (generation, view, record) = match opened {
         Some(opened) => opened,
         None => read_state(
@@ -87,6 +115,13 @@ pub(crate) fn recover(
         )?,
     };
     markers.remove(Marker::Damaged).map_err(mark_error)?;
+    if let Some(boot) = boot {
+        // Without the marker, the start after a crash only takes longer.
+        let _ = markers.set(Marker::Opened, &boot);
+    }
+    if last_stop.defers_check(&generation) {
+        log.request_compaction();
+    }
     // Refuse to start if the Raft log was lost. A lost log shows as a state that has applied more entries than the log
     // contains.
     //
@@ -137,19 +172,10 @@ pub(crate) fn recover(
     // If old log entries were deleted, Raft needs a snapshot in their place. Write one now if it is missing. openraft
     // would write it too, but would treat a failed write as fatal.
     if log.purged().is_some() && snapshot.is_none() {
-        let frozen = flotilla_base::store::Store::freeze(&*inner.applied().generation.clone())?;
+        let frozen = inner.applied().generation.freeze()?;
         inner.write_snapshot(&*frozen).map_err(StartError::Snapshot)?;
     }
     Ok(Recovered { log, state: StateMachine(inner), view: published_view, halt })
-}
-
-fn read_current_generation(host: &Host, pointer: &Path) -> Result<u64, StartError> {
-    let io = |source| StartError::Io { operation: "read", path: pointer.to_owned(), source };
-    match read_file(&*host.disk, pointer, POINTER_LIMIT.0).map_err(io)? {
-        None => Ok(0),
-        Some(bytes) => codec::decode_version(POINTER_FORMAT, POINTER_LIMIT, &bytes)
-            .map_err(|source| StartError::Record { path: pointer.to_owned(), source }),
-    }
 }
 
 type OpenedState = (Arc<Generation>, View, AppliedRecord);
@@ -162,12 +188,12 @@ fn open_state(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,
     min_applied: Option<LogId>,
-    is_clean: bool,
+    last_stop: LastStop,
     max_level: u16,
 ) -> Result<Option<OpenedState>, StartError> {
     let opened = catch_store_panic(|| {
         let opened = read_state(Generation::open(store_factory.clone(), number)?, max_level)?;
-        if !is_clean {
+        if last_stop != LastStop::Clean && !last_stop.defers_check(&opened.0) {
             verify_hash(&opened.1.tables())?;
         }
         Ok::<_, StartError>(opened)
@@ -238,7 +264,7 @@ fn rebuild(
             Generation::open(store_factory.clone(), next)?
         }
     };
-    set_current_generation(&*host.disk, pointer, next).map_err(StartError::Snapshot)?;
+    set_current_generation(&*host.disk, pointer, &generation)?;
     match store_factory.set_aside(number) {
         Ok(aside) => tracing::warn!(aside = %aside.display(), "the unusable state was set aside"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

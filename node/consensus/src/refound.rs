@@ -28,7 +28,8 @@ use crate::{
     snapshot::SnapshotFolder,
     state_machine::{
         applied_record::AppliedRecord,
-        clear_generation, set_current_generation,
+        clear_generation,
+        pointer::set_current_generation,
         store_factory::{Generation, SledStoreFactory, StoreFactory},
     },
     types::{LogId, StoredMembers, Vote},
@@ -66,7 +67,7 @@ pub(crate) fn refound_in(
     from: &dyn File,
     refounding: &Refounding,
 ) -> Result<(), RefoundError> {
-    let end = write_state(host, dir, store_factory, from, refounding)?;
+    let (generation, end) = write_state(host, dir, store_factory, from, refounding)?;
     let vote = Vote::new(TERM, refounding.node.id);
     LogStore::create_purged(host.disk.clone(), &dir.join("raft"), end, &vote)?;
     let state = dir.join("state");
@@ -75,17 +76,17 @@ pub(crate) fn refound_in(
         path: state.clone(),
         source,
     })?;
-    Ok(set_current_generation(&*host.disk, &state.join("current"), GENERATION)?)
+    Ok(set_current_generation(&*host.disk, &state.join("current"), &generation).map_err(SnapshotError::Store)?)
 }
 
-/// Writes the restored state and a snapshot of it. Returns the id of the last log entry that the state includes.
+/// Writes the restored state and a snapshot of it. Returns the state, and the id of its last log entry.
 fn write_state(
     host: &Host,
     dir: &Path,
     store_factory: &Arc<dyn StoreFactory>,
     from: &dyn File,
     refounding: &Refounding,
-) -> Result<LogId, SnapshotError> {
+) -> Result<(Arc<Generation>, LogId), SnapshotError> {
     clear_generation(store_factory, GENERATION)?;
     let generation = Generation::open(store_factory.clone(), GENERATION)?;
     let mut rows = StateRows::over(from)?;
@@ -110,5 +111,5 @@ fn write_state(
     generation.make_durable()?;
     let snapshots = SnapshotFolder::open(host.disk.clone(), dir.join("snapshot"))?;
     snapshots.write(&record.snapshot_meta(), &*generation)?;
-    Ok(end)
+    Ok((generation, end))
 }

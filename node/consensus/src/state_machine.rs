@@ -11,17 +11,18 @@
 pub(crate) mod applied_record;
 pub(crate) mod hash_history;
 pub(crate) mod marker_files;
+pub(crate) mod pointer;
 pub(crate) mod state_hash_check;
 pub(crate) mod store_factory;
 
 use std::{path::PathBuf, sync::Arc};
 
 use flotilla_base::{
-    LogIndex, codec,
+    LogIndex,
     codec::CodecError,
     store::{Store, StoreError},
 };
-use flotilla_runtime::{Blocking, Disk, Publisher, write_file};
+use flotilla_runtime::{Blocking, Disk, Publisher};
 use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, WaitsFor, apply_at_level};
 use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
@@ -32,15 +33,15 @@ use crate::{
     halt::Halt,
     log_check::history::LogHistory,
     log_store::applied_mark::AppliedMark,
-    snapshot,
     snapshot::{
-        SnapshotFolder,
+        self, SnapshotFolder,
         builder::{SnapshotBuilder, SnapshotBuilderContext},
     },
     state_machine::{
         applied_record::AppliedRecord,
         hash_history::{HASH_INTERVAL, HashHistory},
         marker_files::{Marker, MarkerFiles, catch_store_panic},
+        pointer::set_current_generation,
         store_factory::{Generation, StoreFactory},
     },
     types::{
@@ -49,7 +50,6 @@ use crate::{
     },
 };
 
-pub(crate) const POINTER_FORMAT: u8 = 1;
 /// Maximum bytes of log entries applied in one store batch. This bounds the memory for the changes that are collected
 /// until the batch is written.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -108,6 +108,7 @@ impl StateMachineInner {
         applied.generation.make_durable()?;
         // After a disk error, the next start must check the state.
         if self.halt.is_disk_error() {
+            let _ = self.markers.remove(Marker::Opened);
             return Ok(());
         }
         let operation = "mark the state as cleanly closed";
@@ -143,7 +144,7 @@ impl StateMachineInner {
         // in this node's log. If the node crashed after the switch without a saved snapshot, the next start would
         // conclude that those entries were lost.
         self.snapshots.store_copy(meta, &*file.0)?;
-        set_current_generation(&*self.disk, &self.pointer, generation.number())?;
+        set_current_generation(&*self.disk, &self.pointer, &generation)?;
         let view = View::load(generation.clone())?;
         let record = AppliedRecord { applied: meta.last_log_id, members: meta.last_membership.clone() };
         if let Some(end) = meta.last_log_id {
@@ -189,18 +190,6 @@ pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u6
         store_factory.discard(number).map_err(io)?;
     }
     Ok(())
-}
-
-/// Makes the store with this `number` the current one, by writing the number to the file `pointer`. A store holds the
-/// replicated state, and its number is called its *generation*.
-pub(crate) fn set_current_generation(
-    disk: &dyn Disk,
-    pointer: &std::path::Path,
-    number: u64,
-) -> Result<(), SnapshotError> {
-    let content = codec::encode(POINTER_FORMAT, &number)?;
-    let io = |source| SnapshotError::Io { operation: "write", path: pointer.to_owned(), source };
-    write_file(disk, pointer, &content).map_err(io)
 }
 
 impl AppliedState {
@@ -286,7 +275,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             inner.mark_applied(&entries)?;
             inner.history.record(&entries);
             let done = catch_store_panic(|| {
-                inner.applied().apply_entries(entries, &inner.publisher, &inner.hashes, inner.max_level)
+                let mut applied = inner.applied();
+                let level = applied.view.meta.level;
+                let replies = applied.apply_entries(entries, &inner.publisher, &inner.hashes, inner.max_level)?;
+                if applied.view.meta.level != level {
+                    set_current_generation(&*inner.disk, &inner.pointer, &applied.generation)?;
+                }
+                Ok(replies)
             });
             if let Err(ApplyFailure::Store(error) | ApplyFailure::Apply(ApplyError::Store(error))) = &done {
                 inner.markers.mark_if_damaged(error);

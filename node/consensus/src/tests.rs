@@ -9,6 +9,7 @@ mod faulty_nodes;
 mod fixtures;
 mod group;
 mod kill;
+mod large_states;
 mod leaders;
 mod lease;
 mod lifecycle;

@@ -12,7 +12,7 @@ pub struct StateHash(pub BTreeMap<u8, [u8; 32]>);
 
 impl StateHash {
     /// Updates the hash for a row that changes from `old` to `new`. `None` means that the row does not exist.
-    pub(crate) fn replace(&mut self, table: Table, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
+    pub fn replace(&mut self, table: Table, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
         let mut sum = self.0.remove(&table.0).unwrap_or_default();
         if let Some(value) = old {
             sum = add(sum, negate(row_hash(key, value)));

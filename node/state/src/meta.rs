@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 20;
+pub const MAX_LEVEL: u16 = 21;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -158,6 +158,16 @@ impl Meta {
     /// Whether the state keeps the origins of tags, the unsent ones, refused deletions and comparisons with remotes.
     pub fn compares_remotes(&self) -> bool {
         self.level >= 20
+    }
+
+    /// Whether snapshots and exported states are compressed.
+    pub fn compresses_snapshots(&self) -> bool {
+        self.level >= 21
+    }
+
+    /// Whether [`crate::Op::ShrinkRepository`] may be proposed.
+    pub fn shrinks_repositories(&self) -> bool {
+        self.level >= 21
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_base::{
-    AppliedPosition, LogIndex,
+    AppliedPosition, ByteLen, LogIndex,
     store::{Rows, Store, StoreError},
 };
 use flotilla_oci::Name;
@@ -93,6 +93,11 @@ impl View {
             repository_names: Arc::new(RepositoryNames::load(&tables)?),
             store,
         })
+    }
+
+    /// Returns the size of the state on this node's disk, without garbage.
+    pub fn stored_size(&self) -> ByteLen {
+        self.store.size()
     }
 
     pub fn tables(&self) -> Tables<'_> {

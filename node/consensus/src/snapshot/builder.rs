@@ -1,8 +1,9 @@
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use flotilla_base::{
     causes,
-    store::{Rows, Store, StoreError},
+    store::{Row, Rows, Store, StoreError, Table},
 };
 use openraft::RaftSnapshotBuilder;
 use tokio::sync::watch;
@@ -10,20 +11,17 @@ use tokio::sync::watch;
 use crate::{
     SnapshotError,
     metrics::Metrics,
-    state_machine::{StateMachineInner, applied_record::AppliedRecord, marker_files::catch_store_panic},
+    state_machine::{
+        StateMachineInner,
+        applied_record::AppliedRecord,
+        marker_files::{catch_store_panic, is_damage},
+    },
     types::{Snapshot, StorageError, StorageIoError, TypeConfig},
 };
 
 /// The delay before a failed snapshot is retried. It is a compromise: a full disk takes a while to clear, but the log
 /// keeps growing until a snapshot succeeds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-
-/// Number of attempts to write a snapshot without pausing the state machine. Such an attempt fails if the state changes
-/// too much while it runs.
-///
-/// After that many failures, no log entries are applied while the snapshot is written. The pause is necessary, because
-/// without a snapshot the log would grow forever.
-const MAX_CONCURRENT_ATTEMPTS: u32 = 3;
 
 /// The stop signal and the metrics of the snapshot builder.
 pub(crate) struct SnapshotBuilderContext {
@@ -49,30 +47,64 @@ impl StateMachineInner {
     /// written.
     pub(crate) fn write_snapshot(&self, frozen: &dyn Rows) -> Result<Snapshot, SnapshotError> {
         let meta = AppliedRecord::load(frozen)?.snapshot_meta();
-        let (meta, file) = self.snapshots.write(&meta, frozen)?;
+        let (meta, file) = self.snapshots.write(&meta, &self.until_stopped(frozen))?;
         Ok(Snapshot { meta, snapshot: Box::new(file) })
+    }
+
+    /// Runs `work`, which reads all rows. If they are damaged, consensus halts, and the next start rebuilds them.
+    pub(super) fn halting_on_damage<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, SnapshotError>,
+    ) -> Result<T, SnapshotError> {
+        let done = catch_store_panic(work);
+        if let Err(SnapshotError::Store(error)) = &done
+            && is_damage(error)
+        {
+            self.markers.mark_if_damaged(error);
+            self.halt.set(error);
+        }
+        done
+    }
+
+    pub(super) fn until_stopped<'a>(&'a self, rows: &'a dyn Rows) -> impl Rows + 'a {
+        UntilStopped { rows, stopping: &self.builder_context.stopping }
+    }
+}
+
+/// Ends a scan when the node stops, which would otherwise wait until a large state has been read.
+struct UntilStopped<'a> {
+    rows: &'a dyn Rows,
+    stopping: &'a watch::Receiver<bool>,
+}
+
+impl Rows for UntilStopped<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.rows.get(table, key)
+    }
+
+    fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
+        if *self.stopping.borrow() {
+            let source = io::Error::new(io::ErrorKind::Interrupted, "the node is stopping");
+            return Err(StoreError::Io { operation: "read the state", source });
+        }
+        self.rows.page(table, from, limit)
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let mut stopping = self.inner.builder_context.stopping.clone();
-        let mut failed_attempts = 0;
+
         loop {
             let (inner, frozen) = (self.inner.clone(), self.frozen.take());
-            let pause_applying = failed_attempts >= MAX_CONCURRENT_ATTEMPTS;
             let attempt = self.inner.blocking.run(move || {
-                let written = catch_store_panic(|| {
-                    let applied = inner.applied();
-                    let frozen = frozen.unwrap_or_else(|| applied.generation.freeze())?;
-                    // Holding this lock pauses applying. Readers are not affected.
-                    let _held = pause_applying.then_some(applied);
+                inner.halting_on_damage(|| {
+                    let generation = inner.applied().generation.clone();
+                    let frozen = frozen.unwrap_or_else(|| generation.freeze())?;
+                    // The log is purged next. A store that fell behind it in a crash would have to be rebuilt.
+                    generation.make_durable()?;
                     inner.write_snapshot(&*frozen)
-                });
-                if let Err(SnapshotError::Store(error)) = &written {
-                    inner.markers.mark_if_damaged(error);
-                }
-                written
+                })
             });
             let error = match attempt.await {
                 Ok(snapshot) => {
@@ -81,10 +113,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 }
                 Err(error) => error,
             };
-            if matches!(error, SnapshotError::Store(StoreError::FrozenTooLong)) {
-                failed_attempts += 1;
-                tracing::info!("the state changed too much while a snapshot was written; starting again");
-            } else {
+            if !*stopping.borrow() {
                 self.inner.builder_context.metrics.snapshot_errors.inc();
                 tracing::warn!(error = causes(&error), retry_after = ?RETRY_DELAY, "failed to write a snapshot");
             }

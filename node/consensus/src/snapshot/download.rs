@@ -19,7 +19,8 @@ use crate::{
     snapshot::{SnapshotFolder, read_header, receive::receive},
     state_machine::{
         marker_files::{Marker, MarkerFiles},
-        restore, set_current_generation,
+        pointer::set_current_generation,
+        restore,
         store_factory::{SledStoreFactory, StoreFactory},
     },
     types::{SnapshotFile, Vote},
@@ -92,11 +93,11 @@ fn install(host: &Host, dir: &Path, snapshots: &SnapshotFolder, file: &SnapshotF
     let state_dir = dir.join("state");
     let io = |source| StartError::Io { operation: "write", path: state_dir.clone(), source };
     let stores: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&state_dir)?);
-    let _open_store = restore(&stores, GENERATION, file, None)?;
+    let generation = restore(&stores, GENERATION, file, None)?;
     snapshots.store_copy(&meta, &*file.0)?;
     let vote = Vote::new(end.leader_id.term, end.leader_id.node_id);
     LogStore::create_purged(host.disk.clone(), &dir.join("raft"), end, &vote)?;
-    set_current_generation(&*host.disk, &state_dir.join("current"), GENERATION)?;
+    set_current_generation(&*host.disk, &state_dir.join("current"), &generation).map_err(SnapshotError::Store)?;
     // Clients wait during the next start, which would otherwise check every row.
     let fingerprint = stores.fingerprint(GENERATION).map_err(io)?;
     Ok(MarkerFiles::new(host.disk.clone(), &state_dir).set(Marker::Clean, &fingerprint).map_err(io)?)

@@ -1,4 +1,5 @@
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -6,19 +7,24 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{
     ByteLen, LogIndex, codec,
-    store::{Batch, Rows, Store, Table},
+    store::{Batch, Rows, Store, StoreError, Table},
 };
 use flotilla_runtime::{Disk, File};
+use flotilla_state::{BOOKKEEPING, StateHash, Tables};
 use serde::{Deserialize, Serialize};
 
 use crate::{SnapshotError, types::SnapshotMeta};
 
 const FORMAT: u8 = 1;
+/// The first byte of a frame whose rest is a frame of `FORMAT`, compressed with zstd.
+const COMPRESSED_FORMAT: u8 = 2;
 /// The target size of the rows in one frame. A frame may exceed it by one row, and still stays far below `FRAME_LIMIT`.
 const FRAME_BYTES: usize = 1 << 20;
 const FRAME_LIMIT: ByteLen = ByteLen::mib(8);
 /// Number of rows read from the store at once. It is kept below the store's maximum, because some rows are large.
 const PAGE_ROWS: usize = 256;
+/// The number of bytes between two syncs. One sync of a whole large file would delay the log's syncs.
+const SYNC_BYTES: u64 = 8 << 20;
 const HASH_BYTES: u64 = 32;
 
 #[derive(Serialize, Deserialize)]
@@ -37,8 +43,10 @@ pub(super) fn dump(
 ) -> Result<Arc<dyn File>, SnapshotError> {
     let io = |operation| move |source| SnapshotError::Io { operation, path: path.to_owned(), source };
     let file = disk.create(path).map_err(io("create"))?;
-    let mut out = FrameWriter { file: &*file, path, offset: 0, hash: blake3::Hasher::new() };
+    let mut out = FrameWriter { file: &*file, path, offset: 0, hash: blake3::Hasher::new(), compresses: false };
     out.frame(&Frame::Head(meta.clone()))?;
+    out.compresses = Tables::of(rows).meta()?.compresses_snapshots();
+    let mut state_hash = StateHash::default();
     let mut count = 0u64;
     let mut gathered = Vec::new();
     let mut gathered_bytes = 0;
@@ -50,6 +58,9 @@ pub(super) fn dump(
             from = last.to_vec();
             from.push(0);
             for (key, value) in page {
+                if Table(table) != BOOKKEEPING {
+                    state_hash.replace(Table(table), &key, None, Some(&value));
+                }
                 count += 1;
                 gathered_bytes += key.len() + value.len();
                 gathered.push((table, key, value));
@@ -59,6 +70,11 @@ pub(super) fn dump(
                 }
             }
         }
+    }
+    // This file may replace the only other copy of the state.
+    if meta.last_log_id.is_some() && state_hash != Tables::of(rows).hash()? {
+        let source = io::Error::new(io::ErrorKind::InvalidData, "its stored hash does not match its rows");
+        return Err(StoreError::Io { operation: "read the state", source }.into());
     }
     out.frame(&Frame::Rows(gathered))?;
     out.frame(&Frame::End { rows: count })?;
@@ -73,22 +89,27 @@ struct FrameWriter<'a> {
     path: &'a Path,
     offset: u64,
     hash: blake3::Hasher,
+    compresses: bool,
 }
 
 impl FrameWriter<'_> {
     fn frame(&mut self, frame: &Frame) -> Result<(), SnapshotError> {
-        let record = codec::encode(FORMAT, frame)?;
+        let io = |source| SnapshotError::Io { operation: "write", path: self.path.to_owned(), source };
+        let mut record = codec::encode(FORMAT, frame)?;
+        if self.compresses {
+            record = zstd::bulk::compress(&record, 1).map_err(io)?;
+            record.insert(0, COMPRESSED_FORMAT);
+        }
         let len = u32::try_from(record.len()).map_err(|_| SnapshotError::Damaged("a row is too long"))?;
         let mut bytes = Vec::with_capacity(record.len() + 4);
         bytes.extend_from_slice(&len.to_le_bytes());
         bytes.extend_from_slice(&record);
         self.hash.update(&bytes);
-        self.file.write_at(self.offset, &bytes).map_err(|source| SnapshotError::Io {
-            operation: "write",
-            path: self.path.to_owned(),
-            source,
-        })?;
+        self.file.write_at(self.offset, &bytes).map_err(io)?;
         self.offset += bytes.len() as u64;
+        if self.offset % SYNC_BYTES < bytes.len() as u64 {
+            self.file.sync().map_err(io)?;
+        }
         Ok(())
     }
 }
@@ -206,8 +227,13 @@ impl<'a> FrameReader<'a> {
         let read_header = self.bytes(4, self.end)?;
         self.hash.update(&read_header);
         let len = read_header.try_into().map_or(0, u32::from_le_bytes);
-        let record = self.bytes(len.into(), self.end)?;
+        let mut record = self.bytes(len.into(), self.end)?;
         self.hash.update(&record);
+        if let [COMPRESSED_FORMAT, compressed @ ..] = &record[..] {
+            let len = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten().unwrap_or(0);
+            let plain = zstd::bulk::decompress(compressed, len.min(FRAME_LIMIT.0) as usize);
+            record = plain.map_err(|_| SnapshotError::Damaged("a frame cannot be decompressed"))?;
+        }
         Ok(codec::decode_version(FORMAT, FRAME_LIMIT, &record)?)
     }
 
@@ -228,10 +254,10 @@ impl<'a> FrameReader<'a> {
     }
 }
 
-pub(crate) fn write_error(operation: &'static str, source: std::io::Error) -> SnapshotError {
+pub(crate) fn write_error(operation: &'static str, source: io::Error) -> SnapshotError {
     SnapshotError::Io { operation, path: PathBuf::from("the snapshot"), source }
 }
 
-fn read_error(source: std::io::Error) -> SnapshotError {
+fn read_error(source: io::Error) -> SnapshotError {
     SnapshotError::Io { operation: "read", path: PathBuf::from("the snapshot"), source }
 }

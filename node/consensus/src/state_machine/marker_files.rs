@@ -23,6 +23,8 @@ pub(crate) enum Marker {
     Clean,
     /// The store is corrupt, so the state must be rebuilt.
     Damaged,
+    /// The state was found whole. The marker names the boot of the machine during which that happened.
+    Opened,
 }
 
 impl MarkerFiles {
@@ -34,6 +36,7 @@ impl MarkerFiles {
         self.dir.join(match mark {
             Marker::Clean => "clean",
             Marker::Damaged => "rebuild",
+            Marker::Opened => "opened",
         })
     }
 
@@ -83,7 +86,7 @@ pub(crate) fn is_damage(error: &StoreError) -> bool {
         StoreError::Io { source, .. } => {
             matches!(source.kind(), InvalidData | InvalidInput | NotFound | Other | UnexpectedEof)
         }
-        StoreError::UnknownVersion { .. } | StoreError::FrozenTooLong => false,
+        StoreError::UnknownVersion { .. } => false,
     }
 }
 

@@ -14,7 +14,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
+use flotilla_base::{
+    ByteLen,
+    store::{Batch, Row, Rows, Store, StoreError, Table},
+};
 use flotilla_storage::{Sled, lock_with_retry};
 
 use crate::StartError;
@@ -33,6 +36,11 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
     /// last clean shutdown. This is needed because a store that lacks those files would still open without an error.
     fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
+    }
+
+    /// Returns a value that changes when the machine starts again, which can lose unsynced writes.
+    fn machine_boot(&self) -> Option<Vec<u8>> {
+        None
     }
 }
 
@@ -102,6 +110,10 @@ impl StoreFactory for SledStoreFactory {
     fn fingerprint(&self, generation: u64) -> io::Result<Vec<u8>> {
         Sled::fingerprint(&self.path(generation)).map(Vec::from)
     }
+
+    fn machine_boot(&self) -> Option<Vec<u8>> {
+        fs::read("/proc/sys/kernel/random/boot_id").ok()
+    }
 }
 
 /// One numbered copy of the state store. A copy that has been replaced stays on disk while anyone still reads it.
@@ -167,5 +179,9 @@ impl Store for Generation {
 
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
         self.store.freeze()
+    }
+
+    fn size(&self) -> ByteLen {
+        self.store.size()
     }
 }

@@ -36,41 +36,6 @@ pub const NOON: u64 = 1_800_000_000_000;
 #[derive(Clone, Default)]
 pub struct Stores(Arc<Mutex<BTreeMap<u64, MemoryStore>>>);
 
-/// A frozen view that has expired: every read fails with `FrozenTooLong`.
-struct ExpiredView;
-
-impl Rows for ExpiredView {
-    fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Err(StoreError::FrozenTooLong)
-    }
-
-    fn page(&self, _: Table, _: &[u8], _: usize) -> Result<Vec<Row>, StoreError> {
-        Err(StoreError::FrozenTooLong)
-    }
-}
-
-/// An optional condition. While it returns true, reads of frozen views fail with `FrozenTooLong`.
-type ExpiryCondition = Arc<Mutex<Option<Box<dyn Fn() -> bool + Send>>>>;
-
-struct FrozenView(Box<dyn Rows>, ExpiryCondition);
-
-impl FrozenView {
-    fn rows(&self) -> Result<&dyn Rows, StoreError> {
-        let expires = self.1.lock().unwrap();
-        if expires.as_ref().is_some_and(|expires| expires()) { Err(StoreError::FrozenTooLong) } else { Ok(&*self.0) }
-    }
-}
-
-impl Rows for FrozenView {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.rows()?.get(table, key)
-    }
-
-    fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
-        self.rows()?.page(table, from, limit)
-    }
-}
-
 /// A failure to inject into reads of an open store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreFault {
@@ -86,9 +51,7 @@ pub struct MemoryStore {
     durable: Arc<Mutex<InMemoryStore>>,
     damaged: bool,
     fault: Arc<Mutex<Option<StoreFault>>>,
-    /// The number of upcoming frozen views that will be expired from the start.
-    pending_expiries: Arc<AtomicU64>,
-    expiry_condition: ExpiryCondition,
+    size: Arc<AtomicU64>,
 }
 
 fn copy(from: &InMemoryStore) -> InMemoryStore {
@@ -141,13 +104,11 @@ impl Store for MemoryStore {
     }
 
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
-        let expires =
-            self.pending_expiries.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-        if expires.is_ok() {
-            Ok(Box::new(ExpiredView))
-        } else {
-            Ok(Box::new(FrozenView(self.live.freeze()?, self.expiry_condition.clone())))
-        }
+        self.live.freeze()
+    }
+
+    fn size(&self) -> ByteLen {
+        ByteLen(self.size.load(Ordering::Relaxed))
     }
 }
 
@@ -173,21 +134,10 @@ impl Stores {
         }
     }
 
-    pub fn expire_views_while(&self, expires: impl Fn() -> bool + Send + Clone + 'static) {
+    pub fn set_size(&self, size: ByteLen) {
         for store in self.0.lock().unwrap().values() {
-            *store.expiry_condition.lock().unwrap() = Some(Box::new(expires.clone()));
+            store.size.store(size.0, Ordering::Relaxed);
         }
-    }
-
-    pub fn expire_next_views(&self, times: u64) {
-        for store in self.0.lock().unwrap().values() {
-            store.pending_expiries.store(times, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns how many of the injected view expiries have not happened yet.
-    pub fn pending_expiries(&self) -> u64 {
-        self.0.lock().unwrap().values().map(|store| store.pending_expiries.load(Ordering::Relaxed)).sum()
     }
 
     pub fn count(&self) -> usize {
@@ -210,6 +160,10 @@ impl StoreFactory for Stores {
 
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf> {
         self.discard(generation).map(|()| PathBuf::from("aside"))
+    }
+
+    fn machine_boot(&self) -> Option<Vec<u8>> {
+        Some(b"boot".to_vec())
     }
 }
 

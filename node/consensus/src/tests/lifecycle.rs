@@ -140,11 +140,11 @@ async fn a_damaged_sled_is_set_aside_and_rebuilt() {
         .await
         .unwrap();
     for file in ["conf", "db"] {
-        std::fs::write(state.join("0").join(file), vec![0x5a; 4096]).unwrap();
+        std::fs::write(state.join("0/tree-0").join(file), vec![0x5a; 4096]).unwrap();
     }
     let again = start_on_disk(dir.path()).await.unwrap();
     assert!(has_rule(&again, "hub"));
-    assert!(state.join("damaged").join("db").exists());
+    assert!(state.join("damaged/tree-0/db").exists());
     assert!(!state.join("0").exists());
 }
 
@@ -156,7 +156,7 @@ async fn a_locked_state_is_not_treated_as_damaged() {
     consensus.stop().await;
     drop(consensus);
     let state = dir.path().join("state");
-    let held = std::fs::File::open(state.join("0").join("db")).unwrap();
+    let held = std::fs::File::open(state.join("0/tree-0").join("db")).unwrap();
     let held = Host::system().blocking.run(move || held.lock().map(|()| held)).await.unwrap();
     let refused = start_on_disk(dir.path()).await.map(drop).unwrap_err();
     assert!(matches!(refused, StartError::State(_)), "{refused:?}");

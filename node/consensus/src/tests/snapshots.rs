@@ -209,20 +209,6 @@ async fn a_slow_builder_does_not_replace_a_newer_snapshot() {
     assert!(has_rule(&again, "more"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_snapshot_whose_frozen_view_expires_is_retried() {
-    let machine = machine_with_small_log();
-    let consensus = machine.founded().await;
-    machine.stores.expire_next_views(3);
-    for n in 0..20 {
-        create(&consensus, &format!("r{n}")).await.unwrap();
-    }
-    let wait = consensus.raft.wait(Some(std::time::Duration::from_secs(120)));
-    wait.metrics(|now| now.snapshot.is_some(), "a snapshot in the end").await.unwrap();
-    assert_eq!(machine.stores.pending_expiries(), 0);
-    assert_eq!(consensus.status().health, crate::ConsensusHealth::Healthy);
-}
-
 /// Founds and stops a node, then applies `change` to the one stored row whose value ends with the bytes that `chosen`
 /// returns.
 async fn machine_with_changed_row(
@@ -298,17 +284,4 @@ async fn a_state_written_by_a_newer_release_is_not_treated_as_damaged() {
         assert_eq!(rows(&machine), before, "the state is left as it was");
         assert_eq!(machine.stores.count(), 1);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_snapshot_whose_view_keeps_expiring_is_written_with_applying_paused() {
-    let machine = machine_with_small_log();
-    let consensus = machine.founded().await;
-    let state = std::sync::Arc::downgrade(&consensus.state);
-    machine.stores.expire_views_while(move || state.upgrade().is_some_and(|state| state.applied.try_lock().is_some()));
-    for n in 0..20 {
-        create(&consensus, &format!("r{n}")).await.unwrap();
-    }
-    let wait = consensus.raft.wait(Some(std::time::Duration::from_secs(120)));
-    wait.metrics(|now| now.purged.is_some(), "the log is cut").await.unwrap();
 }

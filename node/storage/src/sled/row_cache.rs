@@ -8,9 +8,9 @@ use flotilla_base::store::{StoreError, Table};
 use parking_lot::Mutex;
 
 /// A row has one possible slot, and replaces the row that is there. Keys that collide only cost a read.
-const SLOTS: usize = 4096;
+const SLOTS: usize = 8192;
 /// The most bytes of key and value that a slot holds.
-const MAX_ROW_BYTES: usize = 1024;
+const MAX_ROW_BYTES: usize = 4096;
 
 pub(super) struct RowCache(Box<[Mutex<Option<CachedRow>>]>);
 
