@@ -2,13 +2,20 @@
 //! lookups do not find it and cannot come to rely on it. The caller then checks that deletion is safe, and either
 //! removes the files or makes the blob visible again.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use tokio::time::Instant;
 
-use super::{BlobStore, StorageError, store::Inner};
+use super::{
+    BlobStore, StorageError,
+    store::{Inner, first_byte},
+};
 
 /// How long a writer or a push waits for a hidden blob to be either deleted or made visible again.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,6 +51,22 @@ impl BlobStore {
     pub async fn hide(&self, digest: &Digest, grace: Duration) -> Result<Option<HiddenBlob>, StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
         self.0.host.blocking.run(move || inner.hide(&digest, grace)).await
+    }
+
+    /// Like [`HiddenBlob::remove`] for each of `blobs`, but syncs each folder only once. Returns the blobs whose
+    /// removal has failed.
+    pub async fn remove_all(&self, blobs: Vec<HiddenBlob>) -> BTreeMap<Digest, StorageError> {
+        let inner = self.0.clone();
+        let remove = move || {
+            let removed = Vec::from_iter(blobs.iter().map(|blob| (blob.digest, inner.remove_unsynced(&blob.digest))));
+            let mut syncs = BTreeMap::new();
+            let failures = removed.into_iter().filter_map(|(digest, removed)| {
+                let synced = syncs.entry(first_byte(&digest)).or_insert_with(|| inner.sync_removals(&digest));
+                Some((digest, removed.and(synced.clone()).err()?))
+            });
+            failures.collect()
+        };
+        self.0.host.blocking.run(remove).await
     }
 }
 

@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     BlobStore, StorageError,
@@ -29,8 +29,8 @@ use super::{
     store::Inner,
 };
 
-/// Number of index slots read per lock acquisition.
-const INDEX_PAGE_SIZE: usize = 1_024;
+/// Number of index entries read or changed per lock acquisition.
+pub(super) const INDEX_PAGE_SIZE: usize = 1_024;
 /// Maximum number of blobs collected for eviction in one pass over the index. They take about 10 MiB of memory.
 /// Evicting more takes another pass.
 const MAX_CANDIDATES: usize = 65_536;
@@ -75,7 +75,7 @@ pub struct EvictionRequest {
     /// is evicted either.
     pub prefers_used_once: bool,
     /// How long eviction may run before it stops, even short of its goal. At least one batch of blobs is processed,
-    /// however short this limit is.
+    /// however short this limit is, unless the startup scan outlasts it. The first search for victims does not count.
     pub time_limit: Duration,
 }
 
@@ -122,6 +122,10 @@ impl BlobTotals {
 }
 
 impl EvictionOutcome {
+    fn nothing(end: EvictionEnd) -> Self {
+        Self { edge_copies: BlobTotals::default(), replicas: BlobTotals::default(), end }
+    }
+
     pub fn bytes(&self) -> u64 {
         self.edge_copies.bytes.saturating_add(self.replicas.bytes)
     }
@@ -175,9 +179,17 @@ impl BlobStore {
     /// # Errors
     /// Fails on a disk error.
     pub async fn evict(&self, eviction: EvictionRequest) -> Result<EvictionOutcome, StorageError> {
-        let (inner, deadline, mut unconfirmed) = (self.0.clone(), Instant::now() + eviction.time_limit, Vec::new());
-        let run = move || inner.run_eviction(&eviction, &mut unconfirmed).map(|evicted| (evicted, unconfirmed));
-        let (mut evicted, unconfirmed) = self.0.host.blocking.run(run).await?;
+        let (inner, mut deadline, mut unconfirmed) = (self.0.clone(), Instant::now() + eviction.time_limit, Vec::new());
+        // The goal and the order depend on all blobs.
+        if timeout_at(deadline, self.until_scanned()).await.is_err() {
+            return Ok(EvictionOutcome::nothing(EvictionEnd::OutOfTime));
+        }
+        let run = move || {
+            inner
+                .run_eviction(&eviction, &mut deadline, &mut unconfirmed)
+                .map(|evicted| (evicted, deadline, unconfirmed))
+        };
+        let (mut evicted, deadline, unconfirmed) = self.0.host.blocking.run(run).await?;
         for (at, batch) in unconfirmed.chunks(EVICTABLE_BATCH_SIZE).enumerate() {
             let victims = batch.iter().map(|(rank, _)| (rank.digest, rank.class));
             let freed = match at == 0 || Instant::now() < deadline {
@@ -271,12 +283,10 @@ impl Inner {
     fn run_eviction(
         &self,
         eviction: &EvictionRequest,
+        deadline: &mut Instant,
         unconfirmed: &mut Vec<(Rank, u64)>,
     ) -> Result<EvictionOutcome, StorageError> {
-        // Wait until the startup scan has added all blobs on disk to the index. The scan holds this lock while it does
-        // so.
-        drop(self.eviction_lock());
-        let deadline = Instant::now() + eviction.time_limit;
+        let began = Instant::now();
         let need_bytes = match eviction.goal {
             EvictionGoal::Percent(percent) => {
                 let usage = self.disk_usage()?;
@@ -295,9 +305,8 @@ impl Inner {
         self.recheck_unevictable_if_due();
         let stored_bytes = self.space().complete_bytes;
         self.lru().demote(stored_bytes);
-        let (edge_copies, replicas) = (BlobTotals::default(), BlobTotals::default());
-        let mut evicted = EvictionOutcome { edge_copies, replicas, end: EvictionEnd::Reached };
-        let spares_protected = eviction.prefers_used_once && self.lru().has_recent_probation(self.lru_now_s());
+        let mut evicted = EvictionOutcome::nothing(EvictionEnd::Reached);
+        let spares_protected = eviction.prefers_used_once && self.has_recent_probation();
         let mut resume_after = None;
         while evicted.bytes() < need_bytes {
             let (left, selection) = (need_bytes - evicted.bytes(), eviction.selection.as_ref());
@@ -319,11 +328,15 @@ impl Inner {
                 };
                 break;
             };
-            resume_after = Some(*last);
+            if resume_after.replace(*last).is_none() {
+                // In a large store, the search could use up the time, and each one would then evict a single batch.
+                *deadline += began.elapsed();
+            }
             for batch in candidates.chunks(EVICTABLE_BATCH_SIZE) {
                 self.evict_batch(batch, eviction.is_dry_run, &mut evicted, unconfirmed);
                 // Check the deadline only after a batch, so that every call makes progress.
-                if (Instant::now() >= deadline || unconfirmed.len() >= MAX_CANDIDATES) && evicted.bytes() < need_bytes {
+                if (Instant::now() >= *deadline || unconfirmed.len() >= MAX_CANDIDATES) && evicted.bytes() < need_bytes
+                {
                     evicted.end = EvictionEnd::OutOfTime;
                     return Ok(evicted);
                 }
@@ -333,6 +346,22 @@ impl Inner {
             self.refresh_free();
         }
         Ok(evicted)
+    }
+
+    fn index_pages(&self) -> impl Iterator<Item = Vec<LruEntry>> {
+        let mut from = Some(0);
+        std::iter::from_fn(move || {
+            let (page, next) = self.lru().page(from?, INDEX_PAGE_SIZE);
+            from = next;
+            Some(page)
+        })
+    }
+
+    /// Returns whether any blob that was used only once is still too new to be evicted.
+    fn has_recent_probation(&self) -> bool {
+        let now_s = self.lru_now_s();
+        let is_recent = |entry: &LruEntry| now_s.saturating_sub(entry.used_s) < MIN_EVICTION_AGE_S;
+        self.index_pages().flatten().any(|entry| entry.class == LruClass::Probation && is_recent(&entry))
     }
 
     /// Evicts the blobs of `batch` that may be evicted, and adds them to `evicted`.
@@ -408,14 +437,7 @@ impl Inner {
                 };
                 offer(entry);
             }),
-            None => {
-                let mut from = Some(0);
-                while let Some(at) = from {
-                    let (page, next) = self.lru().page(at, INDEX_PAGE_SIZE);
-                    offer(page);
-                    from = next;
-                }
-            }
+            None => self.index_pages().for_each(offer),
         }
         candidates.ranked.into_iter().collect()
     }

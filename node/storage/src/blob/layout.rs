@@ -9,7 +9,6 @@
 //! - `probe` is the file with which `disk_health` tests the disk.
 
 use std::{
-    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -137,6 +136,17 @@ impl Layout {
         self.find(self.shard(digest).join(name(digest)))
     }
 
+    /// Examines a complete blob's data file. For a plain one, that takes a single call to the disk.
+    pub(super) fn stat_complete(&self, digest: &Digest) -> io::Result<Stat> {
+        let plain = self.shard(digest).join(name(digest));
+        match stat(&*self.disk, &plain) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                stat(&*self.disk, &plain.with_extension(ENCRYPTED))
+            }
+            found => found,
+        }
+    }
+
     pub(super) fn partials(&self) -> PathBuf {
         self.dir.join("partial")
     }
@@ -201,10 +211,9 @@ impl Layout {
 
     /// Lists the complete blobs whose hash begins with `byte`, which share one folder. Removes files orphaned by a
     /// crash: temporary files, and `.pieces` files without a blob.
-    pub(super) fn list_shard(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<(Digest, Stat)>, StorageError> {
+    pub(super) fn list_shard(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<Digest>, StorageError> {
         let folder = self.dir.join("sealed").join(format!("{byte:02x}"));
-        let blobs = self.list_and_clean(disk, &folder, false)?.into_iter();
-        blobs.map(|(digest, path)| Ok((digest, examine(disk, &path)?))).collect()
+        Ok(self.list_and_clean(disk, &folder, false)?.into_iter().map(|(digest, _)| digest).collect())
     }
 
     /// Lists the blobs in `folder`, and removes files that belong to no blob.
@@ -218,20 +227,21 @@ impl Layout {
         folder: &Path,
         need_pieces: bool,
     ) -> Result<Vec<(Digest, PathBuf)>, StorageError> {
-        let names: BTreeSet<PathBuf> = match disk.list(folder) {
-            Ok(names) => names.into_iter().collect(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
+        let mut names = match disk.list(folder) {
+            Ok(names) => names,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(io_error("list", folder)(error)),
         };
+        // Comparing bytes is faster than comparing paths, and the folder is locked meanwhile.
+        names.sort_unstable_by(|one, other| one.as_os_str().cmp(other.as_os_str()));
+        let exists = |path: &Path| names.binary_search_by(|name| name.as_os_str().cmp(path.as_os_str())).is_ok();
         let mut blobs = Vec::new();
         for path in &names {
             let wanted = match (path.extension().is_some_and(|extension| extension == PIECES), parse(path)) {
-                (true, _) => {
-                    names.contains(&path.with_extension("")) || names.contains(&path.with_extension(ENCRYPTED))
-                }
+                (true, _) => exists(&path.with_extension("")) || exists(&path.with_extension(ENCRYPTED)),
                 // A crash interrupted the blob's conversion.
-                _ if is_encrypted(path) && names.contains(&path.with_extension("")) => false,
-                (false, Some(digest)) if !need_pieces || names.contains(&path.with_extension(PIECES)) => {
+                _ if is_encrypted(path) && exists(&path.with_extension("")) => false,
+                (false, Some(digest)) if !need_pieces || exists(&path.with_extension(PIECES)) => {
                     blobs.push((digest, path.clone()));
                     true
                 }

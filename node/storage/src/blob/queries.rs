@@ -9,20 +9,21 @@ use flotilla_oci::Digest;
 use super::{BlobLookup, BlobStore, StorageError, store::Inner};
 
 impl BlobStore {
-    /// Lists one page of the complete blobs, in no particular order. Does not access the disk.
+    /// Lists one page of the complete blobs, in the order of their hashes. A walk therefore visits one folder, and
+    /// one part of the blobs' records, at a time. Does not access the disk.
     ///
     /// Pass 0 as `from` for the first page. The second result is the `from` of the next page, or `None` after the last
-    /// page. A page has at most `limit` blobs, and may have fewer even if it is not the last.
+    /// page. A page has at most `limit` blobs.
     ///
     /// A blob that exists during the entire listing appears exactly once. A blob that is completed meanwhile may be
     /// missed.
-    pub fn digests_page(&self, from: usize, limit: usize) -> (Vec<Digest>, Option<usize>) {
+    pub fn digests_page(&self, from: u64, limit: usize) -> (Vec<Digest>, Option<u64>) {
         let (entry, next) = self.0.lru().page(from, limit);
         (entry.into_iter().map(|entry| entry.digest).collect(), next)
     }
 
     /// Like [`BlobStore::digests_page`], but also returns each blob's length.
-    pub fn sizes_page(&self, from: usize, limit: usize) -> (Vec<(Digest, ByteLen)>, Option<usize>) {
+    pub fn sizes_page(&self, from: u64, limit: usize) -> (Vec<(Digest, ByteLen)>, Option<u64>) {
         let (entry, next) = self.0.lru().page(from, limit);
         (entry.into_iter().map(|entry| (entry.digest, ByteLen(entry.len))).collect(), next)
     }
@@ -66,7 +67,7 @@ impl BlobStore {
     pub async fn complete_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
         let inner = self.0.clone();
         let len_of = move |digest: &Digest| {
-            let stat = inner.layout.complete(digest).stat(&*inner.host.disk).ok()?;
+            let stat = inner.layout.stat_complete(digest).ok()?;
             let table = inner.table();
             (!table.hidden.contains(digest) && !table.damaged.contains_key(digest)).then_some(ByteLen(stat.len_bytes))
         };

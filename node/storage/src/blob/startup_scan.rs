@@ -1,26 +1,21 @@
 //! Scans the complete blobs when the store is opened, to count them and build the LRU index. Scanning a million blobs
 //! takes ten seconds or more. Requests do not wait for the scan, because they can look up a blob directly on disk.
 //!
-//! Invariant: each blob is counted exactly once, even if it is added or removed during the scan. Such a change is
-//! handled according to the blob's folder:
-//! - Not scanned yet: the change leaves the totals alone, because the scan will see its result.
-//! - Being scanned: the folder is locked, so the change waits.
-//! - Already scanned: the change updates the totals.
+//! Invariant: each blob is counted exactly once, even if it is added or removed during the scan. The scan lists a
+//! folder under its lock, and then takes the lock again for each listed blob. A change leaves the totals alone if the
+//! scan will see its result: the folder is not listed yet, or the blob is listed but not examined yet.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use flotilla_base::causes;
 use flotilla_oci::Digest;
-use flotilla_runtime::{Drain, Host};
+use flotilla_runtime::Host;
 use prometheus_client::registry::Registry;
-use tokio::sync::oneshot;
 
 use super::{
     BlobConfig, BlobStore, Evictable, StorageError,
-    eviction::{lru::ScannedBlob, usage_marks},
+    eviction::{INDEX_PAGE_SIZE, lru::ScannedBlob, usage_marks},
+    layout::io_error,
     store::{Inner, first_byte},
 };
 use crate::metrics::Metrics;
@@ -32,8 +27,6 @@ const SCAN_WAIT: Duration = Duration::from_millis(200);
 /// The scan moves to the background only after it has counted more than this many blobs. A smaller store is always
 /// scanned fully before it opens, however slow the disk is.
 const MIN_BLOBS_FOR_BACKGROUND_SCAN: u64 = 1_000;
-/// Number of scanned blobs added to the LRU index per lock acquisition.
-const INDEX_BATCH_SIZE: usize = 4_096;
 
 impl BlobStore {
     /// Opens the store: creates the folders, counts the blobs, and removes files orphaned by a crash. Partial blobs are
@@ -47,17 +40,16 @@ impl BlobStore {
         evictable: Arc<dyn Evictable>,
         registry: &mut Registry,
     ) -> Result<Self, StorageError> {
-        let drain = host.tasks.drain();
         let store = Self::open_uncounted(host, config, evictable, registry).await?;
         let inner = store.0.clone();
-        store.0.host.blocking.run(move || inner.count_all(&drain)).await?;
+        store.0.host.blocking.run(move || inner.count_all()).await?;
         Ok(store)
     }
 
     /// Like [`BlobStore::open`], but starts faster if there are many blobs on disk, by counting them in the background.
     ///
-    /// Until the count ends, the blobs that were already on disk cannot be evicted. Some of them are also missing from
-    /// [`BlobStore::usage`] and from listings.
+    /// A blob that is not counted yet cannot be evicted, does not count towards `max_bytes`, and is missing from
+    /// [`BlobStore::usage`] and from listings. The file system's reserve holds from the start.
     ///
     /// # Errors
     /// Fails on a disk error. An unreadable folder of complete blobs is only logged, and left to
@@ -68,24 +60,26 @@ impl BlobStore {
         evictable: Arc<dyn Evictable>,
         registry: &mut Registry,
     ) -> Result<Self, StorageError> {
-        let (blocking, tasks, drain) = (host.blocking, host.tasks.clone(), host.tasks.drain());
+        let (blocking, tasks) = (host.blocking, host.tasks.clone());
         let store = Self::open_uncounted(host, config, evictable, registry).await?;
-        let (sender, mut receiver) = oneshot::channel();
         let inner = store.0.clone();
         tasks.spawn("blob count", async move {
-            if let Err(error) = blocking.run(move || inner.count_all(&drain)).await {
+            if let Err(error) = blocking.run(move || inner.count_all()).await {
                 tracing::error!(error = causes(&error), "failed to count some of the blobs on disk");
             }
-            // The caller may have stopped waiting.
-            let _ = sender.send(());
         });
-        while tokio::time::timeout(SCAN_WAIT, &mut receiver).await.is_err() {
+        while tokio::time::timeout(SCAN_WAIT, store.until_scanned()).await.is_err() {
             if store.usage().blobs > MIN_BLOBS_FOR_BACKGROUND_SCAN {
                 tracing::info!("many blobs on disk: counting them in the background");
                 break;
             }
         }
         Ok(store)
+    }
+
+    /// Waits until the startup scan has ended, even if it failed or the node is stopping. Cancel safe.
+    pub(super) async fn until_scanned(&self) {
+        let _sender_is_in_the_store = self.0.has_scan_ended.subscribe().wait_for(|has_ended| *has_ended).await.is_ok();
     }
 
     pub(super) async fn open_uncounted(
@@ -104,81 +98,69 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Scans all folders of complete blobs. Returns early if the node is shutting down.
+    /// Counts the complete blobs that are not counted yet. Returns early if the node is shutting down.
     ///
     /// # Errors
     /// Returns the first disk error, after scanning the remaining folders.
-    fn count_all(&self, drain: &Drain) -> Result<(), StorageError> {
-        let (mut found, mut unscanned, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
-        for byte in 0..=u8::MAX {
-            if drain.is_begun() {
-                return outcome;
-            }
-            match self.count_folder(byte) {
-                Ok(more) => found.extend(more),
-                Err(error) => {
-                    unscanned.push(byte);
-                    outcome = outcome.and(Err(error));
-                }
-            }
+    pub(super) fn count_all(&self) -> Result<(), StorageError> {
+        let (drain, mut found, mut outcome) = (self.host.tasks.drain(), Vec::new(), Ok(()));
+        for byte in (0..=u8::MAX).take_while(|_| !drain.is_begun()) {
+            outcome = outcome.and(self.count_folder(byte).map(|more| found.extend(more)));
         }
-        self.index_scanned(found);
-        *self.unscanned() = unscanned;
+        self.order_scanned(&mut found);
+        self.has_scan_ended.send_replace(true);
         outcome
     }
 
-    /// Scans the folders again that the startup scan could not read.
-    pub(super) fn count_unscanned(&self) {
-        let unscanned = std::mem::take(&mut *self.unscanned());
-        for byte in unscanned {
-            let Ok(found) = self.count_folder(byte) else {
-                self.unscanned().push(byte);
-                continue;
-            };
-            for (digest, len, used_twice, _) in found {
-                self.lru().insert_completed(&digest, len, used_twice, self.lru_now_s());
-            }
-        }
-    }
-
-    /// Scans one folder, adds its blobs to the space accounting, and returns them.
+    /// Adds one folder's uncounted blobs to the space accounting and the index, and returns them.
     pub(super) fn count_folder(&self, byte: u8) -> Result<Vec<ScannedBlob>, StorageError> {
+        let (mut found, mut outcome) = (Vec::new(), Ok(()));
+        for digest in self.list_uncounted(byte)? {
+            outcome = outcome.and(self.count_blob(&digest).map(|blob| found.extend(blob)));
+        }
+        // A folder is a random sample, so its oldest blobs are good victims until the whole order is known.
+        self.order_scanned(&mut found);
+        outcome.map(|()| found)
+    }
+
+    pub(super) fn list_uncounted(&self, byte: u8) -> Result<Vec<Digest>, StorageError> {
+        if let Some(left) = &*self.uncounted(byte) {
+            return Ok(left.iter().copied().collect());
+        }
         let _stripe = self.lock_stripe_for_byte(byte);
-        let found = self.layout.list_shard(&*self.host.disk, byte)?;
-        {
-            let mut space = self.space();
-            space.blobs = space.blobs.saturating_add(found.len() as u64);
-            space.complete_bytes =
-                found.iter().fold(space.complete_bytes, |sum, (_, stat)| sum.saturating_add(stat.len_bytes));
-            space.report(&self.metrics);
-        }
-        self.counted[usize::from(byte)].store(true, Ordering::Relaxed);
-        let found = found.into_iter().map(|(digest, stat)| {
-            let (used_twice, used_s) = usage_marks::read(stat, self.started_at);
-            (digest, stat.len_bytes, used_twice, used_s)
-        });
-        Ok(found.collect())
+        let listed = self.layout.list_shard(&*self.host.disk, byte)?;
+        self.uncounted(byte).get_or_insert_with(|| listed.iter().copied().collect());
+        Ok(listed)
     }
 
-    /// Adds the scanned blobs to the LRU index, most recently used first.
-    pub(super) fn index_scanned(&self, mut found: Vec<ScannedBlob>) {
-        // Block eviction until the index is complete. A half-built index holds only the most recently used blobs, so
-        // eviction would delete exactly the wrong ones.
-        let _eviction_lock = self.eviction_lock();
-        found.sort_by_key(|(_, _, _, used_s)| *used_s);
-        for last in found.rchunks(INDEX_BATCH_SIZE) {
-            self.lru().load(last);
-        }
-        let protected_bytes = {
-            let mut lru = self.lru();
-            lru.finish_loading();
-            lru.protected_bytes()
+    fn count_blob(&self, digest: &Digest) -> Result<Option<ScannedBlob>, StorageError> {
+        let _stripe = self.lock_stripe(digest);
+        let stat = match self.layout.stat_complete(digest) {
+            Ok(stat) => Some(stat),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(io_error("examine", &self.layout.complete(digest).data)(error)),
         };
-        self.metrics.set_protected(protected_bytes);
+        let was_uncounted = self.uncounted(first_byte(digest)).as_mut().is_some_and(|left| left.remove(digest));
+        let Some(stat) = stat.filter(|_| was_uncounted) else { return Ok(None) };
+        self.count_added(digest, stat.len_bytes);
+        let (used_twice, used_s) = usage_marks::read(stat, self.started_at);
+        Ok(self.lru().insert(digest, stat.len_bytes, used_twice, used_s))
     }
 
-    /// Adds a newly completed blob to the used space. Does nothing if the startup scan has not reached the blob's
-    /// folder, because the scan will count it.
+    /// Puts scanned blobs at the front of the eviction order, the least recently used first, and updates the metrics.
+    pub(super) fn order_scanned(&self, found: &mut [ScannedBlob]) {
+        if found.is_empty() {
+            return;
+        }
+        found.sort_unstable();
+        // The most recently used blobs move first, so an eviction in between would delete exactly the wrong ones.
+        let _eviction_lock = self.eviction_lock();
+        found.rchunks(INDEX_PAGE_SIZE).for_each(|last| self.lru().put_first(last));
+        self.metrics.set_protected(self.lru().protected_bytes());
+        self.space().report(&self.metrics);
+    }
+
+    /// Adds a newly completed blob to the used space, unless the startup scan will count it.
     ///
     /// Call this after renaming the blob's files into place, while holding the blob's lock (`lock_stripe`).
     pub(super) fn count_added(&self, digest: &Digest, len: u64) {
@@ -199,8 +181,8 @@ impl Inner {
         }
     }
 
-    /// Returns whether the blob's folder has been scanned. If not, the scan will account for the blob.
+    /// Returns `false` if the scan has yet to account for the blob.
     fn is_counted(&self, digest: &Digest) -> bool {
-        self.counted[usize::from(first_byte(digest))].load(Ordering::Relaxed)
+        self.uncounted(first_byte(digest)).as_ref().is_some_and(|left| !left.contains(digest))
     }
 }

@@ -41,11 +41,12 @@
 //! - A writer holds neither lock during slow work, such as rehashing a partial file. Its `WriteGuard` protects that
 //!   work. Rebuilding an outboard holds neither lock either.
 //! - The eviction lock lets one thread at a time make room. Take it before any stripe lock.
-//! - `space`, `lru` and `quarantine` are locked for one change at a time. They are taken after any other lock.
+//! - `space`, `lru`, `uncounted` and `quarantine` are locked for one change at a time, and after any other lock.
 
 use std::{
+    collections::BTreeSet,
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -147,11 +148,12 @@ pub(super) struct Inner {
     pub(super) buffers: BufferPool,
     table: Mutex<BlobTable>,
     stripes: [Mutex<()>; STRIPES],
-    /// Whether the startup scan has already added each folder's blobs to `space`. There are 256 folders, one for each
-    /// value of a hash's first byte.
+    /// The blobs of each folder that the startup scan has yet to add to `space`, or `None` until it lists the folder.
+    /// There are 256 folders, one for each value of a hash's first byte.
     ///
-    /// Hold the folder's lock in `stripes` while reading or changing its flag.
-    pub(super) counted: [AtomicBool; 256],
+    /// Hold the folder's lock in `stripes` while changing its entry, or while relying on it.
+    uncounted: Vec<Mutex<Option<BTreeSet<Digest>>>>,
+    pub(super) has_scan_ended: watch::Sender<bool>,
     space: Mutex<Space>,
     lru: Mutex<SegmentedLru>,
     marks: Mutex<PendingMarks>,
@@ -165,8 +167,6 @@ pub(super) struct Inner {
     outboard_rebuilds: SingleFlight<Digest, ()>,
     quarantine: Mutex<Quarantine>,
     pub(super) quarantine_changed: Notify,
-    /// The folders that the startup scan could not read, each named by the first byte of its hashes.
-    unscanned: Mutex<Vec<u8>>,
     pub(super) disk_monitor: DiskMonitor,
     pub(super) keys: OnceLock<Arc<dyn BlobKeys>>,
     written: Mutex<Vec<Digest>>,
@@ -301,7 +301,8 @@ impl Inner {
             buffers: BufferPool::default(),
             table: Mutex::default(),
             stripes: std::array::from_fn(|_| Mutex::default()),
-            counted: std::array::from_fn(|_| AtomicBool::default()),
+            uncounted: (0..=u8::MAX).map(|_| Mutex::default()).collect(),
+            has_scan_ended: watch::Sender::new(false),
             space: Mutex::new(space),
             lru: Mutex::new(lru),
             marks: Mutex::default(),
@@ -315,7 +316,6 @@ impl Inner {
             outboard_rebuilds: SingleFlight::default(),
             quarantine: Mutex::new(quarantine),
             quarantine_changed: Notify::new(),
-            unscanned: Mutex::default(),
             disk_monitor: DiskMonitor::default(),
             keys: OnceLock::new(),
             written: Mutex::default(),
@@ -368,8 +368,8 @@ impl Inner {
         self.quarantine.lock()
     }
 
-    pub(super) fn unscanned(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.unscanned.lock()
+    pub(super) fn uncounted(&self, byte: u8) -> MutexGuard<'_, Option<BTreeSet<Digest>>> {
+        self.uncounted[usize::from(byte)].lock()
     }
 
     pub(super) fn written(&self) -> MutexGuard<'_, Vec<Digest>> {
@@ -516,6 +516,11 @@ impl Inner {
     }
 
     pub(super) fn remove(&self, digest: &Digest) -> Result<(), StorageError> {
+        if self.remove_unsynced(digest)? { self.sync_removals(digest) } else { Ok(()) }
+    }
+
+    /// Removes an idle blob, and returns whether it existed.
+    pub(super) fn remove_unsynced(&self, digest: &Digest) -> Result<bool, StorageError> {
         let _stripe = self.lock_stripe(digest);
         {
             let mut table = self.table();
@@ -523,9 +528,14 @@ impl Inner {
             table.remove(digest);
         }
         if self.unlink(digest)?.is_none() {
-            return Ok(());
+            return Ok(false);
         }
         self.lru().remove(digest);
+        Ok(true)
+    }
+
+    /// Makes all removals from the blob's folder durable. It takes no stripe lock, so pushes do not wait for it.
+    pub(super) fn sync_removals(&self, digest: &Digest) -> Result<(), StorageError> {
         let shard = self.layout.shard(digest);
         self.host.disk.sync_dir(&shard).map_err(io_error("sync", &shard))?;
         self.refresh_free();

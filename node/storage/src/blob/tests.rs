@@ -461,3 +461,18 @@ async fn power_loss_at_any_step_loses_no_published_blob_and_publishes_no_wrong_o
         }
     }
 }
+
+#[tokio::test]
+async fn a_batch_of_removals_is_durable_although_one_of_them_fails() {
+    let disk = crate::test_disk::TestDisk::default();
+    let (store, mut hidden) = (open(&disk).await, Vec::new());
+    for bytes in (0..60).map(|seed| content(1_000, seed)) {
+        drop(fill(&store, &bytes).await.unwrap());
+        hidden.extend(store.hide(&sha256(&bytes), Duration::ZERO).await.unwrap());
+    }
+    let stuck = *hidden[7].digest();
+    disk.make_immovable(&store.0.layout.complete(&stuck).data);
+    assert_eq!(Vec::from_iter(store.remove_all(hidden).await.into_keys()), [stuck]);
+    assert!(!is_absent(&store, &stuck).await);
+    assert_eq!(open(&disk.memory.crash(None)).await.digests_page(0, 100).0, [stuck]);
+}

@@ -65,7 +65,7 @@ pub enum Surplus {
 pub struct SurplusPage {
     pub blobs: Vec<(Digest, Surplus)>,
     /// The position of the next page, or `None` if this is the last page.
-    pub next: Option<usize>,
+    pub next: Option<u64>,
 }
 
 /// The outcome of trying to delete one blob.
@@ -98,11 +98,11 @@ impl Transfer {
     /// Finds blobs that this node probably no longer needs. This is cheap, because it only reads the local copy of the
     /// replicated state. It contacts no node and reads no blob.
     ///
-    /// Skips the first `from` stored blobs, and checks at most `limit`.
+    /// Checks at most `limit` stored blobs. `from` is 0, or the `next` of the previous page.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn surplus(&self, from: usize, limit: usize) -> Result<SurplusPage, StoreError> {
+    pub fn surplus(&self, from: u64, limit: usize) -> Result<SurplusPage, StoreError> {
         let cluster = &self.core.cluster;
         let view = cluster.view.load();
         let (held, next) = self.core.blobs.digests_page(from, limit);
@@ -136,7 +136,7 @@ impl Transfer {
     /// Deletes the given blobs from this node where that is safe, and returns one outcome per blob, in order. Only the
     /// first [`MAX_REMOVAL_BATCH`] digests are handled.
     ///
-    /// Cancel safe: blobs that were not deleted yet are kept.
+    /// Cancel safe: the blobs are kept, unless the deletion of their files has begun.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
         // Have the other nodes verify their copies first. If they find damage, they may need this node's copy for the
@@ -165,18 +165,29 @@ impl Transfer {
         let decisions: Vec<Result<(HiddenBlob, RemovalDecision), Removal>> =
             hidden.into_iter().map(|hidden| self.decide_removal(hidden?, is_state_current, barrier.grace())).collect();
         let held = self.held_by_owners(&decisions).await;
-        let mut removals = Vec::with_capacity(decisions.len());
+        let (mut removals, mut doomed) = (Vec::with_capacity(decisions.len()), Vec::new());
+        let mut remove = |leaving| {
+            doomed.push(leaving);
+            Removal::Removed
+        };
         for decisions in decisions {
             removals.push(match decisions {
-                Ok((leaving, RemovalDecision::Delete)) => remove(leaving).await,
+                Ok((leaving, RemovalDecision::Delete)) => remove(leaving),
                 Ok((leaving, RemovalDecision::DeleteIfStoredOn(owners))) => {
                     let lists = [held.get(leaving.digest()), verified.get(leaving.digest()).and_then(Option::as_ref)];
                     let is_held =
                         |owner: &NodeId| lists.iter().all(|nodes| nodes.is_some_and(|nodes| nodes.contains(owner)));
-                    if owners.iter().all(is_held) { remove(leaving).await } else { Removal::Unconfirmed }
+                    if owners.iter().all(is_held) { remove(leaving) } else { Removal::Unconfirmed }
                 }
                 Ok((_, RemovalDecision::Keep(why))) | Err(why) => why,
             });
+        }
+        let failures = self.core.blobs.remove_all(doomed).await;
+        for (digest, removal) in digests.iter().zip(&mut removals) {
+            if let Some(error) = failures.get(digest) {
+                tracing::warn!(%digest, %error, "failed to remove a blob");
+                *removal = Removal::Unconfirmed;
+            }
         }
         removals
     }
@@ -248,17 +259,6 @@ impl Transfer {
         let digests: Vec<Digest> = digests.collect();
         let surveyed = self.core.cluster.survey(&digests, SurveyScope::ReadSet).await;
         digests.into_iter().zip(surveyed.into_iter().map(|surveyed| surveyed.holders)).collect()
-    }
-}
-
-async fn remove(leaving: HiddenBlob) -> Removal {
-    let digest = *leaving.digest();
-    match leaving.remove().await {
-        Ok(()) => Removal::Removed,
-        Err(error) => {
-            tracing::warn!(%digest, %error, "failed to remove a blob");
-            Removal::Unconfirmed
-        }
     }
 }
 

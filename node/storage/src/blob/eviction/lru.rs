@@ -11,10 +11,10 @@
 //! Invariant: a new blob may displace a protected one only if the new blob has been requested before. To know that, the
 //! index also remembers recent requests for blobs that are not stored. That list is called `ghosts`.
 //!
-//! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
+//! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 57 bytes per
 //! blob. It stores times in whole seconds, but keeps the exact order of use within each group.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use flotilla_oci::{Algorithm, Digest};
 
@@ -31,6 +31,8 @@ pub(in crate::blob) const MIN_EVICTION_AGE_S: u32 = 5;
 const MAX_SCANNED_SLOTS: usize = 8_192;
 /// The slot index that marks the end of a list.
 const NONE: u32 = u32::MAX;
+/// The `used_s` of a free slot.
+const NEVER_S: u32 = u32::MAX;
 
 /// The list that a blob is in. The classes are in the order of eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,13 +74,13 @@ pub(in crate::blob) struct Shortfall {
 struct Slot {
     /// The first 32 bytes of the hash. The second half of a SHA-512 hash is in `sha512_tails`.
     head: [u8; 32],
-    len: u64,
+    /// The length in little-endian order. Six bytes are enough for 256 TiB.
+    len: [u8; 6],
     older: u32,
     newer: u32,
     used_s: u32,
     class: LruClass,
     used_twice: bool,
-    is_sha512: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -92,19 +94,28 @@ pub(in crate::blob) struct SegmentedLru {
     window_s: u32,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Maps the first eight bytes of a blob's digest to its position in `slots`. If two blobs share those bytes, the
-    /// second is left out, and so is never evicted.
-    index: HashMap<[u8; 8], u32>,
+    /// For each first byte of a hash, the positions in `slots`, sorted by the first eight bytes. If two blobs share
+    /// those bytes, the second is left out, and so is never evicted.
+    ///
+    /// A hash map would take several times the memory, and would stop all readers while it grows.
+    index: Vec<Vec<u32>>,
     sha512_tails: BTreeMap<u32, [u8; 32]>,
     lists: [List; 4],
     ghosts: GhostList,
-    /// The blobs removed while the startup scan is running. The scan may already have seen them, and must not add them
-    /// back. `None` once the scan has finished.
-    removed_during_scan: Option<HashSet<Digest>>,
 }
 
-/// A blob found by the startup scan: its digest, its length, whether it was used twice, and the time of its last use.
-pub(in crate::blob) type ScannedBlob = (Digest, u64, bool, u32);
+/// A blob that the startup scan has added to the index. The least recently used one sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::blob) struct ScannedBlob {
+    used_s: u32,
+    slot: u32,
+}
+
+impl Slot {
+    fn len(&self) -> u64 {
+        self.len.iter().rfold(0, |len, byte| len << 8 | u64::from(*byte))
+    }
+}
 
 impl Shortfall {
     pub(in crate::blob) fn is_zero(self) -> bool {
@@ -116,10 +127,8 @@ impl Shortfall {
     }
 }
 
-fn hash_prefix(digest: &Digest) -> [u8; 8] {
-    let mut hash_prefix = [0; 8];
-    hash_prefix.copy_from_slice(&digest.hash()[..8]);
-    hash_prefix
+fn hash_prefix(hash: &[u8]) -> u64 {
+    hash.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 impl SegmentedLru {
@@ -128,35 +137,23 @@ impl SegmentedLru {
             window_s,
             slots: Vec::new(),
             free: Vec::new(),
-            index: HashMap::new(),
+            index: vec![Vec::new(); 256],
             sha512_tails: BTreeMap::new(),
             lists: [List { oldest: NONE, newest: NONE, bytes: 0 }; 4],
             ghosts: GhostList::default(),
-            removed_during_scan: Some(HashSet::new()),
         }
     }
 
-    /// Adds the blobs that the startup scan found on disk. `found` must be sorted from least to most recently used.
-    ///
-    /// They are placed before all existing entries in the eviction order. An existing entry has been used since
-    /// startup, and so more recently.
-    pub(in crate::blob) fn load(&mut self, found: &[ScannedBlob]) {
-        for (digest, len, used_twice, used_s) in found.iter().rev() {
-            // Skip a blob that was removed after the scan saw it. This is also correct if the blob has been stored
-            // again since, because storing it has added it to the index.
-            if self.removed_during_scan.as_ref().is_some_and(|removed_during_scan| removed_during_scan.contains(digest))
-            {
-                continue;
-            }
-            if let Some((at, class)) = self.add(digest, *len, *used_twice, *used_s) {
-                self.attach_oldest(at, class);
+    /// Moves scanned blobs to the front of the eviction order, unless they have been used or removed since the scan.
+    /// `found` must be sorted.
+    pub(in crate::blob) fn put_first(&mut self, found: &[ScannedBlob]) {
+        for blob in found.iter().rev() {
+            let Slot { used_s, class, .. } = self.slots[blob.slot as usize];
+            if used_s == blob.used_s {
+                self.detach(blob.slot);
+                self.attach_oldest(blob.slot, class);
             }
         }
-    }
-
-    /// Records that all results of the startup scan have been loaded.
-    pub(in crate::blob) fn finish_loading(&mut self) {
-        self.removed_during_scan = None;
     }
 
     /// Adds a newly completed blob. Set `used_twice` if the blob was also requested on an earlier occasion. It then
@@ -197,20 +194,13 @@ impl SegmentedLru {
         self.find(digest).map(|at| self.slots[at as usize].class)
     }
 
-    /// Returns one page of entries, taken from up to `limit` slots starting at slot `from`. Also returns the slot where
-    /// the next page starts, or `None` after the last page.
-    pub(in crate::blob) fn page(&self, from: usize, limit: usize) -> (Vec<LruEntry>, Option<usize>) {
-        let end = from.saturating_add(limit).min(self.slots.len());
-        let places = (from..end).filter_map(|at| Some((u32::try_from(at).ok()?, self.slots.get(at)?)));
-        let occupied = places.filter(|(at, slot)| self.index.get(&slot.head[..8]) == Some(at));
-        (occupied.map(|(at, slot)| self.entry_at(at, slot)).collect(), (end < self.slots.len()).then_some(end))
-    }
-
-    /// Returns whether any blob that was used only once is still too new to be evicted. Such blobs are in the
-    /// `Probation` class. The result may stay `true` for a short time after the blob was removed.
-    pub(in crate::blob) fn has_recent_probation(&self, now_s: u32) -> bool {
-        let is_recent = |slot: &Slot| now_s.saturating_sub(slot.used_s) < MIN_EVICTION_AGE_S;
-        self.slots.iter().any(|slot| slot.class == LruClass::Probation && is_recent(slot))
+    /// Returns up to `limit` entries in the order of their hashes, starting at the hash prefix `from`. Also returns the
+    /// prefix at which the next page starts, or `None` after the last page.
+    pub(in crate::blob) fn page(&self, from: u64, limit: usize) -> (Vec<LruEntry>, Option<u64>) {
+        let (folder, Ok(place) | Err(place)) = self.search(from);
+        let slots = self.index[folder][place..].iter().chain(self.index[folder + 1..].iter().flatten());
+        let mut entries = slots.map(|at| self.entry_at(*at, &self.slots[*at as usize]));
+        (entries.by_ref().take(limit).collect(), entries.next().map(|next| hash_prefix(&next.digest.hash())))
     }
 
     pub(in crate::blob) fn entry(&self, digest: &Digest) -> Option<LruEntry> {
@@ -218,7 +208,7 @@ impl SegmentedLru {
     }
 
     fn entry_at(&self, at: u32, slot: &Slot) -> LruEntry {
-        LruEntry { slot: at, digest: self.digest(at, slot), len: slot.len, class: slot.class, used_s: slot.used_s }
+        LruEntry { slot: at, digest: self.digest(at, slot), len: slot.len(), class: slot.class, used_s: slot.used_s }
     }
 
     pub(in crate::blob) fn protected_bytes(&self) -> u64 {
@@ -245,12 +235,12 @@ impl SegmentedLru {
     }
 
     pub(in crate::blob) fn remove(&mut self, digest: &Digest) {
-        if let Some(removed_during_scan) = &mut self.removed_during_scan {
-            removed_during_scan.insert(*digest);
-        }
         let Some(at) = self.find(digest) else { return };
         self.detach(at);
-        self.index.remove(&hash_prefix(digest));
+        if let (folder, Ok(place)) = self.search(hash_prefix(&digest.hash())) {
+            self.index[folder].remove(place);
+        }
+        self.slots[at as usize].used_s = NEVER_S;
         self.sha512_tails.remove(&at);
         self.free.push(at);
     }
@@ -269,12 +259,11 @@ impl SegmentedLru {
         }
     }
 
-    /// Removes the marks "unevictable" and "in use" from all blobs, so that eviction checks them again. Each blob
-    /// returns to its original list, where it is among the first to be evicted.
-    pub(in crate::blob) fn reconsider_unevictable(&mut self) {
-        for class in [LruClass::InUse, LruClass::Unevictable] {
-            while self.unmark(self.lists[class as usize].newest) {}
-        }
+    /// Removes the marks "unevictable" and "in use" from up to `limit` blobs, so that eviction checks them again. Each
+    /// blob returns to its original list, where it is among the first to be evicted. Returns whether marks may remain.
+    pub(in crate::blob) fn reconsider_unevictable(&mut self, limit: usize) -> bool {
+        let marked = [LruClass::InUse, LruClass::Unevictable];
+        (0..limit).all(|_| marked.iter().any(|class| self.unmark(self.lists[*class as usize].newest)))
     }
 
     /// Removes the "unevictable" mark from one blob.
@@ -325,9 +314,9 @@ impl SegmentedLru {
                 let Some(slot) = self.slots.get(at as usize) else { break };
                 let digest = self.digest(at, slot);
                 if now_s.saturating_sub(slot.used_s) >= MIN_EVICTION_AGE_S && !pinned.contains(&digest) {
-                    bytes = bytes.saturating_add(slot.len);
+                    bytes = bytes.saturating_add(slot.len());
                     blobs += 1;
-                    victims.push(Victim { digest, len: slot.len, class: *class });
+                    victims.push(Victim { digest, len: slot.len(), class: *class });
                 }
                 at = slot.newer;
             }
@@ -352,28 +341,24 @@ impl SegmentedLru {
         }
     }
 
-    fn insert(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) {
-        if let Some((at, class)) = self.add(digest, len, used_twice, used_s) {
-            self.attach_newest(at, class);
-        }
-    }
-
-    /// Adds a blob to the index, but not yet to an LRU list. Returns the number of its new slot, and the list to which
-    /// the caller must attach that slot.
+    /// Adds a blob at the end of its list.
     ///
     /// Returns `None` if the index already has a blob whose hash starts with the same eight bytes. That is almost
     /// always the same blob.
-    fn add(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) -> Option<(u32, LruClass)> {
-        let short = hash_prefix(digest);
-        if self.index.contains_key(&short) {
-            return None;
-        }
+    pub(in crate::blob) fn insert(
+        &mut self,
+        digest: &Digest,
+        len: u64,
+        used_twice: bool,
+        used_s: u32,
+    ) -> Option<ScannedBlob> {
         let hash = digest.hash();
+        let (folder, Err(place)) = self.search(hash_prefix(&hash)) else { return None };
         let mut head = [0; 32];
         head.copy_from_slice(&hash[..32]);
         let class = if used_twice { LruClass::Protected } else { LruClass::Probation };
-        let is_sha512 = hash.len() > 32;
-        let slot = Slot { head, len, older: NONE, newer: NONE, used_s, class, used_twice, is_sha512 };
+        let [len @ .., 0, 0] = len.to_le_bytes() else { return None };
+        let slot = Slot { head, len, older: NONE, newer: NONE, used_s, class, used_twice };
         let at = match self.free.pop() {
             Some(at) => {
                 self.slots[at as usize] = slot;
@@ -386,32 +371,42 @@ impl SegmentedLru {
                 at
             }
         };
-        if is_sha512 {
+        if hash.len() > 32 {
             let mut tail = [0; 32];
             tail.copy_from_slice(&hash[32..64]);
             self.sha512_tails.insert(at, tail);
         }
-        self.index.insert(short, at);
-        Some((at, class))
+        let sorted = &mut self.index[folder];
+        if sorted.len() == sorted.capacity() {
+            // Doubling would leave up to half of the memory unused.
+            sorted.reserve_exact(sorted.len() / 8 + 4);
+        }
+        sorted.insert(place, at);
+        self.attach_newest(at, class);
+        Some(ScannedBlob { used_s, slot: at })
+    }
+
+    /// Returns the part of `index` for a hash prefix, and the place that the prefix has or would get in it.
+    fn search(&self, prefix: u64) -> (usize, Result<usize, usize>) {
+        let folder = usize::from(prefix.to_be_bytes()[0]);
+        (folder, self.index[folder].binary_search_by_key(&prefix, |at| hash_prefix(&self.slots[*at as usize].head)))
     }
 
     fn find(&self, digest: &Digest) -> Option<u32> {
-        let at = *self.index.get(&hash_prefix(digest))?;
+        let (folder, place) = self.search(hash_prefix(&digest.hash()));
+        let at = self.index[folder][place.ok()?];
         (self.digest(at, &self.slots[at as usize]) == *digest).then_some(at)
     }
 
     fn digest(&self, at: u32, slot: &Slot) -> Digest {
-        if !slot.is_sha512 {
-            return Digest::Sha256(slot.head);
-        }
-        let tail = self.sha512_tails.get(&at).copied().unwrap_or_default();
+        let Some(&tail) = self.sha512_tails.get(&at) else { return Digest::Sha256(slot.head) };
         Digest::from_hash(Algorithm::Sha512, &[slot.head, tail].concat()).unwrap_or(Digest::Sha256(slot.head))
     }
 
     fn detach(&mut self, at: u32) {
-        let Slot { older, newer, len, class, .. } = self.slots[at as usize];
+        let Slot { older, newer, class, .. } = self.slots[at as usize];
         let list = &mut self.lists[class as usize];
-        list.bytes = list.bytes.saturating_sub(len);
+        list.bytes = list.bytes.saturating_sub(self.slots[at as usize].len());
         match self.slots.get_mut(older as usize) {
             Some(slot) => slot.newer = newer,
             None => list.oldest = newer,
@@ -430,7 +425,7 @@ impl SegmentedLru {
             None => list.oldest = at,
         }
         let slot = &mut self.slots[at as usize];
-        list.bytes = list.bytes.saturating_add(slot.len);
+        list.bytes = list.bytes.saturating_add(slot.len());
         (slot.older, slot.newer, slot.class) = (older, NONE, class);
     }
 
@@ -442,7 +437,7 @@ impl SegmentedLru {
             None => list.newest = at,
         }
         let slot = &mut self.slots[at as usize];
-        list.bytes = list.bytes.saturating_add(slot.len);
+        list.bytes = list.bytes.saturating_add(slot.len());
         (slot.older, slot.newer, slot.class) = (NONE, newer, class);
     }
 }

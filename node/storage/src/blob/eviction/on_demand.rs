@@ -21,6 +21,7 @@ use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::{
+    INDEX_PAGE_SIZE,
     confirmation::Unconfirmed,
     lru::{LruClass, Shortfall, Victim},
 };
@@ -124,7 +125,7 @@ struct VictimSearch {
 impl BlobStore {
     /// Makes eviction reconsider the blobs that it could not evict earlier, by clearing their "unevictable" mark.
     pub fn reconsider_unevictable(&self) {
-        self.0.lru().reconsider_unevictable();
+        self.0.reconsider_unevictable();
     }
 
     /// Like [`BlobStore::reconsider_unevictable`], for one blob.
@@ -356,6 +357,13 @@ impl Inner {
         lru.victims(search.need, search.is_repeat_request, search.stored_bytes, &pinned, now_s, MAX_VICTIMS).1
     }
 
+    fn reconsider_unevictable(&self) {
+        let mut lru = self.lru();
+        while lru.reconsider_unevictable(INDEX_PAGE_SIZE) {
+            MutexGuard::bump(&mut lru);
+        }
+    }
+
     /// Lets eviction consider again the blobs that it could not evict earlier. Does so at most once per
     /// [`UNEVICTABLE_RECHECK_INTERVAL`], and returns whether it did.
     pub(in crate::blob) fn recheck_unevictable_if_due(&self) -> bool {
@@ -363,7 +371,7 @@ impl Inner {
         let due = last_check.elapsed() >= UNEVICTABLE_RECHECK_INTERVAL;
         if due {
             *last_check = Instant::now();
-            self.lru().reconsider_unevictable();
+            self.reconsider_unevictable();
         }
         due
     }

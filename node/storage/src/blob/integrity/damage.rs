@@ -134,7 +134,7 @@ impl Inner {
         let open = self.table().get(digest).filter(|blob| blob.is_complete()).cloned();
         let indexed = self.lru().entry(digest).map(|indexed| indexed.len);
         let Some(len) = open.as_ref().map(|blob| blob.len).or(indexed) else { return };
-        let cause = match self.layout.complete(digest).stat(&*self.host.disk) {
+        let cause = match self.layout.stat_complete(digest) {
             Ok(stat) if stat.len_bytes != len => "the length of its file has changed",
             Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
             _ => return,

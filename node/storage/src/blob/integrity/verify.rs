@@ -49,8 +49,7 @@ impl BlobStore {
         let inner = self.0.clone();
         let list = move || {
             let _stripe = inner.lock_stripe_for_byte(byte);
-            let found = inner.layout.list_shard(&*inner.host.disk, byte)?;
-            let mut digests: Vec<Digest> = found.into_iter().map(|(digest, _)| digest).collect();
+            let mut digests = inner.layout.list_shard(&*inner.host.disk, byte)?;
             digests.sort_unstable();
             Ok(digests)
         };
@@ -58,10 +57,11 @@ impl BlobStore {
     }
 
     /// Detects and reports blobs whose file has disappeared or changed its length, without reading any data. Also
-    /// counts the blobs that the startup scan could not. Cancel safe.
+    /// waits for the startup scan, and counts the blobs that it could not. Cancel safe.
     pub async fn check_files(&self) {
+        self.until_scanned().await;
         let inner = self.0.clone();
-        self.0.host.blocking.run(move || inner.count_unscanned()).await;
+        let _next_check_retries = self.0.host.blocking.run(move || inner.count_all()).await;
         let mut from = Some(0);
         while let Some(at) = from {
             let (inner, (page, next)) = (self.0.clone(), self.digests_page(at, CHECK_BATCH_SIZE));

@@ -30,8 +30,14 @@ fn bytes(bytes: u64) -> Shortfall {
 }
 
 #[test]
-fn a_slot_stays_small() {
-    assert!(size_of::<Slot>() <= 56);
+fn the_index_takes_at_most_57_bytes_for_each_blob() {
+    let mut uses = SegmentedLru::new(WINDOW_S);
+    for n in 0..20_000u32 {
+        uses.insert_completed(&Digest::Sha256(blake3::hash(&n.to_le_bytes()).into()), 100 << 40, false, 1000);
+    }
+    let places: usize = uses.index.iter().map(Vec::capacity).sum();
+    assert!(size_of_val(&uses.slots[..]) + places * size_of::<u32>() <= 57 * 20_000);
+    assert_eq!(uses.page(0, 1).0[0].len, 100 << 40);
 }
 
 #[test]
@@ -99,7 +105,9 @@ fn unevictable_blobs_are_skipped_until_they_are_reconsidered() {
     assert_eq!(digests_of(&uses.victims(bytes(999), true, 999, &none, 2000, 100).0), [digest(3)]);
     assert_eq!(uses.record_use(&digest(2), 2000), Some(true));
     assert_eq!(uses.class(&digest(2)), Some(LruClass::Unevictable));
-    uses.reconsider_unevictable();
+    assert!(uses.reconsider_unevictable(1));
+    assert_eq!(uses.class(&digest(1)), Some(LruClass::Unevictable));
+    assert!(!uses.reconsider_unevictable(2));
     let all = digests_of(&uses.victims(bytes(999), true, 999, &none, 3000, 100).0);
     assert_eq!(all, [digest(3), digest(1), digest(2)]);
 }
@@ -108,14 +116,17 @@ fn unevictable_blobs_are_skipped_until_they_are_reconsidered() {
 fn scanned_blobs_are_evicted_before_new_ones_and_removed_ones_are_not_loaded() {
     let mut uses = SegmentedLru::new(WINDOW_S);
     uses.insert_completed(&digest(1), 100, false, 2000);
+    let on_disk = [(5, 1003), (1, 1004), (2, 1005), (3, 1001), (6, 1000), (4, 1002)];
+    let mut found =
+        Vec::from_iter(on_disk.iter().filter_map(|(n, used_s)| uses.insert(&digest(*n), 100, false, *used_s)));
     uses.remove(&digest(2));
-    let scanned = |n: u16, used_s: u32| (digest(n), 100, false, used_s);
-    // Load the most recently used blobs first, to check that the load order does not matter.
-    uses.load(&[scanned(5, 1003), scanned(1, 1004), scanned(2, 1005)]);
-    uses.load(&[scanned(3, 1001), scanned(4, 1002)]);
-    uses.finish_loading();
+    uses.remove(&digest(6));
+    // This blob takes over the slot of the oldest one.
+    uses.insert_completed(&digest(7), 100, false, 2001);
+    found.sort_unstable();
+    found.rchunks(2).for_each(|last| uses.put_first(last));
     let (victims, _) = uses.victims(bytes(999), false, 400, &HashSet::new(), 3000, 100);
-    assert_eq!(digests_of(&victims), [digest(3), digest(4), digest(5), digest(1)]);
+    assert_eq!(digests_of(&victims), [digest(3), digest(4), digest(5), digest(1), digest(7)]);
 }
 
 #[test]
@@ -218,8 +229,8 @@ proptest! {
             let sums = (Model::bytes(&model.probation), Model::bytes(&model.protected));
             prop_assert_eq!((uses.lists[0].bytes, uses.lists[1].bytes), sums);
         }
-        prop_assert_eq!(uses.index.len(), model.probation.len() + model.protected.len());
-        prop_assert_eq!(uses.slots.len() - uses.free.len(), uses.index.len());
+        prop_assert_eq!(uses.index.concat().len(), model.probation.len() + model.protected.len());
+        prop_assert_eq!(uses.slots.len() - uses.free.len(), uses.index.concat().len());
     }
 }
 
@@ -236,9 +247,10 @@ fn paging_returns_each_remaining_blob_once() {
         let (page, next) = uses.page(at, 3);
         assert!(page.len() <= 3);
         seen.extend(page.iter().map(|held| held.digest));
+        page.iter().for_each(|held| uses.remove(&held.digest));
         from = next;
     }
     let stays: Vec<Digest> = (1..=20).filter(|n| !gone.contains(n)).map(digest).collect();
     assert_eq!(seen, stays);
-    assert_eq!(uses.page(1_000, 3), (vec![], None), "a page beyond the end must be empty");
+    assert_eq!(uses.page(u64::MAX, 3), (vec![], None), "a page beyond the end must be empty");
 }
