@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::{
     BackupError,
-    encrypted::{BackupKeys, StoredForm},
+    encrypted::{BackupKeys, SharesBuilder, StoredForm},
     holdings::{Held, Holdings},
     last_copies::{LastCopies, LastCopySearch},
     location::Location,
@@ -91,6 +91,7 @@ impl BackupState {
     fn read(file: File, at: Location) -> Result<Self, SnapshotError> {
         let (mut keys, mut documents, mut bucket) = (BackupKeys::default(), Vec::new(), None);
         let (mut rows, mut search) = (StateRows::over(&file)?, LastCopySearch::default());
+        let mut shares = SharesBuilder::default();
         while let Some(page) = rows.page()? {
             for stored in page {
                 let row = BackupRow::read(stored.0, &stored.1, &stored.2)?;
@@ -98,14 +99,14 @@ impl BackupState {
                 match row {
                     BackupRow::Settings(settings) => keys.settings = settings,
                     BackupRow::Key(record) => documents.push(*record),
-                    BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
+                    BackupRow::KeyShares(digest, list) => shares.add(&digest, list),
                     BackupRow::Bucket(record) => bucket = BucketUse::of(&record.document).cloned(),
                     _ => {}
                 }
             }
         }
         drop(rows);
-        keys.documents = documents.into_iter().collect();
+        (keys.documents, keys.shares) = (documents.into_iter().collect(), shares.finish());
         Ok(Self { at, file, last_copies: search.finish(&keys.settings)?, keys, lost_before: 0, bucket })
     }
 

@@ -5,14 +5,14 @@
 //! verified without a key. Its name has a *tag* that stands for its keys, because backups in one folder may need the
 //! same blob under different keys.
 
-use std::{collections::HashMap, io, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_oci::Digest;
 use flotilla_registry::{
     Settings,
     document::Documents,
-    kms::{KeyManager, KmsKey, PublicKey},
+    kms::{KeyId, KeyManager, KmsKey, PublicKey},
 };
 use flotilla_runtime::{Entropy, File};
 use flotilla_state::{BlobRecord, KeyShare, Protection};
@@ -28,7 +28,49 @@ const HASH_BYTES: u64 = 32;
 pub(super) struct BackupKeys {
     pub(super) documents: Documents,
     pub(super) settings: Settings,
-    pub(super) shares: HashMap<Digest, Vec<KeyShare>>,
+    pub(super) shares: Shares,
+}
+
+/// The key shares of all blobs. Most blobs have the same shares as many others, so each distinct list is stored once.
+#[derive(Default)]
+pub(super) struct Shares {
+    /// The fingerprint of each blob, with the position of its list. Sorted.
+    blobs: Vec<([u8; 16], usize)>,
+    lists: Vec<Vec<KeyShare>>,
+}
+
+#[derive(Default)]
+pub(super) struct SharesBuilder {
+    shares: Shares,
+    positions: BTreeMap<Vec<(KeyId, u64, u64)>, usize>,
+}
+
+fn fingerprint(digest: &Digest) -> [u8; 16] {
+    blake3::hash(&digest.key()).as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+impl SharesBuilder {
+    pub(super) fn add(&mut self, digest: &Digest, list: Vec<KeyShare>) {
+        let Shares { blobs, lists } = &mut self.shares;
+        let key = list.iter().map(|&KeyShare { key, links, references }| (key, links, references)).collect();
+        let position = *self.positions.entry(key).or_insert(lists.len());
+        if position == lists.len() {
+            lists.push(list);
+        }
+        blobs.push((fingerprint(digest), position));
+    }
+
+    pub(super) fn finish(mut self) -> Shares {
+        self.shares.blobs.sort_unstable();
+        self.shares
+    }
+}
+
+impl Shares {
+    fn of(&self, digest: &Digest) -> &[KeyShare] {
+        let found = self.blobs.binary_search_by_key(&fingerprint(digest), |(blob, _)| *blob);
+        found.map_or(&[], |at| &self.lists[self.blobs[at].1])
+    }
 }
 
 /// The form in which a backup holds a blob.
@@ -45,8 +87,7 @@ pub(super) struct StoredForm {
 impl BackupKeys {
     /// Returns how a blob is stored, or `None` if only deleted keys protect it.
     pub(super) fn form(&self, digest: &Digest, record: &BlobRecord) -> Option<StoredForm> {
-        let shares = self.shares.get(digest).map_or(&[][..], Vec::as_slice);
-        let protection = Protection::of(Some(record), shares, &self.documents, &self.settings);
+        let protection = Protection::of(Some(record), self.shares.of(digest), &self.documents, &self.settings);
         let keys = match &protection {
             Protection::Plain => return Some(StoredForm::default()),
             Protection::Keys(keys) => keys,
@@ -201,5 +242,21 @@ impl EncryptedContent {
     /// Returns whether the file, which was read to its end, matches its hash.
     pub(super) fn is_intact(&self) -> bool {
         self.hasher.finalize() == self.rest[..]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_blob_keeps_its_shares_and_equal_lists_are_stored_once() {
+        let list = |n: u8| vec![KeyShare { key: KeyId((n % 2).into()), links: 1, references: (n % 3).into() }];
+        let mut builder = SharesBuilder::default();
+        (0..200).for_each(|n| builder.add(&Digest::Sha256([n; 32]), list(n)));
+        let shares = builder.finish();
+        assert!((0..200).all(|n| shares.of(&Digest::Sha256([n; 32])) == list(n)));
+        assert!(shares.of(&Digest::Sha256([200; 32])).is_empty());
+        assert_eq!(shares.lists.len(), 6);
     }
 }

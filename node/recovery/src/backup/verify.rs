@@ -3,12 +3,15 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    future::ready,
 };
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_cli::{ByteProgress, Progress, ProgressUpdate, age, table};
 use flotilla_oci::Digest;
-use futures_util::{Stream, TryStreamExt, stream};
+use flotilla_runtime::ListedObject;
+use flotilla_state::{OBJECT_FOLDER, ObjectId};
+use futures_util::{Stream, TryStreamExt};
 use serde::Serialize;
 
 use super::{
@@ -120,7 +123,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         warning: passphrases::warning(set),
         now: set.storage.machine.host.clock.now(),
     };
-    let object_bytes = named.values().flat_map(|(_, files)| files.values()).map(|file| file.len);
+    let object_bytes = named.values().map(|(_, files)| files.bytes);
     let total = object_bytes.fold(copies.bytes(), u64::saturating_add);
     let shown = ByteProgress { label: "blobs".into(), total, ..ByteProgress::default() };
     let checker = Checker {
@@ -136,8 +139,15 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         len,
     };
     checker.check_all(&set.storage, CopyName::list(set).map_ok(of_copy)).await?;
-    for (objects, files) in named.into_values() {
-        checker.check_all(&objects.storage, stream::iter(files.into_values().map(Ok))).await?;
+    for (objects, mut files) in named.into_values() {
+        let listed = objects.storage.list(OBJECT_FOLDER).try_filter_map(|file| ready(Ok(files.take(file))));
+        checker.check_all(&objects.storage, listed).await?;
+        if !files.is_encrypted.is_empty() {
+            if !set.has_dropped(set.backups()).await? {
+                return Err(BackupError::Vanished(objects.storage.location.join(OBJECT_FOLDER)));
+            }
+            checker.has_skipped.set(true);
+        }
     }
     let mut report = checker.report.into_inner();
     if checker.has_skipped.get() {
@@ -151,8 +161,8 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
 struct Survey<'a> {
     backups: Vec<VerifiedBackup>,
     copies: Copies,
-    /// The objects that the backups name, by their path and nonce.
-    named: BTreeMap<&'a str, (Objects, BTreeMap<u64, FileToCheck>)>,
+    /// The objects that the backups name, by their path.
+    named: BTreeMap<&'a str, (Objects, NamedFiles)>,
 }
 
 /// Compares each backup's state with the listed files.
@@ -169,7 +179,7 @@ async fn survey<'a>(set: &'a BackupSet, progress: &mut Progress) -> Result<Surve
         if let Some(path) = path.filter(|path| !named.contains_key(path))
             && let Some(objects) = Objects::of(set, entry).await?
         {
-            named.insert(path, (objects, BTreeMap::new()));
+            named.insert(path, (objects, NamedFiles::default()));
         }
         let (objects, files) = path.and_then(|path| named.get_mut(path)).map(|(it, files)| (&*it, files)).unzip();
         let holdings = Holdings { copies: &copies, objects };
@@ -206,7 +216,7 @@ async fn examine(
     set: &BackupSet,
     entry: &BackupEntry,
     holdings: Holdings<'_>,
-    files: Option<&mut BTreeMap<u64, FileToCheck>>,
+    files: Option<&mut NamedFiles>,
 ) -> Result<StateSummary, BackupError> {
     let state = set.state(entry).await?;
     let summary = state.summarize(holdings)?;
@@ -219,13 +229,38 @@ async fn examine(
     for blob in state.blobs()? {
         let blob = blob?;
         if let Some(Held::Object(id, len)) = holdings.find(&blob) {
-            let (digest, is_encrypted, len) = (blob.digest, blob.form.is_encrypted(), blob.form.file_len(len));
-            files.entry(id.nonce).or_insert_with(|| FileToCheck { name: id.name(&digest), digest, is_encrypted, len });
+            files.add(&id.name(&blob.digest), blob.form.is_encrypted(), blob.form.file_len(len));
         }
     }
     match objects.storage.read(&named.keep_list).await? {
         Some(_) => Ok(summary),
         None => Err(BackupError::Unprotected(objects.storage.location.join(&named.keep_list))),
+    }
+}
+
+/// The objects that remain to be checked. Their names would take too much memory, so a second listing supplies them.
+#[derive(Default)]
+struct NamedFiles {
+    /// Whether each object is encrypted, by the hash of its name.
+    is_encrypted: BTreeMap<u128, bool>,
+    bytes: u64,
+}
+
+impl NamedFiles {
+    fn key(name: &str) -> u128 {
+        blake3::hash(name.as_bytes()).as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
+    }
+
+    fn add(&mut self, name: &str, is_encrypted: bool, len: u64) {
+        if self.is_encrypted.insert(Self::key(name), is_encrypted).is_none() {
+            self.bytes = self.bytes.saturating_add(len);
+        }
+    }
+
+    fn take(&mut self, file: ListedObject) -> Option<FileToCheck> {
+        let (digest, _) = ObjectId::parse(&file.name)?;
+        let is_encrypted = self.is_encrypted.remove(&Self::key(&file.name))?;
+        Some(FileToCheck { name: file.name, digest, is_encrypted, len: file.len })
     }
 }
 
