@@ -24,6 +24,7 @@ use crate::client::transport::{Endpoint, Transport, TransportError};
 /// Timeout of one API call. `rule validate` and `rule refresh` make the node wait for an upstream, so this must be
 /// longer than the node's own timeout for that.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+const WHOLE_STATE_TIMEOUT: Duration = Duration::from_secs(1800);
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that signs and sends AWS API operations to a node.
@@ -164,6 +165,15 @@ impl Client {
     pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CallError> {
         let reply = self.post(O::SERVICE, O::target(), json::encode(input).into()).await?;
         self.decode(&reply)
+    }
+
+    /// Like [`Client::call`], for an operation that reads the node's whole state before it answers.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn call_patiently<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CallError> {
+        let request = self.sign(O::SERVICE, O::target(), json::encode(input).into())?;
+        self.decode(&self.body_of(self.transport.exchange(request, WHOLE_STATE_TIMEOUT).await?)?)
     }
 
     /// Like [`Client::call`], for an input that lets the node stream a blob.

@@ -211,7 +211,7 @@ pub(super) async fn create(
     });
     let passphrase = options.passphrase.as_ref().and_then(Secret::expose_str);
     let input = CreateBackupInput { passphrase: passphrase.map(|text| Sensitive(text.to_owned())) };
-    let new = node.call::<CreateBackup>(&input).await.map_err(CliError::from)?;
+    let new = node.call_patiently::<CreateBackup>(&input).await.map_err(CliError::from)?;
     match &to.location {
         Location::Bucket(_) => {
             let writer = BucketWriter::begin(to, &new, options.keep).await?;
