@@ -10,7 +10,11 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub(super) fn of(pid: u32) -> io::Result<Self> {
+    /// Reads the memory of any process.
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn of(pid: u32) -> io::Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let kib = |key: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(key))?;

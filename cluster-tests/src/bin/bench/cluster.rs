@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::Case;
 
 /// The upstream host of the `docker-hub` rule.
-const DOCKER_HUB: &str = "registry-1.docker.io";
+pub const DOCKER_HUB: &str = "registry-1.docker.io";
 const REPOSITORY: &str = "docker-hub/library/app";
 /// Disables the rate limit for anonymous clients, because all the load comes from one address.
 const UNLIMITED: &str = "[limits.anonymous]\nmisses_per_minute = \"unlimited\"";

@@ -117,7 +117,7 @@ fn create_member(node: &Node) -> (String, String) {
 }
 
 /// Returns a client that sends the cookie of a new session.
-fn sign_in(user: &Aws) -> Client {
+pub fn sign_in(user: &Aws) -> Client {
     let form = format!("accessKeyId={}&secretAccessKey={}", user.access_key_id, user.secret.replace('+', "%2B"));
     let headers = [("Content-Type", "application/x-www-form-urlencoded")];
     let answer = user.client.request("POST", "/console/sign-in", &headers, form.as_bytes());
@@ -127,7 +127,7 @@ fn sign_in(user: &Aws) -> Client {
 }
 
 /// Requests a page, checks that it contains `expected`, and returns how long it took.
-fn milliseconds(client: &Client, path: &str, expected: &str) -> f64 {
+pub fn milliseconds(client: &Client, path: &str, expected: &str) -> f64 {
     let start = Instant::now();
     let page = client.get(path);
     let took = start.elapsed();

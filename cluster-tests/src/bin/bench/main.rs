@@ -17,6 +17,7 @@
 //! - `bucket`: pushes and reads with a bucket in MinIO, relative to docker-registry on the same MinIO.
 //! - `in-use`: an unchanged report of a large cluster's images, relative to its first one.
 //! - `console`: the web console's pages with many repositories and findings, relative to a nearly empty node.
+//! - `scale`: a registry of 100,000 images, or a million with `--full`, and the cost of its large operations.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
 //! arguments the program lists them. Each result is printed as soon as it is measured. If `FLOTILLA_BENCH_BINARY`
@@ -47,6 +48,7 @@ mod pull_log;
 mod push;
 mod regions;
 mod remotes;
+mod scale;
 mod scanning;
 mod servers;
 mod signing;
@@ -132,16 +134,13 @@ impl Effort {
 
 fn main() -> ExitCode {
     let (options, names): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|argument| argument.starts_with('-'));
-    let effort = match options.as_slice() {
-        [] => Some(Effort::FULL),
-        [option] if option == "--quick" => Some(Effort::QUICK),
-        _ => None,
-    };
-    let (Some(effort), Some(cases)) = (effort, select_cases(&names)) else {
+    let Some(run) = parse(&names, &options) else {
         println!("usage: bench WHAT [CASE…] [--quick]");
         for (group, cases) in ALL {
             println!("  {group}: {}", cases.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
         }
+        println!("  scale [--full]: {}", scale::names().collect::<Vec<_>>().join(", "));
+        println!("docs/performance.md lists the FLOTILLA_BENCH_ variables and their valid values.");
         return ExitCode::from(64);
     };
     let Some(flotilla) = std::env::var_os("FLOTILLA_BENCH_BINARY").map(PathBuf::from).or_else(build) else {
@@ -153,11 +152,30 @@ fn main() -> ExitCode {
         println!("a debug build: only whether it works can be seen\n");
     }
     let mut table = Table::default();
-    for case in cases {
-        case(&flotilla, effort, &mut table);
+    match run {
+        Run::Cases(cases, effort) => cases.iter().for_each(|case| case(&flotilla, effort, &mut table)),
+        Run::Scale(plan) => plan.run(&flotilla, &mut table),
     }
     println!("{table}");
-    ExitCode::SUCCESS
+    if table.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// What the command line asks for. Cases are independent, whereas the parts of `scale` share one registry.
+enum Run {
+    Cases(Vec<Case>, Effort),
+    Scale(scale::Plan),
+}
+
+fn parse(names: &[String], options: &[String]) -> Option<Run> {
+    if names.first()? == "scale" {
+        return scale::Plan::parse(&names[1..], options).map(Run::Scale);
+    }
+    let effort = match options {
+        [] => Effort::FULL,
+        [option] if option == "--quick" => Effort::QUICK,
+        _ => return None,
+    };
+    Some(Run::Cases(select_cases(names)?, effort))
 }
 
 /// Returns the selected cases. The first name is a group, and any further names select cases from it. Returns `None` if

@@ -1,5 +1,7 @@
 use std::fmt;
 
+const FAILED: &str = "**failed**";
+
 /// A target for one figure relative to another.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {
@@ -81,6 +83,11 @@ impl Row {
         self.checks.push(format!("{} {text}", if met { "pass" } else { "**miss**" }));
     }
 
+    /// Records that the measured work itself went wrong. Unlike a missed target, that fails the run.
+    pub fn fail(&mut self, reason: &str) {
+        self.checks.push(format!("{FAILED} {:.400}", reason.replace(['\n', '|'], " ")));
+    }
+
     pub fn has_missed(&self) -> bool {
         self.checks.iter().any(|check| check.starts_with("**miss**"))
     }
@@ -103,6 +110,10 @@ impl Table {
     pub fn add(&mut self, row: Row) {
         println!("{row}");
         self.rows.push(row);
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.rows.iter().flat_map(|row| &row.checks).any(|check| check.starts_with(FAILED))
     }
 
     /// Adds a footnote, unless the table already has it.

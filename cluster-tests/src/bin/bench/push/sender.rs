@@ -87,7 +87,11 @@ impl Pusher {
         Ok(())
     }
 
-    fn request(
+    /// Sends any request, and reads its response.
+    ///
+    /// # Errors
+    /// Fails if the status is not `expected` or the connection breaks.
+    pub fn request(
         &mut self,
         method: &str,
         path: &str,
