@@ -1,4 +1,7 @@
-use std::{collections::BTreeSet, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -7,6 +10,7 @@ use flotilla_base::{
 };
 use flotilla_oci::Digest;
 use flotilla_registry::document::Family;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::{
@@ -19,13 +23,30 @@ use crate::{
     },
 };
 
+/// Maximum size of the rows that an overlay remembers. A migration reads every manifest.
+const MAX_READ_BYTES: usize = 2 << 20;
+/// The memory that a remembered row takes besides its key and value.
+const ROW_OVERHEAD: usize = 128;
+
+/// Rows by table and key. `None` stands for an absent row.
+type RowMap = BTreeMap<Table, BTreeMap<Vec<u8>, Option<Bytes>>>;
+
 /// Buffered writes on top of a store that does not change meanwhile. Commands read through the overlay, so they see
 /// their own writes. At the end, all writes are committed as one batch.
 pub struct Overlay<'a> {
     base: &'a dyn Rows,
-    batch: Batch,
+    writes: RowMap,
+    reads: Mutex<Reads>,
     changes: Changes,
+    /// The hash of the rows that are not in `writes`. Counters change many times, and only their last value is hashed.
     hash: StateHash,
+}
+
+/// The rows that were read from the store. Commands read most rows several times, and once more to write them.
+#[derive(Default)]
+struct Reads {
+    rows: RowMap,
+    bytes: usize,
 }
 
 /// The parts of the [`crate::View`] that a batch has changed.
@@ -62,7 +83,7 @@ impl<'a> Overlay<'a> {
     /// Fails if the state hash cannot be read.
     pub fn over(base: &'a dyn Rows) -> Result<Self, StoreError> {
         let hash = Tables::of(base).hash()?;
-        Ok(Self { base, batch: Batch::default(), changes: Changes::default(), hash })
+        Ok(Self { base, writes: RowMap::new(), reads: Mutex::default(), changes: Changes::default(), hash })
     }
 
     /// Returns three things: the batch to commit, which parts of the state changed, and the new state hash.
@@ -72,7 +93,15 @@ impl<'a> Overlay<'a> {
     /// - `extra` holds bytes that this crate does not interpret. The `consensus` crate keeps its Raft membership there,
     ///   and reads it back with [`crate::Tables::consensus_record`].
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
-        let Self { mut batch, changes, hash, .. } = self;
+        let Self { writes, changes, mut hash, .. } = self;
+        let mut rows = Vec::new();
+        for (table, written) in writes {
+            for (key, value) in written {
+                hash.replace(table, &key, None, value.as_deref());
+                rows.push(((table, key), value));
+            }
+        }
+        let mut batch = Batch(rows.into_iter().collect());
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));
         batch.put(BOOKKEEPING, KEY_HASH, format::encode_row(&hash));
         if let Some(record) = extra {
@@ -101,11 +130,14 @@ impl<'a> Overlay<'a> {
 
     /// Writes or deletes a row. All writes must go through here, to keep the hash and the change flags correct.
     pub(crate) fn write(&mut self, table: Table, key: Vec<u8>, value: Option<Bytes>) -> Result<(), StoreError> {
-        let old = self.get(table, &key)?;
-        if old == value {
-            return Ok(());
+        match find(&self.writes, table, &key) {
+            Some(written) if *written == value => return Ok(()),
+            Some(_) => {}
+            None => match self.stored(table, &key)? {
+                stored if stored == value => return Ok(()),
+                stored => self.hash.replace(table, &key, stored.as_deref(), None),
+            },
         }
-        self.hash.replace(table, &key, old.as_deref(), value.as_deref());
         match table {
             CACHE_RULES | RULE_OPTIONS => self.changes.rules = true,
             TEMPLATES => self.changes.templates = true,
@@ -128,25 +160,37 @@ impl<'a> Overlay<'a> {
             NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES => self.changes.cluster = true,
             _ => {}
         }
-        self.batch.0.insert((table, key), value);
+        self.writes.entry(table).or_default().insert(key, value);
         Ok(())
+    }
+
+    fn stored(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let mut reads = self.reads.lock();
+        if let Some(row) = find(&reads.rows, table, key) {
+            return Ok(row.clone());
+        }
+        if reads.bytes > MAX_READ_BYTES {
+            *reads = Reads::default();
+        }
+        let row = self.base.get(table, key)?;
+        reads.bytes += ROW_OVERHEAD + key.len() + row.as_ref().map_or(0, Bytes::len);
+        reads.rows.entry(table).or_default().insert(key.to_vec(), row.clone());
+        Ok(row)
     }
 }
 
 impl Rows for Overlay<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        match self.batch.0.get(&(table, key.to_vec())) {
+        match find(&self.writes, table, key) {
             Some(written) => Ok(written.clone()),
-            None => self.base.get(table, key),
+            None => self.stored(table, key),
         }
     }
 
     fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
-        let end = match table.0.checked_add(1) {
-            Some(next) => Bound::Excluded((Table(next), Vec::new())),
-            None => Bound::Unbounded,
-        };
-        let mut writes = self.batch.0.range((Bound::Included((table, from.to_vec())), end)).peekable();
+        let range = (Bound::Included(from), Bound::Unbounded);
+        let mut writes =
+            self.writes.get(&table).map(|rows| rows.range::<[u8], _>(range)).unwrap_or_default().peekable();
         let mut out = Page::new(limit);
         let mut from = from.to_vec();
         // The batch's deletions may remove every row of a page read from the base store. So keep reading pages until
@@ -155,17 +199,17 @@ impl Rows for Overlay<'_> {
             let page = self.base.page(table, &from, limit)?;
             let Some((last, _)) = page.last() else {
                 // A migration writes very many rows, so a page must not visit the ones after it.
-                while let Some(((_, key), new)) = writes.next_if(|_| !out.is_full()) {
+                while let Some((key, new)) = writes.next_if(|_| !out.is_full()) {
                     put(&mut out, key, new);
                 }
                 break;
             };
             from = successor(last);
             for (key, value) in page {
-                while let Some(((_, written), new)) = writes.next_if(|((_, written), _)| written.as_slice() < &*key) {
+                while let Some((written, new)) = writes.next_if(|(written, _)| written.as_slice() < &*key) {
                     put(&mut out, written, new);
                 }
-                match writes.next_if(|((_, written), _)| written.as_slice() == &*key) {
+                match writes.next_if(|(written, _)| written.as_slice() == &*key) {
                     Some((_, new)) => put(&mut out, &key, new),
                     None => out.push(key, value),
                 }
@@ -173,6 +217,10 @@ impl Rows for Overlay<'_> {
         }
         Ok(out.into_rows())
     }
+}
+
+fn find<'a>(rows: &'a RowMap, table: Table, key: &[u8]) -> Option<&'a Option<Bytes>> {
+    rows.get(&table)?.get(key)
 }
 
 fn is_watched(document_key: &[u8]) -> bool {

@@ -18,7 +18,7 @@ use crate::format::{ABSENT_LAYERS, RETAINED_LAYERS, digest_pair_key, digest_pref
 impl Applier<'_, '_> {
     /// Returns the blobs to which an image of the repository `name` counts as a reference.
     pub(super) fn counted_blobs(&self, name: &Name, manifest: &Manifest) -> Result<BTreeSet<Digest>, StoreError> {
-        if !self.meta.counts_foreign_layers() {
+        if manifest.foreign_layers.is_empty() || !self.meta.counts_foreign_layers() {
             return Ok(distinct(&manifest.blobs));
         }
         Ok(distinct(&self.tables().blobs_of(name, manifest)?))
@@ -36,7 +36,7 @@ impl Applier<'_, '_> {
         }
         for layer in distinct(&manifest.foreign_layers) {
             if self.tables().link(name, &layer)?.is_some() {
-                self.add_reference(name, &layer, image.provenance)?;
+                self.add_reference(self.key_of(name)?, &layer, image.provenance)?;
             } else {
                 self.overlay.write(ABSENT_LAYERS, digest_pair_key(name, &layer, &image.digest), Some(empty_row()))?;
             }
@@ -61,7 +61,7 @@ impl Applier<'_, '_> {
         for digest in self.paired_with(ABSENT_LAYERS, name, layer)? {
             self.remove(ABSENT_LAYERS, digest_pair_key(name, layer, &digest))?;
             if let Some(image) = self.tables().image(name, &digest)? {
-                self.add_reference(name, layer, image.provenance)?;
+                self.add_reference(self.key_of(name)?, layer, image.provenance)?;
                 self.count_uses(name, [layer], image.provenance, 1)?;
                 self.replicate_again(name, &image)?;
             }

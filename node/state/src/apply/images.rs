@@ -9,7 +9,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_oci::{Descriptor, Digest, Manifest, Name};
-use flotilla_registry::image::{ImageRecord, Provenance};
+use flotilla_registry::{
+    image::{ImageRecord, Provenance},
+    kms::KeyId,
+};
 
 use super::Applier;
 use crate::{
@@ -48,8 +51,9 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         self.retain_manifest(&digest, manifest, bytes)?;
+        let key = self.key_of(name)?;
         for blob in distinct(&manifest.blobs) {
-            self.add_reference(name, &blob, provenance)?;
+            self.add_reference(key, &blob, provenance)?;
         }
         let mut size = manifest.blobs.iter().fold(0u64, |sum, blob| sum.saturating_add(blob.size.0));
         for child in distinct(&manifest.children) {
@@ -80,14 +84,14 @@ impl Applier<'_, '_> {
         self.forget_deleted(name, &digest)
     }
 
-    /// Counts one more image of the repository `name` as a reference to a blob.
+    /// Counts one more image of a repository with `key` as a reference to a blob.
     pub(super) fn add_reference(
         &mut self,
-        name: &Name,
+        key: Option<KeyId>,
         blob: &Digest,
         provenance: Provenance,
     ) -> Result<(), StoreError> {
-        self.change_share(self.key_of(name)?, blob, |share| share.references = share.references.saturating_add(1))?;
+        self.change_share(key, blob, |share| share.references = share.references.saturating_add(1))?;
         self.change_blob(blob, |blob| {
             let references = match provenance {
                 Provenance::Cached => &mut blob.cached_references,

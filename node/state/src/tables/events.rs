@@ -30,6 +30,10 @@ impl Tables<'_> {
 
     /// Returns the lowest number, from `from` on, that is a key of `table`.
     pub(crate) fn first_number(&self, table: Table, from: u64) -> Result<Option<u64>, StoreError> {
+        // Gaps are rare, and an overlay remembers single rows but no pages.
+        if self.0.get(table, &number_key(from))?.is_some() {
+            return Ok(Some(from));
+        }
         let rows = self.0.page(table, &number_key(from), 1)?;
         let key = rows.first().map(|(key, _)| <[u8; 8]>::try_from(&key[..]).map_err(|error| corrupt(table, error)));
         Ok(key.transpose()?.map(u64::from_be_bytes))
