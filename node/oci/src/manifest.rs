@@ -148,6 +148,17 @@ impl Manifest {
         }
     }
 
+    /// Returns the media type that a valid manifest names itself. [`Manifest::parse`] never gives it another one.
+    pub fn declared_type(bytes: &[u8]) -> Option<MediaType> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Declared {
+            media_type: MediaType,
+        }
+        let Declared { media_type } = serde_json::from_slice(bytes).ok()?;
+        (!media_type.0.is_empty()).then_some(media_type)
+    }
+
     pub fn child_digests(&self) -> impl Iterator<Item = Digest> {
         self.children.iter().map(|child| child.digest)
     }

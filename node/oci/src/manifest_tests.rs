@@ -253,3 +253,12 @@ fn errors_quote_only_a_short_single_line_excerpt() {
         }
     }
 }
+
+#[test]
+fn only_a_media_type_at_the_top_is_declared() {
+    let declared = |text: &str| Manifest::declared_type(text.as_bytes()).map(|it| it.0);
+    assert_eq!(declared(r#"{"config":{"mediaType":"c/d"},"mediaType":"a\/b"}"#).as_deref(), Some("a/b"));
+    for text in [r#"{"config":{"mediaType":"c/d"}}"#, r#"{"mediaType":""}"#, r#"{"mediaType":null}"#] {
+        assert_eq!(declared(text), None, "{text}");
+    }
+}

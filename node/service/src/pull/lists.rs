@@ -101,7 +101,7 @@ impl ListCache {
     /// use a credential with different access.
     fn get(&self, key: &ListKey, rule_version: u64) -> Option<List> {
         let entry = self.entries.get(key).filter(|entry| entry.rule_version == rule_version)?;
-        Some(List { bytes: self.contents.get(&entry.digest)?, ..entry })
+        Some(List { bytes: self.contents.get(&entry.digest)?.0, ..entry })
     }
 
     fn forget(&self, key: &ListKey) {
@@ -110,7 +110,7 @@ impl ListCache {
     }
 
     fn put(&self, key: &ListKey, list: &List) {
-        self.contents.put(list.digest, list.bytes.clone());
+        self.contents.put(list.digest, &list.bytes, ());
         self.entries.put(key.clone(), List { bytes: Bytes::new(), ..list.clone() }, RETENTION);
     }
 }

@@ -61,7 +61,8 @@ pub(super) struct ManifestResolver {
     peers: Peers,
     /// The health of the other nodes.
     health: Published<Health>,
-    manifests: ManifestCache,
+    /// The manifests, each with the media type that it declares.
+    manifests: ManifestCache<Option<MediaType>>,
     tags: SingleFlight<LeaseKey, Result<CheckResult, Failure>>,
     digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
     /// The tags and manifests for which this node is waiting on another node's answer.
@@ -170,10 +171,10 @@ impl ManifestResolver {
         let view = self.context.view.load();
         let stored = view.tables().tag(&target.repository, tag)?;
         match (&stored, &target.origin) {
-            (Some(record), None) => self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Hit),
+            (Some(record), None) => self.tagged_manifest(&view, &target.repository, record),
             (Some(record), Some(origin)) => {
                 if self.is_fresh(&view, origin, &target.repository, tag, record) {
-                    return self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Hit);
+                    return self.tagged_manifest(&view, &target.repository, record);
                 }
                 drop(view);
                 // The rare paths are boxed, so that they do not enlarge the future of every pull.
@@ -459,8 +460,8 @@ impl ManifestResolver {
 
     fn serve_fetched(&self, image: VerifiedManifest, freshness: Freshness) -> ServedManifest {
         let VerifiedManifest { digest, media_type, bytes } = image;
-        self.manifests.put(digest, bytes.clone());
-        self.look_ahead(&media_type, &bytes);
+        self.manifests.put(digest, &bytes, Manifest::declared_type(&bytes));
+        self.look_ahead(&bytes);
         let source = if freshness == Freshness::Passthrough { Source::Passthrough } else { Source::Upstream };
         ServedManifest { digest, media_type, bytes, freshness, source, upstream_status: Some(STATUS_OK) }
     }
@@ -482,20 +483,9 @@ impl ManifestResolver {
         digest: &Digest,
         freshness: Freshness,
     ) -> Result<ServedManifest, Failure> {
-        let tables = view.tables();
         // Finding no image is not a sign of damage: it may have been deleted after the caller looked up its tag.
-        let image = tables.image(repository, digest)?.ok_or(Failure::Absent)?;
-        let bytes = match self.manifests.get(digest) {
-            Some(bytes) => bytes,
-            None => {
-                let bytes = tables.manifest_bytes(digest)?.ok_or(Failure::Absent)?;
-                self.manifests.put(*digest, bytes.clone());
-                // The manifest was not in memory, so this node has probably not served it recently. The client will ask
-                // for its blobs next. Start finding out which nodes have them.
-                self.look_ahead(&image.media_type, &bytes);
-                bytes
-            }
-        };
+        let image = view.tables().image(repository, digest)?.ok_or(Failure::Absent)?;
+        let (bytes, _) = self.load(view, digest)?;
         // Report status 200 if this request contacted the upstream. For a manifest that is already stored, `Miss` means
         // exactly that: the upstream was asked, and confirmed that the manifest is current.
         let upstream_status = (freshness == Freshness::Miss).then_some(STATUS_OK);
@@ -503,8 +493,31 @@ impl ManifestResolver {
         Ok(ServedManifest { digest: *digest, media_type, bytes, freshness, source, upstream_status })
     }
 
-    fn look_ahead(&self, media_type: &MediaType, bytes: &Bytes) {
-        self.context.transfer.locate_in_background(|| match Manifest::parse(Some(&media_type.0), bytes) {
+    /// Loads the manifest of a tag that was just read. The tag proves that the repository has the image, so the image's
+    /// record is read only if the manifest declares no media type.
+    fn tagged_manifest(&self, view: &View, repository: &Name, tag: &TagRecord) -> Result<ServedManifest, Failure> {
+        let (digest, freshness) = (tag.digest, Freshness::Hit);
+        let (bytes, Some(media_type)) = self.load(view, &digest)? else {
+            return self.stored_manifest(view, repository, &digest, freshness);
+        };
+        Ok(ServedManifest { digest, media_type, bytes, freshness, source: Source::Local, upstream_status: None })
+    }
+
+    fn load(&self, view: &View, digest: &Digest) -> Result<(Bytes, Option<MediaType>), Failure> {
+        if let Some(cached) = self.manifests.get(digest) {
+            return Ok(cached);
+        }
+        let bytes = view.tables().manifest_bytes(digest)?.ok_or(Failure::Absent)?;
+        let declared = Manifest::declared_type(&bytes);
+        self.manifests.put(*digest, &bytes, declared.clone());
+        // The manifest was not in memory, so this node has probably not served it recently. The client will ask for its
+        // blobs next. Start finding out which nodes have them.
+        self.look_ahead(&bytes);
+        Ok((bytes, declared))
+    }
+
+    fn look_ahead(&self, bytes: &Bytes) {
+        self.context.transfer.locate_in_background(|| match Manifest::parse(None, bytes) {
             Ok(manifest) => manifest.blobs.into_iter().map(|blob| blob.digest).collect(),
             Err(_) => Vec::new(),
         });

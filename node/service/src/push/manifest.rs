@@ -38,6 +38,13 @@ pub struct NewManifest {
     pub bytes: Bytes,
 }
 
+impl NewManifest {
+    fn parse(&self) -> Result<Manifest, PushError> {
+        Manifest::parse(self.media_type.as_deref(), &self.bytes)
+            .map_err(|error| PushError::BadManifest(error.to_string()))
+    }
+}
+
 /// The result of a manifest push.
 #[derive(Clone, Debug)]
 pub struct Pushed {
@@ -98,16 +105,16 @@ impl Push {
         new: NewManifest,
         arrival: Option<(Arrival, History)>,
     ) -> Result<Pushed, ServiceError> {
-        let index = Manifest::parse(new.media_type.as_deref(), &new.bytes).ok().filter(|it| !it.children.is_empty());
-        if let Some(index) = index {
-            if !self.knows_content(repository, &index)? {
+        let manifest = new.parse()?;
+        if !manifest.children.is_empty() {
+            if !self.knows_content(repository, &manifest)? {
                 self.proposer.barrier().await?;
             }
-            for image in self.cached_below(repository, &index, &new.bytes).await? {
-                Box::pin(self.store_one_manifest(permit, repository, image, arrival.clone())).await?;
+            for image in self.cached_below(repository, &manifest, &new.bytes).await? {
+                Box::pin(self.store_one_manifest(permit, repository, image.parse()?, image, arrival.clone())).await?;
             }
         }
-        self.store_one_manifest(permit, repository, new, arrival).await
+        self.store_one_manifest(permit, repository, manifest, new, arrival).await
     }
 
     /// Returns the images below an index that are only cached, children first. Fails if the image is too large.
@@ -143,12 +150,11 @@ impl Push {
         &self,
         permit: Permit<'_>,
         repository: &Name,
+        manifest: Manifest,
         new: NewManifest,
         arrival: Option<(Arrival, History)>,
     ) -> Result<Pushed, ServiceError> {
-        let NewManifest { reference, mut tags, media_type, bytes } = new;
-        let manifest = Manifest::parse(media_type.as_deref(), &bytes);
-        let manifest = manifest.map_err(|error| PushError::BadManifest(error.to_string()))?;
+        let NewManifest { reference, mut tags, bytes, .. } = new;
         let digest = match reference {
             Some(Reference::Digest(named)) => {
                 if digest_of(named.algorithm(), &bytes) != Some(named) {
@@ -169,11 +175,11 @@ impl Push {
         let incarnation = self.ensure_repository(permit, repository).await?;
         Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;
         let secured = Box::pin(self.secure_blobs(permit, repository, incarnation, &manifest)).await;
-        let stored = self.view.load().tables().image(repository, &digest)?;
+        let stored = || self.view.load().tables().image(repository, &digest);
         match secured {
             // A further tag puts no further bytes at risk, and a rollback must work while the other node is down.
             Err(ServiceError::Push(PushError::OneCopy))
-                if stored.is_some_and(|it| it.provenance == Provenance::Pushed) => {}
+                if stored()?.is_some_and(|it| it.provenance == Provenance::Pushed) => {}
             secured => secured?,
         }
         self.sync_blobs(repository, &manifest).await?;

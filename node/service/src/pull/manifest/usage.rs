@@ -15,9 +15,9 @@ use crate::{Batch, Proposer};
 /// How often this node writes its recent pulls and tag revalidations to the replicated state.
 pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of pulls that are recorded per `FLUSH_INTERVAL`. Further pulls are not recorded. The same limit
-/// applies separately to tag revalidations.
-const MAX_RECORDS_PER_FLUSH: usize = 4_096;
+/// Maximum number of images whose pulls are recorded per `FLUSH_INTERVAL`. A lifecycle rule may take the others for
+/// unused, so the limit is generous. It applies separately to tag revalidations.
+const MAX_RECORDS_PER_FLUSH: usize = 25_000;
 
 /// Maximum size of the entries in one command, leaving room for the command's header.
 const COMMAND_BYTES: usize = (COMMAND_LIMIT.0 as usize) / 8 * 7;
@@ -69,7 +69,16 @@ fn take_batches(usage: &Usage) -> Vec<UsageReport> {
         reserve(&mut batch, ENTRY_BYTES + name.as_str().len() + tag.as_str().len());
         batch.validated.push((name, tag, version, at));
     }
-    for ((name, digest), at) in usage.pulled.take() {
+    let mut pulled = Vec::from_iter(usage.pulled.take());
+    if pulled.len() == MAX_RECORDS_PER_FLUSH {
+        tracing::warn!(
+            limit = MAX_RECORDS_PER_FLUSH,
+            "too many images were pulled in a minute to record all pull times"
+        );
+    }
+    // The rows of one repository are stored together.
+    pulled.sort_unstable();
+    for ((name, digest), at) in pulled {
         reserve(&mut batch, ENTRY_BYTES + name.as_str().len());
         batch.pulled.push((name, digest, at));
     }
