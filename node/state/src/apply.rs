@@ -205,6 +205,7 @@ impl Applier<'_, '_> {
             Op::DeleteTemplate { prefix } => self.delete_template(prefix),
             Op::CreateRepository { name, settings } => self.create_repository(name, *settings),
             Op::DeleteRepository { name, force } => self.delete_repository(name, force),
+            Op::ShrinkRepository { name, incarnation } => self.shrink_repository(name, incarnation),
             Op::PutMutability { name, mutability } => {
                 self.change_repository(name, |settings| settings.mutability = mutability)
             }

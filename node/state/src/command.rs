@@ -499,6 +499,11 @@ pub enum Op {
         destination: flotilla_registry::document::Destination,
         step: crate::ComparisonStep,
     },
+    /// Removes some of the restorable images and links of a repository that has no images and is about to be deleted.
+    ShrinkRepository {
+        name: Name,
+        incarnation: u64,
+    },
 }
 
 /// The initial values of a new cluster.

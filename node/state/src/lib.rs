@@ -95,6 +95,7 @@ pub use signing::{
 };
 pub use tables::{
     Tables,
+    listing::ImageRows,
     remotes::Route,
     wanted::{WantedImage, WantedTag},
 };

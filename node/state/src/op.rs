@@ -201,6 +201,7 @@ impl Op {
             Self::FinishSigning(_) => (16, OwnNode, Crash),
             Self::ReceiveImageWithHistory { push, .. } => (20, all_nodes_if(push.tag.is_some()), Disaster),
             Self::CompareRemote { .. } => (20, OwnNode, Crash),
+            Self::ShrinkRepository { .. } => (21, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

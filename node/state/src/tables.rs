@@ -5,6 +5,7 @@ mod deleted;
 mod documents;
 mod events;
 pub(crate) mod following;
+pub(crate) mod listing;
 pub(crate) mod remotes;
 mod replication;
 mod scans;

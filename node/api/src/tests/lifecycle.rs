@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, sync::atomic::Ordering};
 
 use flotilla_aws::{
-    Operation,
+    Operation, Service,
     ecr::*,
     flotilla::{PutQuota, PutQuotaInput, RunLifecycle, RunLifecycleInput},
 };
 use flotilla_oci::MediaType;
+use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{
@@ -263,4 +264,26 @@ async fn all_pages_of_a_preview_come_from_one_evaluation() {
         }
         assert_eq!((digests.len(), evaluations()), (5 - kept as usize, round));
     }
+}
+
+#[tokio::test]
+async fn a_large_repository_is_expired_and_deleted_in_steps() {
+    let (world, named) = (World::for_pushes().await, json!({ "repositoryName": "own/app" }));
+    let blobs = Vec::from_iter((0..300u32).map(u32::to_be_bytes));
+    for blobs in blobs.chunks(10) {
+        join_all(blobs.iter().map(|blob| world.push_blob("own/app", blob))).await;
+    }
+    for (number, blob) in blobs.iter().enumerate().take(60) {
+        let image = manifest(&[blob], json!({}));
+        assert_eq!(world.push_manifest("own/app", &format!("v{number}"), &image).await.status, 201);
+    }
+    let policy = PutLifecyclePolicyInput { repository_name: "own/app".into(), ..put(&keep(3)) };
+    world.call::<PutLifecyclePolicy>(&policy).await.unwrap();
+    assert_eq!(world.services.lifecycle.run_all().await.unwrap().expired, 57);
+    assert_eq!(world.json(Service::Ecr, "ListImages", named).await["imageIds"].as_array().unwrap().len(), 3);
+
+    let before = world.consensus.view().load().applied.0;
+    world.json(Service::Ecr, "DeleteRepository", json!({ "repositoryName": "own/app", "force": true })).await;
+    assert!(world.consensus.view().load().applied.0 >= before + 3, "one log entry must not remove all links");
+    assert!(world.consensus.view().load().tables().links_page(None, 1).unwrap().is_empty());
 }

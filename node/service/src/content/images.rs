@@ -11,9 +11,14 @@ use flotilla_registry::{
     image::{ImageId, ImageRecord},
 };
 use flotilla_runtime::Published;
-use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, MAX_LIFECYCLE_IMAGES, Op, Outcome, Tables, View};
+use flotilla_state::{
+    ArchiveRecord, DeletedImage, ImageDeletion, ImageRows, MAX_LIFECYCLE_IMAGES, Op, Outcome, Tables, View,
+};
 
 use crate::{Parts, Permit, Proposer, Pull, PullCounter, ServiceError, servable::Servable};
+
+/// Number of images that a listing reads before it lets other tasks run.
+const PAGE_SIZE: usize = 128;
 
 pub struct Images {
     pub(crate) view: Published<View>,
@@ -92,10 +97,10 @@ impl Images {
         let mut found: Vec<ImageView> = Vec::new();
         let mut after = after.copied();
         loop {
-            let page = tables.images(repository, after.as_ref(), limit)?;
-            let Some(last) = page.last().map(|record| record.digest) else { return Ok((found, None)) };
-            for record in page {
-                let image = view_of(&tables, repository, record)?;
+            let page = tables.image_rows(repository, after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last().map(|image| image.record.digest) else { return Ok((found, None)) };
+            for ImageRows { record, tags, archive, .. } in page {
+                let image = ImageView { record, tags, archive };
                 if filter.passes(&image) {
                     if found.len() == limit {
                         let next = found.last().map(|image| image.record.digest);
@@ -105,6 +110,7 @@ impl Images {
                 }
             }
             after = Some(last);
+            tokio::task::yield_now().await;
         }
     }
 

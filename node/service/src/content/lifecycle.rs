@@ -14,8 +14,9 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Host, Published, TtlCache};
 use flotilla_state::{
-    ArchiveRecord, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
+    ArchiveRecord, DueImage, ImageRows, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
 };
+use tokio::sync::Semaphore;
 
 use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
@@ -29,7 +30,14 @@ const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const MAX_PASSES: usize = 8;
 /// Maximum number of evaluated previews that a node keeps for their later pages.
 const KEPT_PREVIEWS: usize = 16;
+/// A preview with more images than this is large. A node keeps only [`KEPT_LARGE_PREVIEWS`] of those.
+const LARGE_PREVIEW: usize = 2_000;
+const KEPT_LARGE_PREVIEWS: usize = 2;
 const PREVIEW_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of evaluations at a time. Each holds all images of its repository in memory.
+const MAX_EVALUATIONS: usize = 2;
+/// Number of images in one operation. Pushes wait while it is applied.
+const BATCH_SIZE: usize = MAX_LIFECYCLE_IMAGES / 4;
 
 pub struct Lifecycle {
     host: Host,
@@ -38,6 +46,8 @@ pub struct Lifecycle {
     proposer: Proposer,
     /// The evaluated previews, by repository and revision of the preview's document.
     previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
+    large_previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
+    turns: Arc<Semaphore>,
     #[cfg(any(test, feature = "test-support"))]
     pub evaluations: std::sync::atomic::AtomicU64,
 }
@@ -83,6 +93,8 @@ impl Lifecycle {
             configuration,
             proposer,
             previews: TtlCache::new(KEPT_PREVIEWS),
+            large_previews: TtlCache::new(KEPT_LARGE_PREVIEWS),
+            turns: Arc::new(Semaphore::new(MAX_EVALUATIONS)),
             #[cfg(any(test, feature = "test-support"))]
             evaluations: 0.into(),
         }
@@ -174,7 +186,9 @@ impl Lifecycle {
             return Err(Refusal::NoDocument(DocumentId::of::<LifecyclePreview>(name.as_str())).into());
         }
         let key = (name.clone(), record.revision);
-        if let Some(result) = self.previews.get(&key).filter(|_| is_later_page) {
+        if let Some(result) =
+            self.previews.get(&key).or_else(|| self.large_previews.get(&key)).filter(|_| is_later_page)
+        {
             return Ok(result);
         }
         let images = self.evaluate(name, self.check(&preview.text)?).await?;
@@ -182,7 +196,10 @@ impl Lifecycle {
         let counts =
             LifecycleCounts { expired: count(LifecycleAction::Expire), archived: count(LifecycleAction::Archive) };
         let result = Arc::new(PreviewResult { text: preview.text, images, counts });
-        self.previews.put(key, result.clone(), PREVIEW_TTL);
+        self.previews.remove(&key);
+        self.large_previews.remove(&key);
+        let kept = if result.images.len() > LARGE_PREVIEW { &self.large_previews } else { &self.previews };
+        kept.put(key, result.clone(), PREVIEW_TTL);
         Ok(result)
     }
 
@@ -257,17 +274,20 @@ impl Lifecycle {
         }
         for _ in 0..MAX_PASSES {
             let mut done = Vec::new();
-            for slice in left.chunks(MAX_LIFECYCLE_IMAGES) {
+            for slice in left.chunks(BATCH_SIZE) {
                 done.extend(self.propose(repository, text, slice).await?);
             }
+            done.sort_unstable();
             // An image takes its signatures along, so they count as done too.
-            let view = self.view.load();
-            for image in left.iter().filter(|image| image.decision.action == LifecycleAction::Expire) {
-                if !done.is_empty() && view.tables().image(name, &image.digest)?.is_none() {
+            let reported = done.len();
+            for image in left.iter().filter(|image| reported > 0 && image.decision.action == LifecycleAction::Expire) {
+                tokio::task::coop::consume_budget().await;
+                if done[..reported].binary_search(&image.digest).is_err()
+                    && self.view.load().tables().image(name, &image.digest)?.is_none()
+                {
                     done.push(image.digest);
                 }
             }
-            drop(view);
             done.sort_unstable();
             let before = left.len();
             left.retain(|image| {
@@ -322,9 +342,15 @@ impl Lifecycle {
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         #[cfg(any(test, feature = "test-support"))]
         self.evaluations.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let turn = self.turns.clone().acquire_owned().await;
         let (view, name) = (self.view.load(), name.clone());
         let now = self.proposer.certain_time(view.meta.time);
-        Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy, now)).await?)
+        let work = move || {
+            // The work outlasts a caller that gives up, and so must its turn.
+            let _turn = turn;
+            evaluate(&view, &name, &policy, now)
+        };
+        Ok(self.host.blocking.run(work).await?)
     }
 }
 
@@ -338,14 +364,12 @@ fn evaluate(
     let mut images = Vec::new();
     let mut after: Option<Digest> = None;
     loop {
-        let page = tables.images(name, after.as_ref(), PAGE_SIZE)?;
+        let page = tables.image_rows(name, after.as_ref(), PAGE_SIZE)?;
         let Some(last) = page.last() else { break };
-        after = Some(last.digest);
-        for record in page {
+        after = Some(last.record.digest);
+        for ImageRows { record, tags, archive, lists } in page {
             let digest = record.digest;
-            let ArchiveRecord { archived, archived_at, activated_at } =
-                tables.archive(name, &digest)?.unwrap_or_default();
-            let (tags, lists) = (tables.tags_of(name, &digest)?, tables.parent_lists(name, &digest)?);
+            let ArchiveRecord { archived, archived_at, activated_at } = archive;
             let is_replaced_signature = tags.is_empty()
                 && lists.is_empty()
                 && matches!(
@@ -377,5 +401,8 @@ fn evaluate(
         let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;
         Some(AffectedImage { digest, tags, pushed_at, is_archived: archived_at.is_some(), decision })
     });
-    Ok(affected.collect())
+    // The list may have taken over the memory of all images.
+    let mut affected: Vec<_> = affected.collect();
+    affected.shrink_to_fit();
+    Ok(affected)
 }

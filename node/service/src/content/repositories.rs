@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Repository,
+    Refusal, Repository,
     image::ImageId,
     repository::{Encryption, Mutability},
     template::Scenario,
@@ -23,7 +23,7 @@ pub use self::{
 };
 use crate::{Keys, Parts, Permit, PolicyEngine, Proposer, ServiceError};
 
-/// Maximum number of images that one Raft command deletes. A command of this size takes a few milliseconds to apply.
+/// Maximum number of images that one Raft command deletes.
 const DELETE_BATCH_SIZE: usize = 200;
 
 /// Maximum number of repositories that are read for one page of a listing, and turn out to be hidden from the caller. A
@@ -114,7 +114,7 @@ impl Repositories {
     /// - `Refused(RepositoryNotEmpty)` if it has images and `force` is not set.
     pub async fn delete(&self, permit: Permit<'_>, name: &Name, force: bool) -> Result<Repository, ServiceError> {
         if force {
-            self.delete_images_in_batches(name).await?;
+            self.empty(name).await?;
         }
         self.change(permit, Op::DeleteRepository { name: name.clone(), force }).await
     }
@@ -161,15 +161,37 @@ impl Repositories {
         Ok(())
     }
 
-    /// Empties a large repository in batches, before the repository itself is deleted. Deleting all images in one
-    /// command would block every reader of the state.
-    ///
-    /// This makes several passes, because an image cannot be deleted while an index references it. Any images that
-    /// remain, such as newly added ones, are deleted with the repository.
-    async fn delete_images_in_batches(&self, name: &Name) -> Result<(), ServiceError> {
-        if self.view.load().tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() <= DELETE_BATCH_SIZE {
-            return Ok(());
+    /// Empties a large repository in batches, before the repository itself is deleted. One command for all of it would
+    /// hold up every other change. Whatever arrives meanwhile is deleted with the repository.
+    async fn empty(&self, name: &Name) -> Result<(), ServiceError> {
+        let view = self.view.load();
+        let Some(Repository { incarnation, .. }) = view.tables().repository(name)? else { return Ok(()) };
+        let needs_shrinking = || {
+            let view = self.view.load();
+            view.tables().needs_shrinking(name).map(|needs| needs && view.meta.shrinks_repositories())
+        };
+        let is_large = view.tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() > DELETE_BATCH_SIZE;
+        drop(view);
+        if is_large {
+            self.delete_images_in_batches(name).await?;
         }
+        let mut passes = 0;
+        while passes < MAX_PASSES && needs_shrinking()? {
+            match self.proposer.propose_as_node(Op::ShrinkRepository { name: name.clone(), incarnation }).await {
+                Ok(_) => {}
+                Err(ServiceError::Refused(Refusal::RepositoryNotEmpty(_))) => {
+                    passes += 1;
+                    self.delete_images_in_batches(name).await?;
+                }
+                Err(ServiceError::Refused(Refusal::NoRepository(_))) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes several passes, because an image cannot be deleted while an index references it.
+    async fn delete_images_in_batches(&self, name: &Name) -> Result<(), ServiceError> {
         for _ in 0..MAX_PASSES {
             let (mut after, mut deleted) = (None, 0);
             loop {

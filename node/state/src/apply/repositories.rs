@@ -14,10 +14,11 @@ use flotilla_registry::{
 
 use super::{Applier, OpError};
 use crate::{
-    Outcome,
+    Outcome, Tables,
     format::{
         DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES,
-        REPOSITORY_USAGE, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, empty_row, read_digest, read_tag, repository_prefix,
+        REPOSITORY_USAGE, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, digest_key, empty_row, read_digest, read_tag,
+        repository_prefix,
     },
 };
 
@@ -26,6 +27,17 @@ const MAX_RESOURCE_TAGS: usize = 50;
 
 /// Rows read per page when deleting a repository.
 const ROWS_PER_PAGE: usize = 256;
+
+/// Maximum number of rows that one [`crate::Op::ShrinkRepository`] removes from each table. It is part of the format.
+const SHRUNK_ROWS: usize = 256;
+
+impl Tables<'_> {
+    /// Returns whether a repository has too many restorable images or links to delete them in one log entry.
+    pub fn needs_shrinking(&self, name: &Name) -> Result<bool, StoreError> {
+        let count = |table| self.scan_prefix(table, &repository_prefix(name), None, SHRUNK_ROWS + 1).map(|it| it.len());
+        Ok(count(DELETED_IMAGES)?.max(count(LINKS)?) > SHRUNK_ROWS)
+    }
+}
 
 impl Applier<'_, '_> {
     pub(super) fn create_repository(&mut self, name: Name, settings: RepositorySettings) -> Result<Outcome, OpError> {
@@ -109,6 +121,22 @@ impl Applier<'_, '_> {
         self.forget_migrated(&name)?;
         self.counters.repositories = self.counters.repositories.saturating_sub(1);
         Ok(Outcome::Repository(Box::new(repository)))
+    }
+
+    pub(super) fn shrink_repository(&mut self, name: Name, incarnation: u64) -> Result<Outcome, OpError> {
+        let key = self.check_incarnation(&name, incarnation)?.settings.encryption.key();
+        if !self.tables().images(&name, None, 1)?.is_empty() {
+            return Err(Refusal::RepositoryNotEmpty(name).into());
+        }
+        for deleted in self.tables().deleted_images(&name, None, SHRUNK_ROWS)? {
+            self.forget_deleted(&name, &deleted.image.digest)?;
+        }
+        for (rest, _) in self.tables().scan_prefix(LINKS, &repository_prefix(&name), None, SHRUNK_ROWS)? {
+            let digest = read_digest(LINKS, &rest)?;
+            self.remove(LINKS, digest_key(&name, &digest))?;
+            self.count_link_with_key(key, &digest, -1)?;
+        }
+        Ok(Outcome::Done)
     }
 
     /// Calls `each` for every row of the repository in `table`, with the full key and with the part after the

@@ -3,7 +3,7 @@
 use flotilla_oci::{Digest, Name, Tag};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of images that one operation expires or archives. Applying that many takes a few milliseconds.
+/// Maximum number of images that one operation expires or archives.
 pub const MAX_LIFECYCLE_IMAGES: usize = 200;
 
 /// One batch of a lifecycle run. It has no images if the run found nothing to do.

@@ -304,8 +304,13 @@ fn record_encodings_match_the_stored_fixtures() {
     signing_records(&mut fixtures);
     signature_fetch_records(&mut fixtures);
     comparison_records(&mut fixtures);
+    fixtures.operation(&shrink_repository());
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
+}
+
+fn shrink_repository() -> Op {
+    Op::ShrinkRepository { name: name("a"), incarnation: 2 }
 }
 
 fn replication_records(fixtures: &mut Fixtures) {
@@ -358,7 +363,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, vec![receive_image()]].concat();
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
-    let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops()].concat();
+    let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops(), vec![shrink_repository()]].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -372,7 +377,8 @@ fn operations_keep_their_numbers() {
             85..90 => 14,
             90..94 => 15,
             94..97 => 16,
-            _ => 20,
+            97..99 => 20,
+            _ => 21,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
