@@ -92,6 +92,7 @@ async fn delete_unused_images<G: Propose + ?Sized>(
     let (mut after, mut deleted): (Option<Digest>, _) = (None, 0);
     let in_use = view.load().tables().images_in_use(repository)?;
     loop {
+        tokio::task::yield_now().await;
         let now = view.load();
         let page = now.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
         let Some(last) = page.last() else { return Ok(deleted) };

@@ -26,7 +26,11 @@ pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// The queued scans fail when no node that has Trivy has been reachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-const PAGE_SIZE: usize = 256;
+/// Number of images that are examined before other tasks may run.
+const PAGE_SIZE: usize = 64;
+
+/// Number of due images at which a pass queues them before it looks for more. A new database makes all images due.
+const MAX_DUE: usize = 16_384;
 
 pub(super) async fn run(parts: Arc<ScanningParts>) {
     let mut job = Periodic::begin(&parts.host, "scan_schedule", Period::of(CHECK_INTERVAL));
@@ -103,8 +107,13 @@ async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>
         Some(details) => details.vex_version.is_some_and(|used| used != vex_version),
         None => view.meta.has_scan_details(),
     };
-    let mut due =
-        select(view, |scan, details| scan.is_due(None, newest) || is_settled(scan) && is_outdated(details)).await?;
+    let is_due = |scan: &ImageScan, details| scan.is_due(None, newest) || is_settled(scan) && is_outdated(details);
+    let mut position = None;
+    let mut due = select(view, &mut position, is_due).await?;
+    while due.len() >= MAX_DUE {
+        queue(parts, due).await?;
+        due = select(view, &mut position, is_due).await?;
+    }
     let scanning = view.documents.only::<Scanning>().cloned().unwrap_or_default();
     if view.documents.has_findings_gates()
         || scanning.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous)
@@ -116,7 +125,7 @@ async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>
             after = Some(last.name.clone());
             for name in page.into_iter().map(|repository| repository.name) {
                 if scanning.frequency_for(&name, false).0 == ScanFrequency::Continuous || view.is_gated(&name) {
-                    add_due_images(view, &name, scanning.scan_type, newest, &mut due).await?;
+                    add_due_images(parts, view, &name, scanning.scan_type, newest, &mut due).await?;
                 }
             }
             tokio::task::yield_now().await;
@@ -125,8 +134,12 @@ async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>
     queue(parts, due).await
 }
 
+/// Returns the first images whose scan lacked the index of Java archives. A later pass finds the others.
 pub(super) async fn with_unchecked_jars(view: &View) -> Result<Vec<DueImage>, RunError> {
-    select(view, |scan, details| is_settled(scan) && details.is_some_and(|details| details.has_unchecked_jars)).await
+    select(view, &mut None, |scan, details| {
+        is_settled(scan) && details.is_some_and(|details| details.has_unchecked_jars)
+    })
+    .await
 }
 
 /// Returns whether the last scan has succeeded, and no other is queued. A failed one has its own rules for retries.
@@ -134,16 +147,17 @@ fn is_settled(scan: &ImageScan) -> bool {
     scan.has_result && scan.pending.is_none() && scan.failure.is_none()
 }
 
-/// Returns the images whose scan passes `is_due`.
+/// Returns the next images whose scan passes `is_due`, and advances `after`. Fewer than [`MAX_DUE`] are the last.
 async fn select(
     view: &View,
+    after: &mut Option<(Digest, Name)>,
     is_due: impl Fn(&ImageScan, Option<ScanDetails>) -> bool,
 ) -> Result<Vec<DueImage>, RunError> {
-    let (tables, mut due, mut after) = (view.tables(), Vec::new(), None);
-    loop {
+    let (tables, mut due) = (view.tables(), Vec::new());
+    while due.len() < MAX_DUE {
         let page = tables.image_scans(after.as_ref(), PAGE_SIZE)?;
-        let Some((digest, name, _)) = page.last() else { return Ok(due) };
-        after = Some((*digest, name.clone()));
+        let Some((digest, name, _)) = page.last() else { break };
+        *after = Some((*digest, name.clone()));
         for (digest, name, scan) in page {
             if is_due(&scan, tables.scan_details(&digest)?)
                 && let Some(image) = tables.image(&name, &digest)?
@@ -153,6 +167,7 @@ async fn select(
         }
         tokio::task::yield_now().await;
     }
+    Ok(due)
 }
 
 pub(super) async fn queue(parts: &ScanningParts, mut due: Vec<DueImage>) -> Result<(), RunError> {
@@ -170,6 +185,7 @@ pub(super) async fn queue(parts: &ScanningParts, mut due: Vec<DueImage>) -> Resu
 type DueImage = (Timestamp, Name, Digest);
 
 async fn add_due_images(
+    parts: &ScanningParts,
     view: &View,
     name: &Name,
     scan_type: ScanType,
@@ -185,6 +201,9 @@ async fn add_due_images(
             if view.tables().image_scan(name, &image.digest)?.unwrap_or_default().is_due(Some(scan_type), newest) {
                 due.extend(entry(view, name.clone(), image)?);
             }
+        }
+        if due.len() >= MAX_DUE {
+            queue(parts, std::mem::take(due)).await?;
         }
         tokio::task::yield_now().await;
     }

@@ -61,9 +61,13 @@ impl Prefetch {
     async fn sweep(self: &Arc<Self>, min_age: Duration, should_count: bool) -> Result<(), ServiceError> {
         let (mut complete, mut incomplete, mut after) = (0, 0, None);
         loop {
-            let repositories = self.view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
+            let mut repositories = self.view.load().tables().repositories(after.as_ref(), PAGE_SIZE)?;
             let Some(last) = repositories.last() else { break };
             after = Some(last.name.clone());
+            tokio::task::yield_now().await;
+            // Only cache rules import images, so the repositories of pushed images need not be read.
+            let rules = self.view.load().rules.clone();
+            repositories.retain(|it| it.cached_by.is_some() || rules.rule_of(&it.name).is_some());
             for repository in &repositories {
                 let (name, mut after) = (&repository.name, None);
                 loop {
