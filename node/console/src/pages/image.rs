@@ -13,7 +13,7 @@ pub(super) async fn describe(cx: &Context<'_>) -> Result<ImageDetail, ApiError> 
     Ok(cx.call::<DescribeImages>(&one_image(cx.query.get("name"), id)).await?.image_details.pop().unwrap_or_default())
 }
 
-fn one_image(repository: &str, id: ImageIdentifier) -> DescribeImagesInput {
+pub(super) fn one_image(repository: &str, id: ImageIdentifier) -> DescribeImagesInput {
     DescribeImagesInput { repository_name: repository.to_owned(), image_ids: Some(vec![id]), ..Default::default() }
 }
 

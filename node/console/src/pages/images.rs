@@ -1,5 +1,7 @@
 //! Lists and deletes the images of a repository.
 
+use flotilla_oci::{Digest, Tag as ImageTag};
+
 use super::{blocks, findings, image, image_uses, prelude::*, replication, repositories};
 
 /// The API lists images by digest. To show the newest first, this many are read and sorted at a time.
@@ -33,6 +35,10 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         "" => !hides_untagged || is_tagged(image) || image::is_attachment(image),
         _ => image.image_digest.contains(search) || image::tags(image).iter().any(|tag| tag.contains(search)),
     });
+    if is_batched && batch.is_empty() && !search.is_empty() {
+        let named = find_named(cx, name, search).await?;
+        images.extend(named.filter(|named| images.iter().all(|it| it.image_digest != named.image_digest)));
+    }
     images.sort_by(|a, b| b.image_pushed_at.total_cmp(&a.image_pushed_at));
     let next = match images.len() > skipped + ROWS {
         true => Some(format!("{}.{batch}", skipped + ROWS)),
@@ -63,6 +69,16 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         .add(card("", None, table(headings, rows, "No image matches.")))
         .add(pager(cx, next.as_deref()))
         .into())
+}
+
+/// Looks up a whole tag or digest, whose image may be in any batch.
+async fn find_named(cx: &Context<'_>, repository: &str, search: &str) -> Result<Option<ImageDetail>, ApiError> {
+    let id = match (search.parse::<Digest>(), search.parse::<ImageTag>()) {
+        (Ok(_), _) => ImageIdentifier { image_digest: Some(search.to_owned()), image_tag: None },
+        (_, Ok(_)) => ImageIdentifier { image_digest: None, image_tag: Some(search.to_owned()) },
+        _ => return Ok(None),
+    };
+    Ok(cx.find::<DescribeImages>(&image::one_image(repository, id)).await?.and_then(|mut it| it.image_details.pop()))
 }
 
 async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &[String]) -> Result<[Html; 7], ApiError> {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{READ_FINDINGS, Scans};
 use crate::{Permit, ServiceError};
 
-/// Maximum number of images that one call examines.
+/// Number of images that are read at a time, and the most that one call returns.
 const PAGE_SIZE: usize = 500;
 
 /// One call returns what it has found after this time.
@@ -55,15 +55,19 @@ impl Scans {
         after: Option<(Digest, Name)>,
     ) -> Result<SearchPage, ServiceError> {
         let (view, deadline) = (self.view.load(), Instant::now() + TIME_PER_CALL);
-        let scans = view.tables().image_scans(after.as_ref(), PAGE_SIZE)?;
-        let (mut page, is_last) = (SearchPage::default(), scans.len() < PAGE_SIZE);
+        let (mut page, mut scans) =
+            (SearchPage::default(), view.tables().image_scans(after.as_ref(), PAGE_SIZE)?.into_iter());
         // The repositories of one manifest follow each other, and share its report.
         let mut latest: Option<(Digest, Option<Arc<Report>>)> = None;
-        for (digest, repository, scan) in scans {
-            if Instant::now() > deadline && page.next.is_some() {
+        while let Some((digest, repository, scan)) = scans.next() {
+            if page.images.len() == PAGE_SIZE || Instant::now() > deadline && page.next.is_some() {
                 return Ok(page);
             }
+            tokio::task::coop::consume_budget().await;
             page.next = Some((digest, repository.clone()));
+            if scans.as_slice().is_empty() {
+                scans = view.tables().image_scans(page.next.as_ref(), PAGE_SIZE)?.into_iter();
+            }
             let image = view.tables().image(&repository, &digest)?.filter(|image| !image.media_type.is_index());
             let (Some(image), Some(stored)) = (image, view.tables().repository(&repository)?) else { continue };
             if !self.policy.authorizer(permit.caller())?.is_allowed(READ_FINDINGS, &stored)? {
@@ -101,6 +105,6 @@ impl Scans {
                 });
             }
         }
-        Ok(SearchPage { next: page.next.filter(|_| !is_last), ..page })
+        Ok(SearchPage { next: None, ..page })
     }
 }
