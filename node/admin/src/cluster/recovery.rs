@@ -17,16 +17,19 @@ use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
 use flotilla_transfer::{Transfer, uses_bucket};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
 use crate::Authorities;
 
 /// Number of records read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
-/// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
-/// trips or more. If there are more blobs, the status is marked as incomplete.
-const MAX_SURVEYED_BLOBS: u64 = 100_000;
+/// Number of blobs whose copies the recovery status counts, however long that takes.
+const MIN_SURVEYED_BLOBS: u64 = 100_000;
+/// How long the status counts further blobs before it is marked as incomplete. Proxies often give up after a minute.
+const SURVEY_TIME: Duration = Duration::from_secs(45);
+/// Number of missing blobs at which the count ends, because their digests are kept in memory.
+const MAX_MISSING_BLOBS: usize = 100_000;
 /// Maximum number of objects that a region reads for the status. Each status draws a new sample.
 const MAX_SAMPLED_OBJECTS: usize = 64;
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -191,7 +194,9 @@ impl DisasterRecovery {
         );
         // A region is measured against the nodes that the operator gave it, however long they have been silent.
         nodes.extend(self.reports.nodes.missing());
-        let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref()).await?;
+        // Without a leader no region counts as safe anyway, and a promotion may be waiting for this status.
+        let deadline = Instant::now() + if has_leader { SURVEY_TIME } else { Duration::ZERO };
+        let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref(), deadline).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
         let health = self.health.load();
@@ -216,7 +221,7 @@ impl DisasterRecovery {
             blobs: survey.blobs,
             missing_blobs: survey.missing.len() as u64,
             bucket_only_blobs: survey.bucket_only,
-            repositories: repositories_of(&view, &survey.missing)?,
+            repositories: repositories_of(&view, &survey.missing).await?,
             is_complete: survey.is_complete,
             recovery: view.recovery(),
             lease_left: self.consensus.lease_left(),
@@ -274,6 +279,7 @@ impl DisasterRecovery {
         view: &View,
         nodes: &[NodeView],
         bucket: Option<&BucketOverview>,
+        deadline: Instant,
     ) -> Result<Survey, StoreError> {
         let regions: BTreeMap<NodeId, &str> =
             nodes.iter().map(|node| (node.record.id, node.record.region.as_str())).collect();
@@ -288,7 +294,8 @@ impl DisasterRecovery {
         let answering = answering.map(|node| node.record.id).chain([self.node.node]);
         let mut survey = Survey { answering: answering.collect(), ..Survey::default() };
         let (mut after, mut samples) = (None::<Digest>, BTreeMap::<&str, Vec<_>>::new());
-        while survey.blobs < MAX_SURVEYED_BLOBS {
+        while survey.blobs < MIN_SURVEYED_BLOBS || Instant::now() < deadline && survey.missing.len() < MAX_MISSING_BLOBS
+        {
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             after = page.last().map(|(digest, _)| *digest);
             // Yield explicitly, so as not to starve other tasks. A page with only cached blobs causes no request and so
@@ -540,13 +547,14 @@ fn promotion_error(view: &View, error: &PromotionError) -> ServiceError {
 }
 
 /// Returns the names of some of the repositories that link these blobs.
-fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
+async fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
     let mut names: BTreeSet<Name> = BTreeSet::new();
     let mut after: Option<(Name, Digest)> = None;
     for _ in 0..MAX_LINK_PAGES {
         if blobs.is_empty() || names.len() >= MAX_LISTED_REPOSITORIES {
             break;
         }
+        tokio::task::yield_now().await;
         let page = view.tables().links_page(after.as_ref(), PAGE_SIZE)?;
         let matching = page.iter().filter(|((_, digest), _)| blobs.contains(digest));
         names.extend(matching.map(|((name, _), _)| name.clone()));
