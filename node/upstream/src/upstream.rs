@@ -174,8 +174,11 @@ impl Upstream {
     /// Fails if the final response, after all redirects, is not a success. Also fails if it is a generic page that the
     /// server sends for any path.
     pub async fn blob_head(&self, name: &Name, digest: &Digest) -> Result<BlobHead, UpstreamError> {
-        let _permit = self.acquire_slot().await?;
-        let stat = Box::pin(stat(&self.session, name, digest)).await?;
+        let ask = || async {
+            let _permit = self.acquire_slot().await?;
+            Box::pin(stat(&self.session, name, digest)).await
+        };
+        let stat = self.session.site.ranges.outwait_limit(ask).await?;
         Ok(BlobHead { len: Some(ByteLen(stat.len())) })
     }
 
@@ -185,7 +188,9 @@ impl Upstream {
     /// # Errors
     /// Fails if the request waits too long under the upstream's concurrency limit, or if the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
-        download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from).await
+        let open =
+            || async { download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from).await };
+        self.session.site.ranges.outwait_limit(open).await
     }
 
     /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.

@@ -97,6 +97,13 @@ pub(crate) fn content_digest(headers: &HeaderMap) -> Option<Digest> {
 pub(crate) fn invites_ranges(headers: &HeaderMap) -> bool {
     text(headers, header::ACCEPT_RANGES).is_none_or(|units| !units.trim().eq_ignore_ascii_case("none"))
         && headers.get("x-flotilla-cache").is_none_or(|status| status == "hit")
+        && !announces_limit(headers)
+}
+
+/// Returns whether the response says that it was counted towards a request limit. Gateways have many names for that,
+/// such as `RateLimit` and `X-RateLimit-Remaining-Minute`.
+fn announces_limit(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| ["ratelimit", "rate-limit"].iter().any(|word| name.as_str().contains(word)))
 }
 
 /// A parsed `Content-Range: bytes START-END/TOTAL`. Unlike in the header, `end` is exclusive.

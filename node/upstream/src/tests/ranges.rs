@@ -1,6 +1,13 @@
 //! Tests that parallel ranges fail no download that one stream would have served.
 
-use std::{ops::Range, sync::LazyLock, time::Duration};
+use std::{
+    ops::Range,
+    sync::{
+        LazyLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::time::timeout;
 
@@ -135,4 +142,28 @@ async fn ranges_make_way_for_a_refused_download() {
     });
     assert!(is_pulled);
     assert_eq!(server.log().iter().filter(|request| !is_other(request)).count(), 2);
+}
+
+#[tokio::test]
+async fn no_range_spends_an_announced_limit() {
+    for header in ["RateLimit-Remaining", "X-RateLimit-Remaining-Minute"] {
+        let server = Server::start(move |request| serve(request, LEN).header(header, "9")).await;
+        assert!(is_pulled(&Node::new(&server)).await);
+        assert_eq!(server.log().len(), 1, "{header}");
+    }
+}
+
+#[tokio::test]
+async fn a_download_waits_for_a_limit_that_ranges_have_spent() {
+    let (other, is_spent) = (digest(b"y"), AtomicBool::new(true));
+    let server = Server::start(move |request| {
+        if request.target.ends_with(&other.to_string()) && is_spent.swap(false, Ordering::Relaxed) {
+            return Reply::new(429).header("Retry-After", "3");
+        }
+        serve(request, LEN)
+    })
+    .await;
+    let node = Node::new(&server);
+    assert!(is_pulled(&node).await && server.log().len() > 1);
+    assert!(node.anonymous().blob(&name(), &other, 0).await.is_ok());
 }

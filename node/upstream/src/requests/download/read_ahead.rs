@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::JoinSet,
-    time::Instant,
+    time::{Instant, sleep},
 };
 
 use super::pace::{MAX_STREAMS, Pace, RANGE_BYTES};
@@ -31,8 +31,13 @@ use crate::{
 
 /// The fewest bytes for which a download reads ahead. For fewer, new connections would cost what they gain.
 pub(super) const MIN_DOWNLOAD_BYTES: u64 = 8 * RANGE_BYTES;
-/// How long a host gets no ranges after it has ignored one, or answered one with 429 or wrong bytes.
+/// How long a host gets no ranges after it has ignored one, or answered one with wrong bytes.
 pub(super) const HOST_REST: Duration = Duration::from_secs(300);
+/// How long a host gets no ranges after they have met its request limit. Each new try may spend that limit again.
+const LIMIT_REST: Duration = Duration::from_hours(24);
+/// How long after a range a 429 is blamed on it, and is waited out. containerd gives up a pull after five minutes
+/// without progress; the rest covers an upstream that rounds such a wait up.
+const BLAME_WITHIN: Duration = Duration::from_secs(310);
 /// How long a host gets no ranges after it has refused a new download. It covers that download's retries.
 pub(super) const BRIEF_REST: Duration = Duration::from_secs(5);
 /// How long a download in ranges is remembered. A kubelet repeats a failed pull within five minutes.
@@ -48,12 +53,17 @@ const BYTES_PER_CHUNK: u64 = 1024;
 /// The recent events that speak against ranges at one host.
 pub(crate) struct RangeHistory {
     rest_end: Mutex<Option<Instant>>,
+    last_range: Mutex<Option<Instant>>,
     downloads: TtlCache<Digest, ()>,
 }
 
 impl Default for RangeHistory {
     fn default() -> Self {
-        Self { rest_end: Mutex::default(), downloads: TtlCache::new(MAX_REMEMBERED_DOWNLOADS) }
+        Self {
+            rest_end: Mutex::default(),
+            last_range: Mutex::default(),
+            downloads: TtlCache::new(MAX_REMEMBERED_DOWNLOADS),
+        }
     }
 }
 
@@ -65,6 +75,29 @@ impl RangeHistory {
 
     pub(super) fn is_resting(&self) -> bool {
         self.rest_end.lock().is_some_and(|end| Instant::now() < end)
+    }
+
+    /// Returns how long to wait before repeating a request that failed with `error`, if ranges may have spent the
+    /// requests that it needed. The host then gets no further ranges, so the waits end within [`BLAME_WITHIN`].
+    fn blame(&self, error: &UpstreamError) -> Option<Duration> {
+        let UpstreamError::Throttled { retry_after, .. } = error else { return None };
+        let left = BLAME_WITHIN.checked_sub(self.last_range.lock().as_ref()?.elapsed())?;
+        self.rest(LIMIT_REST);
+        retry_after.filter(|wait| *wait <= left)
+    }
+
+    /// Repeats `call` while it meets a request limit that ranges may have spent. A direct pull would not have met it.
+    pub(crate) async fn outwait_limit<T, F>(&self, call: impl Fn() -> F) -> Result<T, UpstreamError>
+    where
+        F: Future<Output = Result<T, UpstreamError>>,
+    {
+        loop {
+            let wait = match call().await {
+                Err(error) => self.blame(&error).ok_or(error)?,
+                done => return done,
+            };
+            sleep(wait).await;
+        }
     }
 
     /// Records that a download in ranges has reached its end or failed.
@@ -267,6 +300,7 @@ impl ReadAhead {
                 len: ByteLen(self.total),
                 _slot: slot,
             };
+            *session.site.ranges.last_range.lock() = Some(Instant::now());
             self.fetches.spawn(Trail::current().scope(fetch.run(sender)));
             self.ranges.push_back(Range { offset: range.start, end: range.end, chunks, _memory: memory });
             self.next_start = range.end;
@@ -290,8 +324,10 @@ impl RangeFetch {
         if let Err(error) = &fetched {
             let site = &self.session.site;
             tracing::debug!(upstream = %site.name, range = ?self.range, %error, "a range of a blob failed");
-            if matches!(error, UpstreamError::Throttled { .. } | UpstreamError::Mismatch { .. }) {
-                site.ranges.rest(HOST_REST);
+            match error {
+                UpstreamError::Throttled { .. } => site.ranges.rest(LIMIT_REST),
+                UpstreamError::Mismatch { .. } => site.ranges.rest(HOST_REST),
+                _ => {}
             }
         }
         // The slot must be free by the time that the download sees the end of the range.
@@ -322,5 +358,28 @@ impl RangeFetch {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_limit_that_ends_soon_after_a_range_is_waited_out() {
+        for (has_ranges, seconds, calls) in [(false, 100, 1), (true, 100, 4), (true, 300, 2), (true, 3600, 1)] {
+            let (history, count) = (RangeHistory::default(), Mutex::new(0));
+            *history.last_range.lock() = has_ranges.then(Instant::now);
+            let refused = history.outwait_limit(|| async {
+                *count.lock() += 1;
+                Err::<(), _>(UpstreamError::Throttled {
+                    host: "a".into(),
+                    retry_after: Some(Duration::from_secs(seconds)),
+                })
+            });
+            assert!(refused.await.is_err());
+            sleep(HOST_REST * 2).await;
+            assert_eq!((*count.lock(), history.is_resting()), (calls, has_ranges), "a wait of {seconds} s");
+        }
     }
 }
