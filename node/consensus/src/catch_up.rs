@@ -1,28 +1,157 @@
 //! Detects when this node, after starting, has applied everything that the cluster committed while it was down.
+//!
+//! A node is *new* if it starts with a state that does not list it. It serves no clients until it is ready, so changes
+//! need not wait for it. It *defers* them instead: it confirms them at once, and applies them before it becomes ready.
 
-use std::time::Duration;
+pub(crate) mod progress;
 
+use std::{
+    convert::Infallible,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use flotilla_base::{LogIndex, NodeId};
+use flotilla_placement::MAX_VOTER_LAG;
 use flotilla_runtime::{Published, Publisher};
-use tokio::sync::watch;
+use flotilla_state::View;
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
-use crate::{Consensus, proposal::leader_client::LeaderClient};
+use self::progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL};
+use crate::{Consensus, log_store::LogStore, network::protocol::AskProgress, proposal::leader_client::LeaderClient};
 
 /// How often to check whether the node is isolated (cut off from any leader that has a majority).
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a new node applies the changes that it has deferred meanwhile. Each round is normally shorter than the one
+/// before. After the last one changes wait for the node, so that it catches up even with a faster cluster.
+const DEFERRING_ROUNDS: usize = 10;
+/// Maximum committed entries that a starting node accepts ahead of its state. openraft keeps them all in memory.
+const MAX_UNAPPLIED: u64 = 1000;
+/// How long an append waits for that. The leader allows twice as long.
+const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Publishes `true` once, when the node has caught up with a leader.
-pub(crate) async fn run(leader_client: LeaderClient, caught_up: Publisher<bool>, mut stopping: watch::Receiver<bool>) {
-    let catch_up = async {
-        let index = leader_client.read_index().await;
-        leader_client.view.clone().wait_until(|view| view.applied >= index).await
-    };
-    tokio::select! {
-        _ = stopping.wait_for(|stopping| *stopping) => {}
-        Some(_) = catch_up => caught_up.publish(true),
+pub(crate) struct CatchUp {
+    view: Published<View>,
+    log: LogStore,
+    is_new: bool,
+    goal: Mutex<Goal>,
+    /// An install holds its file to the end, even if the leader gives up the request.
+    snapshot: Mutex<Weak<IncomingSnapshot>>,
+}
+
+struct Goal {
+    /// The entry that the node must apply before it has caught up.
+    index: LogIndex,
+    defers: bool,
+}
+
+impl CatchUp {
+    pub(crate) fn new(view: Published<View>, log: LogStore, is_new: bool) -> Arc<Self> {
+        let goal = Goal { index: LogIndex(0), defers: is_new }.into();
+        Arc::new(Self { view, log, is_new, goal, snapshot: Mutex::default() })
+    }
+
+    /// Publishes `true` once, when the node has caught up with a leader.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        leader_client: LeaderClient,
+        caught_up: Publisher<bool>,
+        mut stopping: watch::Receiver<bool>,
+    ) {
+        let catch_up = async {
+            let committed = leader_client.read_index().await;
+            for round in 0..=DEFERRING_ROUNDS {
+                let index = {
+                    let mut goal = self.goal.lock();
+                    *goal = Goal { index: goal.index.max(committed), defers: goal.defers && round < DEFERRING_ROUNDS };
+                    goal.index
+                };
+                self.view.clone().wait_until(|view| view.applied >= index).await?;
+            }
+            Some(())
+        };
+        tokio::select! {
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+            Some(()) = catch_up => caught_up.publish(true),
+            never = self.log_replay() => match never {},
+        }
+    }
+
+    async fn log_replay(&self) -> Infallible {
+        loop {
+            sleep(LOG_INTERVAL).await;
+            if let Some(progress @ CatchUpProgress::Replaying { .. }) = self.progress() {
+                progress.log();
+            }
+        }
+    }
+
+    /// Reports the progress of `snapshot` from now on, unless an earlier one is still being installed.
+    pub(crate) fn follow(&self, snapshot: &Arc<IncomingSnapshot>) {
+        let mut followed = self.snapshot.lock();
+        if followed.strong_count() == 0 {
+            *followed = Arc::downgrade(snapshot);
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Option<CatchUpProgress> {
+        if let Some(snapshot) = self.snapshot.lock().upgrade() {
+            return Some(snapshot.progress());
+        }
+        let last = self.log.last().map_or(0, |last| last.index).max(self.goal.lock().index.0);
+        let entries_left = last.saturating_sub(self.view.load().applied.0);
+        (entries_left >= MAX_VOTER_LAG).then_some(CatchUpProgress::Replaying { entries_left })
     }
 }
 
 impl Consensus {
+    /// Asks how far `node` has come. Returns `None` if it is not catching up, or does not say so within a second.
+    pub async fn progress_of(&self, node: NodeId) -> Option<CatchUpProgress> {
+        if node == self.node {
+            return self.catch_up.progress();
+        }
+        self.leader_client.peers.call::<AskProgress>(node, &()).await.ok()?.head
+    }
+
+    /// Waits until this node may serve clients, which a new node must not do before it is ready. Cancel safe.
+    pub async fn until_may_serve(&self) {
+        if self.catch_up.is_new {
+            self.until_ready().await;
+        }
+    }
+
+    /// Defers the changes up to `index`, and returns whether this node may still do that.
+    pub(crate) fn defer(&self, index: LogIndex) -> bool {
+        let mut goal = self.catch_up.goal.lock();
+        goal.defers &= self.was_isolated.get().is_none();
+        if goal.defers {
+            goal.index = goal.index.max(index);
+        }
+        goal.defers
+    }
+
+    /// Keeps a new node from counting as isolated, and so as ready, while the leader waits for its install and sends no
+    /// heartbeats. A node that serves clients does count as isolated then, because its state grows stale.
+    pub(crate) async fn keep_leader_contact(&self) -> Infallible {
+        while self.catch_up.is_new && !*self.caught_up.load() && self.was_isolated.get().is_none() {
+            self.leader_contact.record();
+            sleep(self.heartbeat).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Slows down the leader while this starting node's state is far behind the entry `committed` of its log.
+    pub(crate) async fn pace_replay(&self, committed: u64) {
+        if !*self.caught_up.load() {
+            let is_near = |view: &View| committed.saturating_sub(view.applied.0) <= MAX_UNAPPLIED;
+            let _ = timeout(UNAPPLIED_TIMEOUT, self.view().wait_until(is_near)).await;
+        }
+    }
+
     /// Becomes `true` when this node has caught up with a leader for the first time since it started.
     pub fn caught_up(&self) -> Published<bool> {
         self.caught_up.clone()
@@ -46,7 +175,7 @@ impl Consensus {
         while !self.is_ready() {
             tokio::select! {
                 Some(_) = caught_up.wait_until(|caught_up| *caught_up) => {}
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = sleep(CHECK_INTERVAL) => {}
             }
         }
     }

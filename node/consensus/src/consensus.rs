@@ -22,6 +22,7 @@ use tokio::{
 
 use crate::{
     ConsensusConfig, DisasterRecoveryError, ProposeError, StartError, Unavailable,
+    catch_up::CatchUp,
     election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
     log_check::LogCheck,
@@ -90,6 +91,7 @@ pub struct Consensus {
     pub(crate) view: Published<View>,
     pub(crate) leader_client: LeaderClient,
     pub(crate) leader_contact: LastContact,
+    pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) caught_up: Published<bool>,
     /// Set if this node started, but was cut off from the cluster before it could catch up. Such a node reports itself
     /// as ready anyway, so that it can serve what it has stored.
@@ -205,8 +207,8 @@ impl Consensus {
     /// leader. If the future is dropped, the operation may or may not be applied.
     ///
     /// For some operations, the call also waits for other nodes:
-    /// - If the operation must take effect everywhere at once, the call waits up to 1 s for all reachable nodes to
-    ///   apply it.
+    /// - If the operation must take effect everywhere at once, the call waits up to 1 s for all reachable nodes that
+    ///   serve clients to apply it.
     /// - If the operation must survive the loss of a region, the call waits for the disaster recovery nodes. It does so
     ///   only if `dr.fence` or `dr.sync` is set.
     ///
@@ -270,8 +272,9 @@ impl Consensus {
         let others: Vec<NodeId> =
             self.raft.metrics().borrow().membership_config.nodes().map(|(node, _)| *node).collect();
         let others = others.into_iter().filter(|node| *node != self.node).collect();
+        let index = self.view.load().applied;
         let unconfirmed =
-            visibility::wait_until_applied_on(&self.leader_client.peers, &self.peers_health, others).await;
+            visibility::wait_until_applied_on(&self.leader_client.peers, &self.peers_health, others, index).await;
         if !unconfirmed.is_empty() {
             self.metrics.visibility_timeouts.inc();
             tracing::debug!(nodes = ?unconfirmed, "acknowledged a change before these nodes confirmed applying it");

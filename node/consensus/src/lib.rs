@@ -49,6 +49,7 @@ mod ticker;
 mod time_keeper;
 mod types;
 
+pub use catch_up::progress::CatchUpProgress;
 pub use config::{ConsensusConfig, Profile};
 pub use consensus::{Consensus, ConsensusParts};
 pub use error::{DisasterRecoveryError, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};

@@ -14,7 +14,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -51,6 +51,9 @@ const MAX_APPEND_BYTES: u64 = 128 << 10;
 /// The committed index is saved once per this many log entries. Saving it for every entry would cost an extra disk sync
 /// each time. In between, progress is recorded only in the `applied_mark` file, which is cheaper to write.
 const SAVE_COMMITTED_INTERVAL: u64 = 256;
+/// A delay skips at most this many compactions, and lets the log grow by at most this many further bytes.
+const MAX_SKIPPED_COMPACTIONS: u64 = 16;
+const MAX_DELAY_BYTES: u64 = 1 << 30;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
 #[derive(Clone)]
@@ -72,6 +75,7 @@ struct LogStoreInner {
     len_bytes: AtomicU64,
     /// Number of bytes appended since the last compaction began.
     bytes_since_compaction: AtomicU64,
+    is_compaction_delayed: AtomicBool,
 }
 
 struct Segments {
@@ -137,6 +141,7 @@ impl LogStore {
             committed: Mutex::new((committed, committed_saved)),
             recent: Mutex::default(),
             len_bytes: len_bytes.into(),
+            is_compaction_delayed: AtomicBool::new(false),
             bytes_since_compaction: len_bytes.into(),
         })))
     }
@@ -218,6 +223,12 @@ impl LogStore {
         self.0.len_bytes.load(Ordering::Relaxed)
     }
 
+    /// Begins or ends a delay of compaction. A member that installs a snapshot needs the entries after it. If they
+    /// were purged meanwhile, it would get one snapshot after the other for as long as the cluster is busy.
+    pub(crate) fn delay_compaction(&self, is_delayed: bool) {
+        self.0.is_compaction_delayed.store(is_delayed, Ordering::Relaxed);
+    }
+
     /// Makes the next compaction due, however little log has been written.
     pub(crate) fn request_compaction(&self) {
         self.0.bytes_since_compaction.store(u64::MAX / 2, Ordering::Relaxed);
@@ -225,6 +236,8 @@ impl LogStore {
 
     /// Returns whether at least `bytes` of log have been written since the last compaction. If so, restarts the count.
     pub(crate) fn compaction_due(&self, bytes: u64) -> bool {
+        let skipped = if self.0.is_compaction_delayed.load(Ordering::Relaxed) { MAX_SKIPPED_COMPACTIONS } else { 0 };
+        let bytes = bytes.saturating_add(bytes.saturating_mul(skipped).min(MAX_DELAY_BYTES));
         let due = self.0.bytes_since_compaction.load(Ordering::Relaxed) >= bytes.max(1);
         if due {
             self.0.bytes_since_compaction.store(0, Ordering::Relaxed);

@@ -2,6 +2,7 @@
 //! one and takes one step towards it. Each check starts from scratch, so a new leader finishes what its predecessor
 //! began. See `docs/protocols.md#raft`.
 
+mod catching_up;
 mod leader_candidates;
 mod plan;
 mod profile_check;
@@ -12,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use catching_up::CatchingUp;
 use flotilla_base::{NodeId, causes};
 use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::Published;
@@ -28,6 +30,7 @@ use tokio::{
 
 use crate::{
     clocks::ClockStatus,
+    log_store::LogStore,
     network::contacts::MemberContacts,
     proposal::{leader_client::LeaderClient, proposal_batcher::PendingOp, writer::RaftMetricsSnapshot},
     ticker::Ticker,
@@ -51,6 +54,7 @@ pub(crate) struct MembershipManager {
     pub view: Published<View>,
     pub queue: mpsc::Sender<PendingOp>,
     pub contacts: MemberContacts,
+    pub log: LogStore,
     /// A member that has not answered for longer than this is considered down.
     pub alive_within: Duration,
     pub heartbeat: Duration,
@@ -70,6 +74,7 @@ struct LeaderState {
     /// Otherwise a leader that was suspended for an hour would think that the others had been silent for an hour.
     silent: BTreeMap<NodeId, Duration>,
     last_check: Instant,
+    catching_up: CatchingUp,
     profile_check: ProfileCheck,
     leader_candidates: LeaderCandidates,
     recovery_quorum: RecoveryQuorum,
@@ -86,6 +91,7 @@ impl LeaderState {
             last_hand_over: None,
             silent,
             last_check: since,
+            catching_up: CatchingUp::default(),
             profile_check,
             leader_candidates,
             recovery_quorum,
@@ -99,13 +105,14 @@ impl LeaderState {
         self.last_check = Instant::now();
         self.silent.retain(|node, _| members.contains_key(node));
         for (node, is_alive) in members {
+            let is_alive = *is_alive || self.catching_up.is_getting_snapshot(*node);
             match self.silent.get_mut(node) {
-                Some(_) if *is_alive => {
+                Some(_) if is_alive => {
                     self.silent.remove(node);
                     tracing::info!(%node, "a member is answering again");
                 }
                 Some(silent) => *silent += passed,
-                None if *is_alive => {}
+                None if is_alive => {}
                 None => {
                     self.silent.insert(*node, Duration::ZERO);
                     tracing::warn!(%node, "a member is not answering");
@@ -131,6 +138,11 @@ impl MembershipManager {
     /// Moves the Raft membership towards the desired one. Takes several steps in a row where possible, so that a
     /// joining node does not wait one check interval per step.
     async fn reconcile(&self, leader_state: &mut Option<LeaderState>) {
+        let needs_log = match leader_state {
+            Some(leader_state) => self.follow_catch_ups(leader_state).await,
+            None => false,
+        };
+        self.log.delay_compaction(needs_log);
         let mut last: Option<MembershipStep> = None;
         while let Some(step) = self.next_step(leader_state).filter(|step| last.as_ref() != Some(step)) {
             // The next step can be planned only once this step's effect is visible. `Activate` and `SetDesiredVoters`
@@ -147,6 +159,22 @@ impl MembershipManager {
                 return;
             }
         }
+    }
+
+    /// Asks the members that may be catching up for their progress. Returns whether any needs the log to be kept.
+    async fn follow_catch_ups(&self, leader_state: &mut LeaderState) -> bool {
+        let (LeaderState { catching_up, since, .. }, writer) = (leader_state, &self.leader_client.writer);
+        let (cluster, health) = (self.view.load().cluster.clone(), writer.health.load());
+        // A rejoining node cannot be asked, because it downloads the state before it serves under its new id.
+        let is_behind = |node: &ClusterNode, known: &CatchingUp| {
+            node.record.state == NodeState::Joining || known.contains(node.id())
+        };
+        let is_quiet = |node: NodeId| self.contacts.silent_for(node, *since) > self.alive_within / 2;
+        let asked = cluster.present().filter(|node| is_behind(node, catching_up) || is_quiet(node.id()));
+        let asked =
+            asked.map(ClusterNode::id).filter(|node| *node != writer.node && !health.is_suspect(*node)).collect();
+        catching_up.ask(&self.leader_client.peers, asked, self.heartbeat * 2).await;
+        cluster.present().any(|node| is_behind(node, catching_up))
     }
 
     fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
@@ -254,7 +282,7 @@ impl MembershipManager {
                 is_alive: alive.get(&id).copied().unwrap_or(false),
                 is_lost: !in_maintenance && !is_kept && silent >= self.lost_after && group.contains(&id),
                 in_maintenance,
-                lag: if id == own { Some(0) } else { lag(id) },
+                lag: if id == own { Some(0) } else { lag(id).filter(|_| !leader_state.catching_up.contains(id)) },
             }
         });
         let nodes: Vec<NodeInfo> = recorded.collect();

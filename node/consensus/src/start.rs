@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use crate::{
     Consensus, ConsensusParts, StartError,
     boot::next_boot,
-    catch_up,
+    catch_up::CatchUp,
     disk_watch::DiskRecovery,
     election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
@@ -153,6 +153,7 @@ pub(crate) async fn start(
         view: view.clone(),
         queue: queue.clone(),
         contacts,
+        log: log.clone(),
         alive_within: config.profile.election().1 * 4,
         heartbeat: config.profile.heartbeat(),
         lost_after: Duration::from_secs(config.lost_after_seconds),
@@ -184,9 +185,11 @@ pub(crate) async fn start(
     host.tasks.spawn("recover from disk errors", disk_recovery.run(stopped.clone()));
     host.tasks
         .spawn("stand for election", candidacy.clone().run(config.profile, host.entropy.clone(), stopped.clone()));
+    let is_new = !is_alone && view.load().cluster.get(node).is_none();
+    let catch_up = CatchUp::new(view.clone(), log.clone(), is_new);
     let (has_caught_up, caught_up) = Publisher::new(is_alone);
     if !is_alone {
-        host.tasks.spawn("catch up", catch_up::run(leader_client.clone(), has_caught_up, stopped.clone()));
+        host.tasks.spawn("catch up", catch_up.clone().run(leader_client.clone(), has_caught_up, stopped.clone()));
     }
     host.tasks.spawn("promise", promise_cleanup::run(leader_client.clone(), host.blocking, stopped.clone()));
     let lease = RecoveryLease::new(leader_client.clone(), leader_contact.clone(), metrics.clone());
@@ -223,6 +226,7 @@ pub(crate) async fn start(
         view,
         leader_client,
         leader_contact,
+        catch_up,
         caught_up,
         was_isolated: OnceLock::new(),
         lease,

@@ -8,6 +8,7 @@ mod elections;
 mod faulty_nodes;
 mod fixtures;
 mod group;
+mod joining;
 mod kill;
 mod large_states;
 mod leaders;

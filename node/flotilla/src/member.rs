@@ -37,7 +37,7 @@ use flotilla_base::{NodeId, codec};
 use flotilla_consensus::{Consensus, DownloadError, ProposeError};
 use flotilla_peer::{BindError, EnrolError, IDENTITY_FOLDER, IdentityError, NodeIdentity, NodeKey};
 use flotilla_registry::Refusal;
-use flotilla_runtime::{Host, Published, TASKS_DEADLINE};
+use flotilla_runtime::{Host, TASKS_DEADLINE};
 use flotilla_service::ServiceError;
 use flotilla_state::View;
 use flotilla_storage::{
@@ -305,19 +305,17 @@ impl LocalGroup {
     }
 }
 
-/// Waits until this node has applied the log entry that made it a member. This keeps a new node from serving the
-/// cluster's state as it was before the node joined. Logs a message periodically while waiting. Cancel safe.
-pub(crate) async fn wait_for_own_record(view: &mut Published<View>, node: NodeId) {
-    while !has_own_record(&view.load(), node) {
-        let waiting = view.wait_until(|view| has_own_record(view, node));
-        match timeout(LOG_INTERVAL, waiting).await {
-            Ok(_) => return,
-            Err(_) => {
-                let applied = view.load().seen().index.0;
-                tracing::info!(applied, "waiting for the cluster's state: no leader has sent all of it yet");
-            }
+/// Waits until this node has applied the log entry that made it a member, and may serve. This keeps a new node from
+/// serving an old state of the cluster. Logs a message periodically while nothing arrives. Cancel safe.
+pub(crate) async fn wait_for_state(consensus: &Consensus, node: NodeId) {
+    let mut view = consensus.view();
+    while timeout(LOG_INTERVAL, view.wait_until(|view| has_own_record(view, node))).await.is_err() {
+        if consensus.progress_of(node).await.is_none() {
+            let applied = view.load().seen().index.0;
+            tracing::info!(applied, "waiting for the cluster's state: no leader has sent all of it yet");
         }
     }
+    consensus.until_may_serve().await;
 }
 
 fn has_own_record(view: &View, node: NodeId) -> bool {

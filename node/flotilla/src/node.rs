@@ -313,7 +313,7 @@ async fn run_node(
     let mut restart = Box::pin(until_restart(&consensus, port.as_ref().zip(rejoin.as_ref())));
     let state_received = async {
         if port.is_some() {
-            member::wait_for_own_record(&mut consensus.view(), folder.record.node).await;
+            member::wait_for_state(&consensus, folder.record.node).await;
             divergence_point::end(host, folder.path(), &consensus.view().load()).await;
         }
     };

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
-use flotilla_consensus::Consensus;
+use flotilla_consensus::{CatchUpProgress, Consensus};
 use flotilla_peer::{Health, PeerHealth};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::{Host, Published};
@@ -38,6 +38,8 @@ pub struct NodeView {
     pub health_seen: Option<PeerHealth>,
     /// How many log entries the node was behind the local node when it last responded.
     pub applied_lag: Option<u64>,
+    /// `None` if the node is not catching up, or no report was requested.
+    pub catching_up: Option<CatchUpProgress>,
     /// The node's own status report, or the reason why there is none. `None` if no report was requested.
     pub report: Option<Result<NodeReport, String>>,
 }
@@ -322,6 +324,7 @@ impl Nodes {
             suspect: !is_self && !node.record.state.is_gone() && health.is_suspect(id),
             health_seen,
             applied_lag,
+            catching_up: None,
             report: None,
             record: node.record.clone(),
             member: node.member.clone(),

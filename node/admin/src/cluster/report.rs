@@ -190,26 +190,28 @@ impl Reports {
             if id == self.node {
                 node.report = Some(Ok(self.report()));
                 node.disk = self.blobs.disk_health();
+                node.catching_up = self.consensus.progress_of(id).await;
             } else if node.suspect {
                 node.report = Some(Err("it is unreachable".to_owned()));
             } else {
-                let (peers, clock) = (self.peers.clone(), self.host.clock.clone());
+                let (peers, consensus, clock) = (self.peers.clone(), self.consensus.clone(), self.host.clock.clone());
                 let is_unheard = node.health_seen.as_ref().is_none_or(|peer| peer.rtt.is_none());
                 let seems_full = node.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full);
                 calls.spawn(async move {
                     let disk =
                         async { if seems_full { peers.call::<GetDiskHealth>(id, &()).await.ok() } else { None } };
-                    let (answer, disk) = tokio::join!(peers.call::<GetNodeReport>(id, &()), disk);
+                    let (answer, disk, progress) =
+                        tokio::join!(peers.call::<GetNodeReport>(id, &()), disk, consensus.progress_of(id));
                     let health = if is_unheard && answer.is_ok() { ping(&peers, &clock, id).await } else { None };
-                    (id, answer, health, disk.map(|disk| disk.head).unwrap_or_default())
+                    (id, answer, health, disk.map(|disk| disk.head).unwrap_or_default(), progress)
                 });
             }
         }
         while let Some(answered) = calls.join_next().await {
-            let Ok((id, answer, health, disk)) = answered else { continue };
+            let Ok((id, answer, health, disk, progress)) = answered else { continue };
             let node = nodes.iter_mut().find(|node| node.record.id == id);
             if let Some(node) = node {
-                node.disk = disk;
+                (node.disk, node.catching_up) = (disk, progress);
                 node.report = Some(answer.map(|answer| answer.head).map_err(|error| causes(&error)));
                 if let Some(health) = health {
                     node.applied_lag = applied_lag(&self.view.load(), &health);

@@ -96,6 +96,8 @@ shapes! {
         rtt_milliseconds: f64,
         + /// The number of log entries by which this node is behind the answering node, as of its last ping.
         applied_lag: u64,
+        + /// How far the node has come with getting the cluster's state, in words. Absent unless it is catching up.
+        catching_up: String,
         + /// How far this node's clock is ahead of the answering node's, as of its last ping; negative if it is behind.
         clock_offset_milliseconds: f64,
         /// Whether the node's disk is full, so that it cannot store more blobs.

@@ -168,6 +168,9 @@ fn state(node: &ClusterNode, now: Timestamp) -> String {
     if let Some(until) = node.maintenance_until.filter(|until| *until > now.seconds() && !is_gone) {
         text += &format!(", may be away for {}", duration((until - now.seconds()) as u64));
     }
+    if let Some(progress) = &node.catching_up {
+        text += &format!(", catching up ({})", plain(progress));
+    }
     for (holds, what) in [(node.suspect, "not heard"), (node.stopping, "stopping"), (node.disk_full, "disk full")] {
         if holds {
             text += &format!(", {what}");
@@ -188,6 +191,12 @@ mod tests {
     };
 
     const NODE: &str = r#"{"node": {"nodeId": "02", "nodeName": "n2", "region": "eu", "state": "ACTIVE", "ringShare": 0.25, "weight": 2}}"#;
+
+    #[test]
+    fn a_node_that_catches_up_shows_its_progress() {
+        let node = serde_json::from_str(r#"{"state": "JOINING", "catchingUp": "installing"}"#).unwrap();
+        assert_eq!(super::state(&node, flotilla_base::Timestamp(0)), "joining, catching up (installing)");
+    }
 
     #[tokio::test]
     async fn nodes_are_listed_with_their_role_and_state() {

@@ -46,7 +46,7 @@ pub(crate) struct NodeInfo {
     pub is_lost: bool,
     /// Whether the node is in maintenance, and so is allowed to be down.
     pub in_maintenance: bool,
-    /// Number of log entries that the node lacks, or `None` if unknown.
+    /// Number of log entries that the node lacks, or `None` if unknown or if it has many left to apply.
     pub lag: Option<u64>,
 }
 

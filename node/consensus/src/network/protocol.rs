@@ -15,6 +15,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    CatchUpProgress,
     log_check::LogReport,
     state_machine::hash_history::HashPoint,
     types::{LogId, Replies, SnapshotMeta, TypeConfig, Vote as RaftVote},
@@ -77,6 +78,16 @@ protocol!(
     /// The handler is empty, because `after_seen true` does the work. It makes the receiver hold back the request until
     /// it has caught up.
     CaughtUp = 0x0106, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, () => (), after_seen true
+);
+
+protocol!(
+    /// Waits until the receiver serves no client from a state before this entry. Unlike with [`CaughtUp`], a new node
+    /// answers before it has the entry. Release 0.3.0 does not understand this message.
+    Obey = 0x0113, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, LogIndex => (), after_seen false
+);
+protocol!(
+    /// Asks how far the receiver has come, if it is catching up. Release 0.3.0 does not understand this message.
+    AskProgress = 0x0114, Control, Duration::from_secs(1), () => Option<CatchUpProgress>, after_seen false
 );
 
 protocol!(

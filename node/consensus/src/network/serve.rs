@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_base::{Epoch, NodeId, causes};
+use flotilla_base::{Epoch, LogIndex, NodeId, causes};
 use flotilla_peer::{Answer, Fault, FaultKind, Peer, Router, Serve};
 use flotilla_runtime::ByteStream;
 use flotilla_state::Command;
@@ -10,17 +10,19 @@ use openraft::{
     error::RaftError,
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
 };
+use tokio::time::timeout;
 
 use crate::{
-    Consensus,
+    CatchUpProgress, Consensus,
+    catch_up::progress::IncomingSnapshot,
     log_check::LogReport,
     network::protocol::{
-        Append, AskPromise, CaughtUp, CompareLogs, FetchState, FollowedLeader, HasLeaderContact, HashAt, Install,
-        NeedsPromise, PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse,
-        RenewLease, ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
+        Append, AskProgress, AskPromise, CaughtUp, CompareLogs, FetchState, FollowedLeader, HasLeaderContact, HashAt,
+        Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex,
+        ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
-    proposal::writer::WriteError,
+    proposal::{visibility::VISIBILITY_TIMEOUT, writer::WriteError},
     snapshot::receive,
     state_machine::{hash_history::HashPoint, state_hash_check::Diverged},
     types::{LogId, Snapshot, TypeConfig, Vote as RaftVote},
@@ -37,6 +39,8 @@ impl Consensus {
             .mount::<Propose>(self)
             .mount::<ReadIndex>(self)
             .mount::<CaughtUp>(self)
+            .mount::<Obey>(self)
+            .mount::<AskProgress>(self)
             .mount::<TakeOver>(self)
             .mount::<HashAt>(self)
             .mount::<StateDiffers>(self)
@@ -103,6 +107,11 @@ impl Serve<Append> for Consensus {
         _: ByteStream,
     ) -> Result<Answer<AppendEntriesResponse<NodeId>>, Fault> {
         check_vote_sender(from, &request.vote)?;
+        if !request.entries.is_empty()
+            && let Some(committed) = request.leader_commit.min(self.log.last())
+        {
+            self.pace_replay(committed.index).await;
+        }
         self.check_promise()?;
         self.check_history(from)?;
         // openraft would take any entry at a committed index for the one that it has. A replaced leader may have other
@@ -163,15 +172,24 @@ impl Serve<Install> for Consensus {
         let _election_pause = self.candidacy.pause_elections();
         let inner = self.state.clone();
         let file = self.blocking.run(move || inner.snapshots.create_receive_file()).await;
-        let file = file.map_err(|error| Fault::failed(&error))?;
-        receive::receive(self.blocking, &file, body, len, || self.leader_contact.record()).await.map_err(|error| {
-            tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
-            Fault::failed(&error)
-        })?;
-        let installed = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot: Box::new(file) }).await;
-        match installed {
-            Ok(response) => Ok(Answer::head(response.vote)),
-            Err(fatal) => Err(self.raft_fault(&RaftError::Fatal(fatal))),
+        let file = IncomingSnapshot::new(file.map_err(|error| Fault::failed(&error))?, len);
+        self.catch_up.follow(&file);
+        let install = async {
+            let on_chunk = || self.leader_contact.record();
+            receive::receive(self.blocking, &file.for_receiving(), body, len, on_chunk).await.map_err(|error| {
+                tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
+                Fault::failed(&error)
+            })?;
+            let snapshot = Snapshot { meta, snapshot: Box::new(file.for_installing()) };
+            match self.raft.install_full_snapshot(vote, snapshot).await {
+                Ok(response) => Ok(Answer::head(response.vote)),
+                Err(fatal) => Err(self.raft_fault(&RaftError::Fatal(fatal))),
+            }
+        };
+        tokio::select! {
+            biased;
+            never = self.keep_leader_contact() => match never {},
+            installed = install => installed,
         }
     }
 }
@@ -213,6 +231,23 @@ impl Serve<ReadIndex> for Consensus {
 impl Serve<CaughtUp> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
         Ok(Answer::head(()))
+    }
+}
+
+impl Serve<Obey> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, index: LogIndex, _: ByteStream) -> Result<Answer<()>, Fault> {
+        let mut view = self.view();
+        let applied = timeout(VISIBILITY_TIMEOUT, view.wait_until(|view| view.applied >= index));
+        if self.defer(index) || matches!(applied.await, Ok(Some(_))) {
+            return Ok(Answer::head(()));
+        }
+        Err(Fault::new(FaultKind::Behind, format!("has not applied entry {}", index.0)))
+    }
+}
+
+impl Serve<AskProgress> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<CatchUpProgress>>, Fault> {
+        Ok(Answer::head(self.catch_up.progress()))
     }
 }
 

@@ -14,6 +14,7 @@ use flotilla_runtime::{BoxFuture, ByteStream, Host};
 
 use crate::{
     Consensus, SnapshotError, StartError,
+    catch_up::progress::IncomingSnapshot,
     log_store::LogStore,
     network::{SnapshotBody, protocol::FetchState},
     snapshot::{SnapshotFolder, read_header, receive::receive},
@@ -79,10 +80,11 @@ pub fn download_state<'a>(
             snapshots.create_receive_file().map(|file| (snapshots, file))
         };
         let (snapshots, file) = host.blocking.run(open).await?;
-        let received = receive(host.blocking, &file, answer.body, answer.head, || {}).await;
+        let file = IncomingSnapshot::new(file, answer.head);
+        let received = receive(host.blocking, &file.for_receiving(), answer.body, answer.head, || {}).await;
         received.map_err(|error| DownloadError::Transfer(causes(&error)))?;
         let writer = host.clone();
-        host.blocking.run(move || install(&writer, &dir, &snapshots, &file)).await
+        host.blocking.run(move || install(&writer, &dir, &snapshots, &file.for_installing())).await
     })
 }
 

@@ -77,7 +77,7 @@ impl SettlingIn {
     }
 
     async fn wait(&self) {
-        super::wait_for_own_record(&mut self.consensus.view(), self.node).await;
+        super::wait_for_state(&self.consensus, self.node).await;
         if self.mark.is_none() && has_rejoined(&self.cluster(), self.node) {
             return;
         }

@@ -156,6 +156,7 @@ pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
         suspect: node.suspect,
         rtt_milliseconds: health_seen.as_ref().and_then(|peer| peer.rtt).map(|rtt| rtt.as_secs_f64() * 1000.0),
         applied_lag: node.applied_lag,
+        catching_up: node.catching_up.map(|progress| progress.to_string()),
         clock_offset_milliseconds: clock_offset,
         disk_full,
         stopping: sample.is_some_and(|sample| sample.draining),

@@ -1,0 +1,97 @@
+//! Tests of a node that needs long to get the cluster's state.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::ByteLen;
+use flotilla_registry::NodeState;
+use tokio::time::sleep;
+
+use super::{
+    fixtures::{create, has_rule},
+    group::{Group, id, joining, root},
+};
+use crate::{Consensus, catch_up::progress::IncomingSnapshot};
+
+/// Returns a leader, and a node that has begun to receive its snapshot. That takes longer than a node may be silent.
+async fn slow_join() -> (Group, Arc<Consensus>, Arc<Consensus>) {
+    let group = Group::with_config(2, |machine| {
+        machine.config.compact_after = ByteLen::kib(2);
+        machine.config.lost_after_seconds = 10;
+    })
+    .await;
+    let (leader, new) = (group.leader().await, group.nodes[&id(2)].clone());
+    for n in 0..20 {
+        create(&leader, &format!("before{n}")).await.unwrap();
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert!(leader.log.purged().is_some());
+    group.set_snapshot_duration(Duration::from_secs(25));
+    leader.propose(&root(), None, joining(new.node)).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    (group, leader, new)
+}
+
+fn state_of_new(leader: &Consensus) -> NodeState {
+    leader.view().load().cluster.get(id(2)).unwrap().record.state
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_wait_for_a_new_node_only_once_it_is_ready() {
+    let (_group, leader, new) = slow_join().await;
+    create(&leader, "meanwhile").await.unwrap();
+    assert_eq!(leader.metrics.visibility_timeouts.get(), 0);
+    new.until_may_serve().await;
+    assert!(has_rule(&new, "meanwhile"));
+    create(&leader, "after").await.unwrap();
+    assert!(has_rule(&new, "after"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_receives_a_snapshot_is_neither_lost_nor_isolated() {
+    let (_group, leader, new) = slow_join().await;
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!((state_of_new(&leader), new.is_isolated()), (NodeState::Joining, false));
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(state_of_new(&leader), NodeState::Active);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_dies_during_its_snapshot_is_lost() {
+    let (mut group, leader, new) = slow_join().await;
+    group.kill(new.node).await;
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(state_of_new(&leader), NodeState::Lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_keeps_the_log_that_follows_a_snapshot_on_its_way() {
+    let (_group, leader, _) = slow_join().await;
+    let purged = leader.log.purged();
+    for n in 0..30 {
+        create(&leader, &format!("r{n}")).await.unwrap();
+    }
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(leader.log.purged(), purged);
+    sleep(Duration::from_secs(30)).await;
+    assert!(leader.log.purged() > purged, "the log must be compacted after the join");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_reports_its_progress_and_is_not_activated_before_the_end() {
+    let group = Group::new(2).await;
+    let (leader, new) = (group.leader().await, &group.nodes[&id(2)]);
+    let progress = async || leader.progress_of(new.node).await.map(|it| it.to_string()).unwrap_or_default();
+    let snapshot = IncomingSnapshot::new(new.state.snapshots.create_receive_file().unwrap(), ByteLen(100));
+    new.catch_up.follow(&snapshot);
+    snapshot.for_receiving().0.write_at(0, &[0; 60]).unwrap();
+    assert!(progress().await.starts_with("receiving the state, 60 %"));
+    let file = snapshot.for_installing();
+    file.0.read_at(0, &mut [0; 25]).unwrap();
+    assert!(progress().await.starts_with("installing the state, 25 %"));
+    leader.propose(&root(), None, joining(new.node)).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(state_of_new(&leader), NodeState::Joining);
+    drop(file);
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!((state_of_new(&leader), progress().await), (NodeState::Active, String::new()));
+}
