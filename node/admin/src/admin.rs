@@ -103,6 +103,7 @@ impl Admin {
         });
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
         crate::cluster::register_state_gauges(registry, parts);
+        crate::cluster::spawn_size_check(parts);
         let backups = Backups::new(parts, audit);
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }

@@ -17,6 +17,7 @@ mod overview;
 mod recovery;
 mod report;
 mod rotation;
+mod size;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -45,6 +46,7 @@ pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, Recover
 use report::GetDiskHealth;
 pub use report::{Counts, GetNodeReport, NodeReport, NodeStatus, Reports};
 pub use rotation::{AuthorityRotation, CompromisedRemoval, ExposedCredentials, KeyRotation, Rotation};
+pub(crate) use size::spawn_size_check;
 pub use tokens::{JoinTokenOptions, Joining, NewJoinToken};
 use tokio::sync::oneshot;
 use upstreams::GetUpstreamReport;

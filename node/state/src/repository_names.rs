@@ -25,6 +25,8 @@ pub struct RepositoryNames(Mutex<BTreeMap<Name, RepositorySummary>>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepositorySummary {
     pub size: ByteLen,
+    /// The number of container images, without indexes and other artifacts.
+    pub images: u64,
     pub last_pulled_at: Option<Timestamp>,
     pub pulls: DailyPulls,
     /// In the order of [`ScanType::ALL`].
@@ -49,6 +51,7 @@ impl RepositorySummary {
             REPOSITORY_USAGE => {
                 let usage: RepositoryUsage = row.map(|row| decode_row(table, row)).transpose()?.unwrap_or_default();
                 (self.size, self.last_pulled_at) = (usage.bytes.size, usage.last_pulled_at);
+                self.images = usage.images;
                 self.worst_findings = ScanType::ALL.map(|scan_type| usage.worst_finding(scan_type));
             }
             PULL_COUNTS => {
@@ -124,6 +127,19 @@ impl RepositoryNames {
             last = Some(name);
         }
         last.cloned()
+    }
+
+    /// Returns the numbers of repositories and of their container images.
+    pub fn counts(&self) -> (u64, u64) {
+        let (mut repositories, mut images, mut after) = (0, 0, None);
+        let mut count = |_: &Name, summary: &RepositorySummary| {
+            repositories += 1;
+            images += summary.images;
+        };
+        while let Some(last) = self.visit(after.as_ref(), PAGE_ROWS, &mut count) {
+            after = Some(last);
+        }
+        (repositories, images)
     }
 
     pub fn summary(&self, name: &Name) -> Option<RepositorySummary> {

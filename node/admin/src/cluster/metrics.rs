@@ -12,7 +12,8 @@ use prometheus_client::{
 
 use super::BackupStatus;
 
-/// The gauges about lost nodes and backups. They are read from the replicated state at each scrape, so that every node reports them.
+/// The gauges about lost nodes, the size and backups. They are read from the replicated state at each scrape, so that
+/// every node reports them.
 struct StateGauges {
     clock: Clock,
     view: Published<View>,
@@ -33,6 +34,13 @@ impl Collector for StateGauges {
             // A region's name may have quotes, and the encoder does not escape them.
             let region = region.replace('\\', "\\\\").replace('"', "\\\"");
             ConstGauge::new(count).encode(family.encode_family(&[("region", region)])?)?;
+        }
+        let (repositories, images) = view.repository_names.counts();
+        for (name, help, value) in [
+            ("flotilla_repositories", "Repositories in the registry", repositories),
+            ("flotilla_images", "Container images in all repositories", images),
+        ] {
+            ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
         let Some(status) = BackupStatus::of(&view, self.clock.now()) else { return Ok(()) };
         let last_good = status.history.last_good.map_or(0, |good| good.taken_at.0 / 1000);

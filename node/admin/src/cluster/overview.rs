@@ -10,7 +10,7 @@ use flotilla_state::{Cluster, ClusterNode};
 
 use super::{
     BackupStatus, BucketOverview, NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity,
-    nodes::Membership, report::name_of,
+    nodes::Membership, report::name_of, size,
 };
 
 /// Warn if a certificate expires within this time. Nodes renew their certificates a month before expiry, so the warning
@@ -60,6 +60,7 @@ impl Reports {
         let membership = self.nodes.membership();
         let backups = BackupStatus::of(&view, self.host.clock.now());
         let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat();
+        warnings.extend(size::warnings(view.repository_names.counts()));
         warnings.extend(self.nodes.review_warning());
         warnings.extend(backups.iter().flat_map(BackupStatus::warnings));
         warnings.extend(bucket.iter().flat_map(BucketOverview::warnings));

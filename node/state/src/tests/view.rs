@@ -75,11 +75,15 @@ fn summaries_follow_the_state_and_are_the_same_after_a_restart() {
         let summary = view.repository_names.summary(&repository).unwrap();
         assert_eq!((summary.size.0, summary.pulls.recent(START), summary.last_pulled_at), (300, 7, Some(START)));
         assert!(summary.policy.is_some());
-        assert_eq!(view.repository_names.summary(&name("hub/c")), Some(Default::default()));
+        let mut untouched = crate::RepositorySummary::default();
+        untouched.images = 1;
+        assert_eq!(view.repository_names.summary(&name("hub/c")), Some(untouched));
+        assert_eq!(view.repository_names.counts(), (3, 3));
     }
     view = after(&mut world, &view, Op::DeleteRepository { name: repository.clone(), force: true });
     view = after(&mut world, &view, Op::CreateRepository { name: repository.clone(), settings: Box::default() });
     assert_eq!(view.repository_names.summary(&repository), Some(Default::default()));
+    assert_eq!(view.repository_names.counts(), (3, 2));
 }
 
 #[test]
