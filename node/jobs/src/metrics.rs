@@ -209,6 +209,9 @@ impl Collector for JobMetrics {
         family("flotilla_job_overdue_seconds", "Time by which a job's success is overdue, or 0", |job| {
             job.overdue.as_secs()
         })?;
+        let tasks = tokio::runtime::Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
+        let gauge = encoder.encode_descriptor("flotilla_tasks", "Tasks in this process", None, MetricType::Gauge)?;
+        ConstGauge::new(tasks as u64).encode(gauge)?;
         let counter =
             encoder.encode_descriptor("flotilla_panics", "Panics in this process", None, MetricType::Counter)?;
         ConstCounter::new(panics::count()).encode(counter)

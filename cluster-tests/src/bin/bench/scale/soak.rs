@@ -49,10 +49,11 @@ impl Size {
 type Gauge = fn(&Registry) -> f64;
 
 /// The columns of the curve. Each figure is that of the node where it is greatest.
-const GAUGES: [(&str, Gauge); 6] = [
+const GAUGES: [(&str, Gauge); 7] = [
     ("anonymous MiB", Registry::memory),
     ("open files", |registry| entries(registry, "fd")),
     ("threads", |registry| entries(registry, "task")),
+    ("tasks", |registry| registry.most(|node| node.metrics().sum("flotilla_tasks", &[]).unwrap_or(f64::NAN))),
     ("state and snapshot MiB", |registry| registry.disk("state") + registry.disk("snapshot")),
     ("log MiB", |registry| registry.disk("raft")),
     ("data folder MiB", |registry| registry.disk("")),
