@@ -19,10 +19,11 @@ const LONG: u8 = u8::MAX;
 
 pub(super) type Pair = (Bytes, Bytes);
 
+#[derive(Clone)]
 pub(super) struct Pack {
     pub(super) start: Bytes,
     /// The first key after the range, or `None` for the last pack.
-    pub(super) end: Option<Vec<u8>>,
+    pub(super) end: Option<Bytes>,
     pub(super) flush: u64,
     pub(super) rows: Pairs,
     pub(super) encoded: IVec,
@@ -34,7 +35,7 @@ impl Pack {
         let mut rows = Pairs(decompress_size_prepended(&encoded).map_err(|_| malformed())?.into());
         let (start, mut flush) = rows.next().ok_or_else(malformed)?;
         let flush = flush.try_get_u64_le().map_err(|_| malformed())?;
-        Ok(Self { start, end: end.map(Vec::from), flush, rows, encoded })
+        Ok(Self { start, end: end.map(Bytes::copy_from_slice), flush, rows, encoded })
     }
 
     pub(super) fn ends_after(&self, key: &[u8]) -> bool {

@@ -17,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, codec};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -53,8 +53,17 @@ pub(super) struct Tree {
     journal: Journal,
     pub(super) values: Values,
     totals: Mutex<Totals>,
+    /// For each table, the pack that was read last. Most reads go to a small table, or to a neighbour of the last row.
+    recent: Box<[Mutex<RecentPack>]>,
     // Fields are dropped in order, so the files are closed before their folder may be removed.
     pub(super) folder: Folder,
+}
+
+#[derive(Default)]
+struct RecentPack {
+    pack: Option<Pack>,
+    /// The number of flushes that have emptied this slot. A pack that was read before one of them may be outdated.
+    resets: u64,
 }
 
 impl Tree {
@@ -85,7 +94,9 @@ impl Tree {
     fn open_files(folder: Folder) -> io::Result<Self> {
         let dir = folder.path();
         let (db, log) = (database::open(dir)?, File::open(dir.join(database::LOG))?);
-        Ok(Self { db, log, journal: Journal::open(dir)?, values: Values::open(dir)?, totals: Mutex::default(), folder })
+        let (journal, values) = (Journal::open(dir)?, Values::open(dir)?);
+        let recent = (0..=u8::MAX).map(|_| Mutex::default()).collect();
+        Ok(Self { db, log, journal, values, totals: Mutex::default(), recent, folder })
     }
 
     pub(super) fn totals(&self) -> Totals {
@@ -104,12 +115,25 @@ impl Tree {
 
     /// Returns the keys and cells from the key `from` on, as of the flush with the number `flush`.
     pub(super) fn rows(&self, from: &[u8], flush: u64) -> io::Result<Cursor<'_>> {
-        let mut pack = self.pack_with(&[LIVE], from)?;
+        let mut pack = self.live_pack_with(from)?;
         if pack.flush > flush {
             pack = self.pack_with(&saved_for(flush), from)?;
         }
         pack.rows.seek(from);
         Ok(Cursor { tree: self, flush, pack })
+    }
+
+    fn live_pack_with(&self, key: &[u8]) -> io::Result<Pack> {
+        let mut recent = self.recent[key.first().map_or(0, |table| usize::from(*table))].lock();
+        if let Some(pack) = recent.pack.as_ref().filter(|pack| *pack.start <= *key && pack.ends_after(key)) {
+            return Ok(pack.clone());
+        }
+        let resets = recent.resets;
+        let pack = MutexGuard::unlocked(&mut recent, || self.pack_with(&[LIVE], key))?;
+        if recent.resets == resets {
+            recent.pack = Some(pack.clone());
+        }
+        Ok(pack)
     }
 
     fn pack_with(&self, prefix: &[u8], key: &[u8]) -> io::Result<Pack> {
@@ -146,6 +170,9 @@ impl Tree {
     fn finish_flush(&self, writes: Pairs) -> io::Result<()> {
         for write in writes {
             self.write(&write)?;
+        }
+        for mut recent in self.recent.iter().map(Mutex::lock) {
+            *recent = RecentPack { pack: None, resets: recent.resets + 1 };
         }
         database::sync(&self.db, &self.log, self.folder.path())?;
         self.journal.clear()

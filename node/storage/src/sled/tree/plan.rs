@@ -45,7 +45,7 @@ impl Plan<'_> {
         for (end, encoded) in pack::encode(&start, pack.end.as_deref(), self.totals.flushes, &rows) {
             self.totals.pack_bytes += encoded.len() as u64;
             put_pair(&mut self.writes, &key_of(&[LIVE], end.as_deref()), &encoded);
-            joined.retain(|old| Some(old) != end.as_ref());
+            joined.retain(|old| Some(&old[..]) != end.as_deref());
         }
         // An old pack covers only its own range, so the one before it must stay until it has gone.
         for end in joined.iter().rev() {
