@@ -40,6 +40,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         images.extend(named.filter(|named| images.iter().all(|it| it.image_digest != named.image_digest)));
     }
     images.sort_by(|a, b| b.image_pushed_at.total_cmp(&a.image_pushed_at));
+    images.sort_by_key(|image| !image::tags(image).iter().any(|tag| tag == search));
     let next = match images.len() > skipped + ROWS {
         true => Some(format!("{}.{batch}", skipped + ROWS)),
         false => next_token.map(|token| format!("0.{token}")),
@@ -73,8 +74,9 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
 
 /// Looks up a whole tag or digest, whose image may be in any batch.
 async fn find_named(cx: &Context<'_>, repository: &str, search: &str) -> Result<Option<ImageDetail>, ApiError> {
-    let id = match (search.parse::<Digest>(), search.parse::<ImageTag>()) {
-        (Ok(_), _) => ImageIdentifier { image_digest: Some(search.to_owned()), image_tag: None },
+    let digest = search.parse::<Digest>().or_else(|_| format!("sha256:{search}").parse());
+    let id = match (digest, search.parse::<ImageTag>()) {
+        (Ok(digest), _) => ImageIdentifier { image_digest: Some(digest.to_string()), image_tag: None },
         (_, Ok(_)) => ImageIdentifier { image_digest: None, image_tag: Some(search.to_owned()) },
         _ => return Ok(None),
     };
