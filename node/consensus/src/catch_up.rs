@@ -1,19 +1,20 @@
 //! Detects when this node, after starting, has applied everything that the cluster committed while it was down.
 //!
-//! A node is *new* if it starts with a state that does not list it. It serves no clients until it is ready, so changes
-//! need not wait for it. It *defers* them instead: it confirms them at once, and applies them before it becomes ready.
+//! A node is *new* from a start with a state that does not list it, until it has caught up once. It serves no clients,
+//! so changes need not wait for it. It *defers* them instead: it confirms them at once, and applies them later.
 
 pub(crate) mod progress;
 
 use std::{
     convert::Infallible,
+    io,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use flotilla_base::{LogIndex, NodeId};
 use flotilla_placement::MAX_VOTER_LAG;
-use flotilla_runtime::{Published, Publisher};
+use flotilla_runtime::{Blocking, Published, Publisher};
 use flotilla_state::View;
 use parking_lot::Mutex;
 use tokio::{
@@ -22,7 +23,16 @@ use tokio::{
 };
 
 use self::progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL};
-use crate::{Consensus, log_store::LogStore, network::protocol::AskProgress, proposal::leader_client::LeaderClient};
+use crate::{
+    Consensus,
+    log_store::LogStore,
+    network::protocol::AskProgress,
+    proposal::leader_client::LeaderClient,
+    state_machine::{
+        StateMachineInner,
+        marker_files::{Marker, MarkerFiles},
+    },
+};
 
 /// How often to check whether the node is isolated (cut off from any leader that has a majority).
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,6 +47,8 @@ const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct CatchUp {
     view: Published<View>,
     log: LogStore,
+    blocking: Blocking,
+    markers: MarkerFiles,
     is_new: bool,
     goal: Mutex<Goal>,
     /// An install holds its file to the end, even if the leader gives up the request.
@@ -50,9 +62,27 @@ struct Goal {
 }
 
 impl CatchUp {
-    pub(crate) fn new(view: Published<View>, log: LogStore, is_new: bool) -> Arc<Self> {
+    /// Finds out whether this node is new, and records that for later starts.
+    pub(crate) async fn open(
+        state: &StateMachineInner,
+        view: Published<View>,
+        log: LogStore,
+        is_listed: bool,
+    ) -> io::Result<Arc<Self>> {
+        let (blocking, markers) = (state.blocking, state.markers.clone());
+        let find =
+            move || if is_listed { markers.is_set(Marker::New) } else { markers.set(Marker::New, &[]).map(|()| true) };
+        let is_new = blocking.run(find).await?;
         let goal = Goal { index: LogIndex(0), defers: is_new }.into();
-        Arc::new(Self { view, log, is_new, goal, snapshot: Mutex::default() })
+        Ok(Arc::new(Self {
+            view,
+            log,
+            blocking,
+            markers: state.markers.clone(),
+            is_new,
+            goal,
+            snapshot: Mutex::default(),
+        }))
     }
 
     /// Publishes `true` once, when the node has caught up with a leader.
@@ -71,6 +101,12 @@ impl CatchUp {
                     goal.index
                 };
                 self.view.clone().wait_until(|view| view.applied >= index).await?;
+            }
+            let markers = self.markers.clone();
+            if self.is_new
+                && let Err(error) = self.blocking.run(move || markers.remove(Marker::New)).await
+            {
+                tracing::warn!(%error, "failed to remove state/new, so this node's next start will wait for a leader");
             }
             Some(())
         };
@@ -127,17 +163,18 @@ impl Consensus {
     /// Defers the changes up to `index`, and returns whether this node may still do that.
     pub(crate) fn defer(&self, index: LogIndex) -> bool {
         let mut goal = self.catch_up.goal.lock();
-        goal.defers &= self.was_isolated.get().is_none();
+
+        goal.defers &= !*self.caught_up.load();
         if goal.defers {
             goal.index = goal.index.max(index);
         }
         goal.defers
     }
 
-    /// Keeps a new node from counting as isolated, and so as ready, while the leader waits for its install and sends no
+    /// Keeps a new node from counting as isolated while the leader waits for its install and sends no
     /// heartbeats. A node that serves clients does count as isolated then, because its state grows stale.
     pub(crate) async fn keep_leader_contact(&self) -> Infallible {
-        while self.catch_up.is_new && !*self.caught_up.load() && self.was_isolated.get().is_none() {
+        while self.catch_up.is_new && !*self.caught_up.load() {
             self.leader_contact.record();
             sleep(self.heartbeat).await;
         }
@@ -158,12 +195,12 @@ impl Consensus {
     }
 
     /// Returns whether the node is ready to serve. It becomes ready when it has caught up with the leader. If there is
-    /// no leader, it becomes ready without catching up.
+    /// no leader, it becomes ready without catching up, unless it is new.
     ///
     /// A ready node stays ready, even if a leader appears later. Otherwise all nodes that started without a leader
     /// would become unready at that moment, and a load balancer would drop them all at once.
     pub fn is_ready(&self) -> bool {
-        if !*self.caught_up.load() && self.is_isolated() {
+        if !self.catch_up.is_new && !*self.caught_up.load() && self.is_isolated() {
             let _ = self.was_isolated.set(());
         }
         *self.caught_up.load() || self.was_isolated.get().is_some()

@@ -6,22 +6,31 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use flotilla_base::{ByteLen, store::Store};
 use flotilla_runtime::{Blocking, Disk};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
 
-use crate::{RestartReason, halt::Halt, promotion::fence::Fence};
+use crate::{
+    RestartReason, SnapshotError,
+    halt::Halt,
+    promotion::fence::Fence,
+    snapshot,
+    state_machine::{StateMachineInner, marker_files::Marker},
+};
 
 /// A disk counts as hung while an operation on it has taken longer than this.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 /// The pause before each test of the disk. It also limits how often a node restarts.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause between two checks of whether a damaged state can be rebuilt. Each reads the whole snapshot.
+const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of bytes that the disk must take, so that a start has room for its own writes.
 const PROBE_BYTES: usize = 4 << 20;
 /// How long a disk that is not merely full may fail before the node restarts anyway. That start fails and ends the
@@ -50,6 +59,7 @@ pub(crate) struct DiskRecovery {
     pub blocking: Blocking,
     /// The folders of the log, the state and the snapshots, which may be on different disks.
     pub dirs: [PathBuf; 3],
+    pub state: Weak<StateMachineInner>,
     pub halt: Halt,
     pub fence: Fence,
 }
@@ -63,12 +73,22 @@ impl DiskRecovery {
         }
     }
 
+    /// Waits for as long as a damaged state could not be rebuilt, because the next start would fail.
+    async fn until_state_can_be_opened(&self) {
+        while let Some(state) = self.state.upgrade() {
+            let Some(obstacle) = self.blocking.run(move || obstacle_to_rebuilding(&state)).await else { return };
+            tracing::error!("this node cannot rebuild its damaged state, and only serves what it has: {obstacle}");
+            sleep(REBUILD_INTERVAL).await;
+        }
+    }
+
     async fn restart_after_disk_error(&self) {
         self.halt.wait().await;
         if !self.halt.is_disk_error() {
             return;
         }
         tracing::warn!("this node restarts as soon as its disk takes writes again");
+        self.until_state_can_be_opened().await;
         let halted = Instant::now();
         loop {
             sleep(PROBE_INTERVAL).await;
@@ -90,4 +110,14 @@ fn probe(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let file = disk.create(&path)?;
     let written = file.write_at(0, &vec![1; PROBE_BYTES]).and_then(|()| file.sync());
     written.and(disk.remove(&path))
+}
+
+fn obstacle_to_rebuilding(state: &StateMachineInner) -> Option<String> {
+    state.markers.is_set(Marker::Damaged).ok().filter(|is_damaged| *is_damaged)?;
+    let needed = ByteLen(3 * state.applied().generation.size().0);
+    if state.disk.usage(state.pointer.parent()?).ok()?.free_bytes < needed.0 {
+        return Some(format!("the disk needs {needed} of free space"));
+    }
+    let (_, file) = state.snapshots.current().ok()??;
+    snapshot::verify(&*file.0).err().filter(SnapshotError::is_damage).map(|error| error.to_string())
 }

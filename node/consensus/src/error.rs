@@ -46,7 +46,7 @@ pub enum StartError {
          run a newer flotilla"
     )]
     Downgrade { state: u16, program: u16 },
-    #[error("cannot write a snapshot")]
+    #[error("cannot read or write a snapshot")]
     Snapshot(#[source] SnapshotError),
     #[error("Raft cannot be started: {0}")]
     Raft(String),

@@ -119,7 +119,8 @@ pub(crate) fn recover(
         // Without the marker, the start after a crash only takes longer.
         let _ = markers.set(Marker::Opened, &boot);
     }
-    if last_stop.defers_check(&generation) {
+    let is_unchecked = last_stop.defers_check(&generation);
+    if is_unchecked {
         log.request_compaction();
     }
     // Refuse to start if the Raft log was lost. A lost log shows as a state that has applied more entries than the log
@@ -160,6 +161,7 @@ pub(crate) fn recover(
         store_factory,
         pointer,
         markers,
+        is_unchecked: is_unchecked.into(),
         applied_mark,
         snapshots,
         publisher,

@@ -178,15 +178,18 @@ pub(crate) async fn start(
     let disk_recovery = DiskRecovery {
         disk: host.disk.clone(),
         blocking: host.blocking,
-        dirs: [log_dir, state_dir, snapshot_dir],
+        dirs: [log_dir, state_dir.clone(), snapshot_dir],
+        state: Arc::downgrade(&inner),
         halt: halt.clone(),
         fence: fence.clone(),
     };
     host.tasks.spawn("recover from disk errors", disk_recovery.run(stopped.clone()));
     host.tasks
         .spawn("stand for election", candidacy.clone().run(config.profile, host.entropy.clone(), stopped.clone()));
-    let is_new = !is_alone && view.load().cluster.get(node).is_none();
-    let catch_up = CatchUp::new(view.clone(), log.clone(), is_new);
+    let is_listed = is_alone || view.load().cluster.get(node).is_some();
+    let catch_up = CatchUp::open(&inner, view.clone(), log.clone(), is_listed).await;
+    let catch_up =
+        catch_up.map_err(|source| StartError::Io { operation: "mark a new node in", path: state_dir, source })?;
     let (has_caught_up, caught_up) = Publisher::new(is_alone);
     if !is_alone {
         host.tasks.spawn("catch up", catch_up.clone().run(leader_client.clone(), has_caught_up, stopped.clone()));

@@ -15,7 +15,13 @@ pub(crate) mod pointer;
 pub(crate) mod state_hash_check;
 pub(crate) mod store_factory;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use flotilla_base::{
     LogIndex,
@@ -65,6 +71,8 @@ pub(crate) struct StateMachineInner {
     /// The path of the file that says which copy (generation) of the state store is current.
     pub pointer: PathBuf,
     pub markers: MarkerFiles,
+    /// Whether the check of the rows after a crash is still due.
+    pub is_unchecked: AtomicBool,
     pub applied_mark: AppliedMark,
     pub snapshots: SnapshotFolder,
     pub publisher: Publisher<View>,
@@ -109,6 +117,9 @@ impl StateMachineInner {
         // After a disk error, the next start must check the state.
         if self.halt.is_disk_error() {
             let _ = self.markers.remove(Marker::Opened);
+            return Ok(());
+        }
+        if self.is_unchecked.load(Ordering::Relaxed) {
             return Ok(());
         }
         let operation = "mark the state as cleanly closed";
@@ -175,7 +186,7 @@ pub(crate) fn restore(
 ) -> Result<Arc<Generation>, SnapshotError> {
     clear_generation(store_factory, number)?;
     let generation = Generation::open(store_factory.clone(), number)?;
-    let meta = snapshot::load(&*file.0, &*generation)?;
+    let meta = snapshot::load(&*file.0, &*generation).inspect_err(|_| generation.supersede())?;
     if expected.is_some_and(|expected| *expected != meta) {
         return Err(SnapshotError::Damaged("it is not the one that was announced"));
     }

@@ -98,7 +98,9 @@ impl Drop for Sled {
 
 impl Inner {
     fn fail(&self, error: &io::Error) {
-        let _ = self.failure.set((error.kind(), error.to_string()));
+        if self.failure.set((error.kind(), error.to_string())).is_ok() {
+            tracing::error!(%error, "the state store has failed, and takes no more changes");
+        }
     }
 
     fn check(&self) -> io::Result<()> {
@@ -110,10 +112,14 @@ impl Inner {
     }
 
     /// Reports damage to the writer as well, because only the writer can have the store rebuilt.
-    fn read_error(&self, error: io::Error) -> StoreError {
+    fn note_damage(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData {
-            self.fail(&error);
+            self.fail(error);
         }
+    }
+
+    fn read_error(&self, error: io::Error) -> StoreError {
+        self.note_damage(&error);
         io_error("read the store")(error)
     }
 }

@@ -1,4 +1,8 @@
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -48,6 +52,7 @@ impl StateMachineInner {
     pub(crate) fn write_snapshot(&self, frozen: &dyn Rows) -> Result<Snapshot, SnapshotError> {
         let meta = AppliedRecord::load(frozen)?.snapshot_meta();
         let (meta, file) = self.snapshots.write(&meta, &self.until_stopped(frozen))?;
+        self.is_unchecked.store(false, Ordering::Relaxed);
         Ok(Snapshot { meta, snapshot: Box::new(file) })
     }
 

@@ -11,6 +11,7 @@ use flotilla_runtime::{Disk, read_file, write_file};
 const MAX_CONTENT_BYTES: u64 = 64;
 
 /// Small marker files next to the state that tell the next start how to open it. All methods do blocking I/O.
+#[derive(Clone)]
 pub(crate) struct MarkerFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -25,6 +26,8 @@ pub(crate) enum Marker {
     Damaged,
     /// The state was found whole. The marker names the boot of the machine during which that happened.
     Opened,
+    /// The node has never caught up with a leader, and may have confirmed changes that it has not applied.
+    New,
 }
 
 impl MarkerFiles {
@@ -37,6 +40,7 @@ impl MarkerFiles {
             Marker::Clean => "clean",
             Marker::Damaged => "rebuild",
             Marker::Opened => "opened",
+            Marker::New => "new",
         })
     }
 

@@ -95,3 +95,13 @@ async fn a_node_reports_its_progress_and_is_not_activated_before_the_end() {
     sleep(Duration::from_secs(5)).await;
     assert_eq!((state_of_new(&leader), progress().await), (NodeState::Active, String::new()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_does_not_serve_without_the_changes_that_it_has_confirmed() {
+    let (mut group, leader, new) = slow_join().await;
+    create(&leader, "meanwhile").await.unwrap();
+    group.kill(leader.node).await;
+    sleep(Duration::from_secs(90)).await;
+    assert!(new.is_isolated() && !has_rule(&new, "meanwhile"));
+    assert!(!new.is_ready());
+}

@@ -86,7 +86,7 @@ impl Flusher {
         let tree = store.live.read().layers.tree.clone();
         let step = catching_panic(|| match self.compaction.take() {
             None => self.begin(&tree, tolerated_bytes),
-            Some(mut compaction) => match compaction.copy_rows(&tree)? {
+            Some(mut compaction) => match compaction.copy_rows(&tree).inspect_err(|error| store.note_damage(error))? {
                 true => Ok(Some(compaction)),
                 false => switch(store, &tree, compaction.copy).map(|()| None),
             },

@@ -375,3 +375,13 @@ fn the_layout_of_older_releases_is_converted_whenever_it_has_rows() {
     write_old(&dir, &rows[..4]);
     assert!(Sled::open(&dir).is_err() && dir.join("db").exists(), "a failed conversion must keep its source");
 }
+
+#[test]
+fn damage_that_a_compaction_finds_fails_later_writes() {
+    let (_folder, dir, store) = store();
+    store.write(batch_of(0..10, Some(1000))).unwrap();
+    store.make_durable().unwrap();
+    fs::write(dir.join("tree-0/values"), noise(0, 1 << 20)).unwrap();
+    while compact_step(&store) {}
+    assert!(store.write(batch_of([1], None)).is_err());
+}
