@@ -61,7 +61,7 @@ pub trait Store: Rows + 'static {
     /// [`StoreError::Io`], in which case any write since the last successful call may be lost.
     fn make_durable(&self) -> Result<(), StoreError>;
 
-    /// Returns a *frozen view*, which later writes do not change. While it exists, the store keeps the old values on disk.
+    /// Returns a *frozen view*, which later writes do not change. The store keeps its old values on disk.
     ///
     /// # Errors
     /// Same as [`Rows::get`].

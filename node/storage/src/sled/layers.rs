@@ -1,4 +1,4 @@
-//! Reads rows from the buffer, the buffer that is being flushed, and the tree. The first of these that knows a key wins.
+//! Reads rows from the buffer, the buffer that is being flushed, and the tree. The first that knows a key wins.
 
 use std::{io, sync::Arc};
 

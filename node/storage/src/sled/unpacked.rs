@@ -1,4 +1,4 @@
-//! Converts the layout of the releases up to 0.3.0: a sled database in the store's own folder, with one key for each row.
+//! Converts the layout of the releases up to 0.3.0: a sled database in the store's own folder, with a key per row.
 //!
 //! A row is under `HEAD, table, key`. There it has either `INLINE` and its value, or `SPLIT` and its value's length. A
 //! split value is under the keys `PIECE, table, key length, key, piece number`.
@@ -12,7 +12,7 @@ const PIECE: u8 = 1;
 const INLINE: u8 = 0;
 const SPLIT: u8 = 1;
 
-/// Cleans up after a compaction that a crash interrupted. It renamed the store to `.old`, and then its copy from `.new`.
+/// Cleans up after an interrupted compaction. It renamed the store to `.old`, and then its copy from `.new`.
 #[expect(clippy::disallowed_methods, reason = "sled accesses its folder directly, not through Disk")]
 pub(super) fn undo_compaction(dir: &Path) -> io::Result<()> {
     let (old, new) = (dir.with_extension("old"), dir.with_extension("new"));
