@@ -2,7 +2,7 @@
 //! ready.
 
 use cluster_tests::{
-    Flotilla, Image,
+    Image,
     aws::Aws,
     process::{Builder, files_below},
     wait_for, wait_for_some,
@@ -66,9 +66,9 @@ fn a_node_restarted_without_its_peers_serves_no_older_tag_and_no_blocked_image()
     assert_eq!((ready.status, ready.header("x-flotilla-isolated")), (200, Some("true")), "{}", ready.text());
 }
 
-/// sled keeps large values in files that it does not sync, so a power loss may leave any of them empty or missing.
+/// The store opens without reading its large values, so the start must notice their loss in another way.
 #[test]
-fn losing_sled_side_files_loses_no_manifest() {
+fn losing_the_file_of_large_values_loses_no_manifest() {
     let mut node = Builder::new(crate::FLOTILLA).start();
     let aws = Aws::root(&node);
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
@@ -77,32 +77,26 @@ fn losing_sled_side_files_loses_no_manifest() {
     for (is_clean, damage) in
         [(true, Damage::Delete), (true, Damage::Truncate(0)), (false, Damage::Delete), (false, Damage::Truncate(0))]
     {
-        let side_files = |node: &Flotilla| {
-            let files = files_below(node.folder()).into_iter();
-            files
-                .filter(|file| {
-                    file.parent()
-                        .is_some_and(|folder| folder.ends_with("blobs") && folder.with_file_name("db").is_file())
-                })
-                .collect::<Vec<_>>()
-        };
-        wait_for("sled to write side files", WAIT_TIMEOUT, || {
-            for _ in 0..20 {
-                let image = Image::artifact(18_600 + images.len() as u64).padded(200_000);
-                push::image(&client, APP, &format!("t{}", images.len()), &image);
-                images.push(image);
-            }
-            !side_files(&node).is_empty()
-        });
-        if is_clean {
-            // Restart once more, so that sled writes its own snapshot and later opens without reading the side files.
-            assert!(node.terminate().success());
+        for _ in 0..20 {
+            let image = Image::artifact(18_600 + images.len() as u64).padded(200_000);
+            push::image(&client, APP, &format!("t{}", images.len()), &image);
+            images.push(image);
+        }
+        // A clean stop flushes the manifests into the file.
+        assert!(node.terminate().success());
+        if !is_clean {
             node.start_again();
-            assert!(node.terminate().success());
-        } else {
             node.kill();
         }
-        side_files(&node).iter().for_each(|file| damage.apply(file).unwrap());
+        let state = files_below(node.folder())
+            .into_iter()
+            .find(|file| file.ends_with("state/current"))
+            .unwrap()
+            .with_file_name("");
+        let mut files = files_below(&state).into_iter().filter(|file| !file.starts_with(state.join("damaged")));
+        let values = files.find(|file| file.ends_with("values")).unwrap();
+        assert!(values.metadata().unwrap().len() > 0);
+        damage.apply(&values).unwrap();
         node.start_again();
         for (number, image) in images.iter().enumerate() {
             let answer = client.get(&manifest_path(APP, &format!("t{number}")));
