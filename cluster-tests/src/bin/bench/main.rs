@@ -160,7 +160,7 @@ fn main() -> ExitCode {
     if table.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// What the command line asks for. Cases are independent, whereas the parts of `scale` share one registry.
+/// The benchmarks that were chosen. Cases are independent, whereas the parts of `scale` share one registry.
 enum Run {
     Cases(Vec<Case>, Effort),
     Scale(scale::Plan),

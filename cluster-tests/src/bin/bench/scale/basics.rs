@@ -1,4 +1,4 @@
-//! What the registry's size costs all the time: memory, disk, the rates of pulls and pushes, and the time to start.
+//! Measures the steady costs of a registry: memory, disk, the rates of pulls and pushes, and the time to start.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Instant};
 
