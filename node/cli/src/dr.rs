@@ -6,6 +6,7 @@ pub(crate) mod divergence;
 pub(crate) mod drill;
 
 use std::{
+    collections::BTreeSet,
     io::{self, IsTerminal, Write},
     path::PathBuf,
     time::Duration,
@@ -37,6 +38,8 @@ use crate::{
 /// Maximum number of polls while waiting for the node to restart after its promotion. At the default interval this
 /// allows two minutes, since the node may have a long Raft log to apply.
 const MAX_POLLS: u32 = 1_200;
+/// Maximum number of repositories with missing blobs that the status lists.
+const MAX_LISTED_REPOSITORIES: usize = 20;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DrCommand {
@@ -140,8 +143,23 @@ fn local_session(
 }
 
 async fn status(session: &Session) -> Result<Report, CliError> {
-    let status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await?;
-    Ok(session.report(&status, || status_text(&status, session.now)))
+    let mut progress = Progress::new();
+    let status = whole_status(session, &mut progress).await;
+    progress.end();
+    status.map(|status| session.report(&status, || status_text(&status, session.now)))
+}
+
+/// Continues the check of the blobs to its end. The node adds up the counts.
+async fn whole_status(session: &Session, progress: &mut Progress) -> Result<GetRecoveryStatusOutput, CliError> {
+    let mut status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await?;
+    while status.next_token.is_some() {
+        progress.show(&ProgressUpdate { text: format!("{} blobs checked", status.blobs), ..ProgressUpdate::default() });
+        let next = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput { next_token: status.next_token }).await?;
+        let names = BTreeSet::from_iter(status.missing_in.into_iter().chain(next.missing_in));
+        let missing_in = names.into_iter().take(MAX_LISTED_REPOSITORIES).collect();
+        status = GetRecoveryStatusOutput { missing_in, ..next };
+    }
+    Ok(status)
 }
 
 fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
@@ -211,7 +229,7 @@ async fn promote(
     session: &Session,
     confirm: impl FnOnce(&str, bool) -> Result<bool, CliError>,
 ) -> Result<Report, CliError> {
-    let status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await?;
+    let status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await?;
     if status.has_leader {
         return Err(CliError::Outcome("there is a leader with a majority: no promotion is needed".into()));
     }
@@ -360,6 +378,18 @@ mod tests {
             "{}",
             report.text
         );
+    }
+
+    #[tokio::test]
+    async fn status_follows_a_check_of_many_pages() {
+        let first = r#"{"blobs": 3, "missingBlobs": 1, "missingIn": ["own/db"], "nextToken": "a"}"#;
+        let second = r#"{"blobs": 6, "missingBlobs": 2, "missingIn": ["own/db"], "nextToken": "b"}"#;
+        let last = r#"{"blobs": 9, "missingBlobs": 3, "missingIn": ["app"], "complete": true}"#;
+        let node = FakeNode::start(&[(200, first), (200, second), (200, last)]).await;
+        let text = execute_line(&node, &["dr", "status"]).await.unwrap().text;
+        assert!(text.contains("3 of 9 blobs are on no reachable node, in app, own/db\n\n"), "{text}");
+        let inputs = Vec::from_iter(calls(&node).into_iter().map(|call| call.1));
+        assert_eq!(inputs, ["{}", r#"{"nextToken":"a"}"#, r#"{"nextToken":"b"}"#]);
     }
 
     #[test]

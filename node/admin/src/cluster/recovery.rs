@@ -1,6 +1,9 @@
 //! Disaster recovery: reports what each region would keep if the others were lost, and performs a forced promotion,
 //! which makes one surviving node the only voter (see `docs/protocols.md#losing-the-majority`).
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -8,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
+use flotilla_base::{ByteLen, NodeId, Timestamp, causes, codec, store::StoreError};
 use flotilla_consensus::{Consensus, PromotionConsent, PromotionError};
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::Health;
@@ -17,6 +20,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
 use flotilla_transfer::{Transfer, uses_bucket};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
@@ -24,13 +28,14 @@ use crate::Authorities;
 
 /// Number of records read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
-/// Number of blobs whose copies the recovery status counts, however long that takes.
-const MIN_SURVEYED_BLOBS: u64 = 100_000;
-/// How long the status counts further blobs before it is marked as incomplete. Proxies often give up after a minute.
+/// Number of blobs that a node without a leader checks. No region is safe then, and a promotion may be waiting.
+const LEADERLESS_BLOBS: u64 = 100_000;
+/// How long one call checks blobs. Proxies often give up after a minute.
 const SURVEY_TIME: Duration = Duration::from_secs(45);
-/// Number of missing blobs at which the count ends, because their digests are kept in memory.
+const SURVEY_FORMAT: u8 = 1;
+/// Number of missing blobs at which a call ends, because their digests are kept in memory.
 const MAX_MISSING_BLOBS: usize = 100_000;
-/// Maximum number of objects that a region reads for the status. Each status draws a new sample.
+/// Maximum number of objects that a region reads for the status. Each call draws a new sample.
 const MAX_SAMPLED_OBJECTS: usize = 64;
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum pages of links that are read to find the repositories of the missing blobs.
@@ -71,10 +76,12 @@ pub struct RecoveryStatus {
     pub missing_blobs: u64,
     /// Number of checked blobs that only the bucket has.
     pub bucket_only_blobs: u64,
-    /// Some of the repositories that link the missing blobs.
+    /// Some of the repositories that link the missing blobs which this call found.
     pub repositories: Vec<String>,
     /// Whether all blobs that must be kept permanently were checked.
     pub is_complete: bool,
+    /// The position from which an incomplete check continues. It has the counts so far, so callers must not alter it.
+    pub next: Option<String>,
     /// The disaster recovery settings. They say what must happen before a write is acknowledged to the client.
     pub recovery: Recovery,
     /// How much longer this node may acknowledge changes if it does not hear from the disaster recovery regions again.
@@ -137,18 +144,26 @@ pub struct PromotionOutcome {
     pub agreed: Vec<String>,
 }
 
-/// The result of counting the copies of all blobs that must be kept permanently.
-#[derive(Default)]
+/// The result of counting the copies of all blobs that must be kept permanently. It passes from call to call
+/// through the client, so that any node can continue it, and none keeps anything.
+#[derive(Default, Serialize, Deserialize)]
 struct Survey {
+    /// The last blob that was read.
+    after: Option<Digest>,
     blobs: u64,
     /// For each region, the number and total size of the blobs that have too few copies there.
     under_replicated: BTreeMap<String, (u64, ByteLen)>,
     /// For each region that uses the bucket, the number of blobs that have an object instead of enough copies there.
     left_to_bucket: BTreeMap<String, u64>,
-    missing: BTreeSet<Digest>,
+    missing: u64,
+    /// The missing blobs that this call found.
+    #[serde(skip)]
+    newly_missing: BTreeSet<Digest>,
     bucket_only: u64,
-    /// The nodes that answered the status request and every query about blobs.
+    /// The nodes that answered the first status request and every query about blobs.
     answering: BTreeSet<NodeId>,
+    /// For each region, the nodes whose copies were counted. Its counts are void if one of them stops answering.
+    counted: BTreeMap<String, BTreeSet<NodeId>>,
     is_complete: bool,
 }
 
@@ -166,6 +181,16 @@ pub struct DisasterRecovery {
 }
 
 impl Survey {
+    fn encode(&self) -> Option<String> {
+        codec::encode(SURVEY_FORMAT, self).ok().map(hex::encode)
+    }
+
+    fn decode(text: &str) -> Result<Self, ServiceError> {
+        let decode = |bytes: Vec<u8>| codec::decode_version(SURVEY_FORMAT, ByteLen::mib(1), &bytes).ok();
+        let invalid = || ServiceError::Invalid { member: "nextToken", why: "is from another release".to_owned() };
+        hex::decode(text).ok().and_then(decode).ok_or_else(invalid)
+    }
+
     fn add_under_replicated(&mut self, region: &str, len: ByteLen) {
         let (blobs, bytes) = self.under_replicated.entry(region.to_owned()).or_default();
         *blobs += 1;
@@ -174,12 +199,26 @@ impl Survey {
 }
 
 impl DisasterRecovery {
-    /// Returns the disaster recovery status. Asks the other nodes which blobs they have, which takes seconds if there
-    /// are many.
+    /// Returns the disaster recovery status. Asks the other nodes which blobs they have. If there are many, that takes
+    /// several calls, each `from` the [`RecoveryStatus::next`] of the one before.
     ///
     /// # Errors
-    /// Fails if the state cannot be read.
-    pub async fn recovery_status(&self, permit: Permit<'_>) -> Result<RecoveryStatus, ServiceError> {
+    /// Fails if the state or `from` cannot be read.
+    pub async fn recovery_status(
+        &self,
+        permit: Permit<'_>,
+        from: Option<&str>,
+    ) -> Result<RecoveryStatus, ServiceError> {
+        self.status_within(permit, from, SURVEY_TIME).await
+    }
+
+    async fn status_within(
+        &self,
+        permit: Permit<'_>,
+        from: Option<&str>,
+        time: Duration,
+    ) -> Result<RecoveryStatus, ServiceError> {
+        let earlier = from.map(Survey::decode).transpose()?;
         // Check that the leader still has a majority. Hearing from it is not enough, because it may be cut off together
         // with this node. A read barrier is a real test, because it succeeds only with a majority. Skip the barrier if
         // this node is known to be isolated, since it would only time out.
@@ -194,9 +233,8 @@ impl DisasterRecovery {
         );
         // A region is measured against the nodes that the operator gave it, however long they have been silent.
         nodes.extend(self.reports.nodes.missing());
-        // Without a leader no region counts as safe anyway, and a promotion may be waiting for this status.
-        let deadline = Instant::now() + if has_leader { SURVEY_TIME } else { Duration::ZERO };
-        let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref(), deadline).await?;
+        let deadline = has_leader.then(|| Instant::now() + time);
+        let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref(), earlier, deadline).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
         let health = self.health.load();
@@ -219,10 +257,11 @@ impl DisasterRecovery {
             promotion: view.tables().promotion()?,
             regions,
             blobs: survey.blobs,
-            missing_blobs: survey.missing.len() as u64,
+            missing_blobs: survey.missing,
             bucket_only_blobs: survey.bucket_only,
-            repositories: repositories_of(&view, &survey.missing).await?,
+            repositories: repositories_of(&view, &survey.newly_missing).await?,
             is_complete: survey.is_complete,
+            next: survey.encode().filter(|_| has_leader && !survey.is_complete),
             recovery: view.recovery(),
             lease_left: self.consensus.lease_left(),
             backups: BackupStatus::of(&view, self.host.clock.now()),
@@ -258,6 +297,8 @@ impl DisasterRecovery {
         let bucket_blobs = survey.left_to_bucket.get(name).copied().unwrap_or_default();
         let reaches_bucket = bucket.is_some_and(|bucket| bucket.working.iter().copied().any(is_in_region));
         let has_blobs = blobs_behind == 0 && (bucket_blobs == 0 || reaches_bucket);
+        let is_checked =
+            survey.is_complete && survey.counted.get(name).is_none_or(|nodes| nodes.is_subset(&survey.answering));
         Ok(RegionStatus {
             verified_at: verified.min().flatten(),
             name: name.to_owned(),
@@ -270,7 +311,7 @@ impl DisasterRecovery {
             bytes_behind,
             bucket_blobs,
             oldest_waiting: oldest.map(|(image, _)| image.wanted_at),
-            is_safe: entries_behind == Some(0) && has_blobs && survey.is_complete,
+            is_safe: entries_behind == Some(0) && has_blobs && is_checked,
         })
     }
 
@@ -279,7 +320,8 @@ impl DisasterRecovery {
         view: &View,
         nodes: &[NodeView],
         bucket: Option<&BucketOverview>,
-        deadline: Instant,
+        earlier: Option<Survey>,
+        deadline: Option<Instant>,
     ) -> Result<Survey, StoreError> {
         let regions: BTreeMap<NodeId, &str> =
             nodes.iter().map(|node| (node.record.id, node.record.region.as_str())).collect();
@@ -292,12 +334,12 @@ impl DisasterRecovery {
         let answering = nodes.iter().filter(|node| node.report.as_ref().is_some_and(Result::is_ok));
         // This node has no report while it counts as lost.
         let answering = answering.map(|node| node.record.id).chain([self.node.node]);
-        let mut survey = Survey { answering: answering.collect(), ..Survey::default() };
-        let (mut after, mut samples) = (None::<Digest>, BTreeMap::<&str, Vec<_>>::new());
-        while survey.blobs < MIN_SURVEYED_BLOBS || Instant::now() < deadline && survey.missing.len() < MAX_MISSING_BLOBS
-        {
-            let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
-            after = page.last().map(|(digest, _)| *digest);
+        let mut survey = earlier.unwrap_or_else(|| Survey { answering: answering.collect(), ..Survey::default() });
+        survey.answering.retain(|node| regions.contains_key(node) || *node == self.node.node);
+        let mut samples = BTreeMap::<&str, (u64, Vec<_>)>::new();
+        loop {
+            let page = view.tables().blobs_page(survey.after.as_ref(), PAGE_SIZE)?;
+            survey.after = page.last().map(|(digest, _)| *digest);
             // Yield explicitly, so as not to starve other tasks. A page with only cached blobs causes no request and so
             // never awaits, and there may be a million such blobs.
             tokio::task::yield_now().await;
@@ -307,11 +349,15 @@ impl DisasterRecovery {
                 .unzip();
             survey.blobs += durable.len() as u64;
             let holders = self.transfer.census(&mut survey.answering, &durable).await;
+            for (node, region) in regions.iter().filter(|(node, _)| holders.iter().any(|all| all.contains(node))) {
+                survey.counted.entry((*region).to_owned()).or_default().insert(*node);
+            }
             for (((digest, len), has_object), holders) in durable.iter().zip(has_object).zip(holders) {
                 if holders.is_empty() && has_object {
                     survey.bucket_only += 1;
                 } else if holders.is_empty() {
-                    survey.missing.insert(*digest);
+                    survey.missing += 1;
+                    survey.newly_missing.insert(*digest);
                 }
                 for (region, copies) in &wanted {
                     let copy_count = holders.iter().filter(|holder| regions.get(*holder) == Some(region)).count();
@@ -319,9 +365,10 @@ impl DisasterRecovery {
                         continue;
                     }
                     if has_object && uses_bucket(&view.cluster.map, view.bucket(), region) {
-                        let count = survey.left_to_bucket.entry((*region).to_owned()).or_default();
+                        *survey.left_to_bucket.entry((*region).to_owned()).or_default() += 1;
+                        let (count, sample) = samples.entry(region).or_default();
+                        let object = (*digest, len.unwrap_or_default());
                         *count += 1;
-                        let (sample, object) = (samples.entry(region).or_default(), (*digest, len.unwrap_or_default()));
                         // Reservoir sampling gives every object the same chance.
                         if sample.len() < MAX_SAMPLED_OBJECTS {
                             sample.push(object);
@@ -333,13 +380,14 @@ impl DisasterRecovery {
                     }
                 }
             }
-            if page.len() < PAGE_SIZE {
-                survey.is_complete = true;
+            survey.is_complete = page.len() < PAGE_SIZE;
+            let is_over = deadline.map_or(survey.blobs >= LEADERLESS_BLOBS, |deadline| Instant::now() >= deadline);
+            if survey.is_complete || is_over || survey.newly_missing.len() >= MAX_MISSING_BLOBS {
                 break;
             }
         }
         // Each region reads for itself, because its rights and its route to the bucket may differ.
-        for (region, sample) in samples {
+        for (region, (_, sample)) in samples {
             let working = bucket.map_or(&[][..], |bucket| &bucket.working);
             let reader = working
                 .iter()

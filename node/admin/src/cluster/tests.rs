@@ -23,20 +23,20 @@ use prometheus_client::registry::Registry;
 use super::{CopyProgress, GetKeys, JoinTokenOptions, KeyChange, NodeRole, PromotionOptions, ReplicaBacklog};
 use crate::Admin;
 
-const ONE: NodeId = NodeId(1);
-const TWO: NodeId = NodeId(2);
+pub(super) const ONE: NodeId = NodeId(1);
+pub(super) const TWO: NodeId = NodeId(2);
 /// A timeout that is long enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Node {
-    admin: Admin,
+pub(super) struct Node {
+    pub(super) admin: Admin,
     consensus: Arc<Consensus>,
     keyring: Arc<Keyring>,
-    machine: NetworkedMachine,
+    pub(super) machine: NetworkedMachine,
 }
 
 impl Node {
-    async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
+    pub(super) async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = NetworkedMachine::start(hub, id, keys).await;
         let parts = &machine.parts;
         let admin = Admin::new(parts, &machine.audit, &mut Registry::default());
@@ -44,7 +44,7 @@ impl Node {
         Self { admin, consensus: parts.consensus.clone(), keyring: parts.keyring.clone(), machine }
     }
 
-    async fn propose(&self, op: Op) {
+    pub(super) async fn propose(&self, op: Op) {
         self.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
     }
 
@@ -62,11 +62,11 @@ impl Node {
     }
 }
 
-fn operator() -> Caller {
+pub(super) fn operator() -> Caller {
     Caller::internal(PrincipalArn::root(ACCOUNT), RequestId(1))
 }
 
-fn permit(caller: &Caller) -> Permit<'_> {
+pub(super) fn permit(caller: &Caller) -> Permit<'_> {
     unchecked_permit(caller, Action("flotilla:Test"))
 }
 

@@ -102,7 +102,7 @@ async fn finalizing_an_upgrade_at_the_highest_level_changes_nothing() {
 #[tokio::test]
 async fn a_single_node_is_safe_and_promotion_and_replay_require_the_admin_socket() {
     let world = World::new(false).await;
-    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
+    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await.unwrap();
     assert!(status.has_leader && status.complete, "{status:?}");
     assert_eq!((status.cluster_epoch, status.missing_changes, status.promotion.as_ref()), (1, 0, None));
     let [region] = status.regions.as_slice() else { panic!("{status:?}") };
@@ -359,7 +359,7 @@ async fn a_region_with_one_copy_of_each_blob_is_reported_as_behind_and_unsafe() 
     let answer = join_for(&world, &NodeKey::generate().unwrap(), "far", 8, &text, false).await;
     assert!(matches!(answer, EnrolAnswer::Admitted(_)), "{answer:?}");
 
-    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
+    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await.unwrap();
     assert_eq!((status.blobs, status.missing_blobs), (2, 0), "{status:?}");
     let [region] = status.regions.as_slice() else { panic!("{status:?}") };
     assert_eq!((region.nodes, region.answering, region.changes_behind), (2, 1, None));
@@ -396,7 +396,7 @@ async fn fenced_changes_fail_with_an_explanation_while_the_recovery_region_is_si
     let failure = world.call::<CreateRepository>(&repository).await.unwrap_err();
     assert_eq!((failure.status, failure.code.as_str()), (503, "ServerException"));
     assert!(failure.message.contains("the disaster recovery regions are unreachable"), "{}", failure.message);
-    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
+    let status = world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await.unwrap();
     assert_eq!((status.settings, status.lease_left_seconds), (settings, Some(0)));
     let warnings = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap().warnings;
     assert!(warnings.iter().any(|warning| warning.contains("acknowledges no changes")), "{warnings:?}");

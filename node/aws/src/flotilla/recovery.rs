@@ -35,7 +35,9 @@ operation!(
 );
 
 shapes! {
-    GetRecoveryStatusInput {}
+    GetRecoveryStatusInput {
+        + next_token: String,
+    }
 
     GetRecoveryStatusOutput {
         node_name: String,
@@ -61,6 +63,9 @@ shapes! {
         missing_in: Vec<String>,
         /// Whether the check covered all blobs that must be kept permanently.
         complete: bool,
+        + /// Continues an incomplete check, at any node; absent without a leader. The next answer includes the counts
+        /// of this one, but not its `missingIn`.
+        next_token: String,
         /// One entry per region, sorted by name.
         regions: Vec<RegionRecovery>,
         + /// The node that is trying to take over the cluster with `PromoteNode`. Present only if the answering node

@@ -114,7 +114,7 @@ fn node_facts(node: &ClusterNode) -> Html {
 }
 
 pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
-    let status = cx.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await?;
+    let status = cx.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await?;
     let standby: Vec<&RegionRecovery> = status.regions.iter().filter(|region| region.dr).collect();
     let (tone, verdict, why) = match standby.iter().find(|region| !region.safe) {
         _ if status.missing_blobs > 0 => {
@@ -160,7 +160,7 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
         ]
     });
     let table = table(["Region", "Nodes answering", "Changes behind", "Blobs behind", "Has everything"], rows, "");
-    let partial = (!status.complete).then(|| paragraph("There are too many blobs to check them all."));
+    let partial = (!status.complete).then(|| paragraph("This page did not check all blobs. Run `flotilla dr status`."));
     // Live updates do not repeat this check, so the card says how old it is.
     let aside = muted("Checked at") + exact_time(cx.request.now) + muted("UTC") + badge(tone, verdict);
     let card = card("Disaster recovery", aside, paragraph(why) + partial + table);

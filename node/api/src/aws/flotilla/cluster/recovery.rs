@@ -22,7 +22,10 @@ use flotilla_state::Promotion;
 
 use super::durability::{backups_shape, bucket_shape};
 use crate::{
-    aws::{AwsError, Call, Failure, Handle},
+    aws::{
+        AwsError, Call, Failure, Handle,
+        page::{Page, token},
+    },
     http::ListenerKind,
 };
 
@@ -33,9 +36,10 @@ impl Handle for GetRecoveryStatus {
         Ok(Resource::Cluster)
     }
 
-    async fn handle(call: Call<'_>, _: GetRecoveryStatusInput) -> Result<GetRecoveryStatusOutput, Failure> {
+    async fn handle(call: Call<'_>, input: GetRecoveryStatusInput) -> Result<GetRecoveryStatusOutput, Failure> {
         let admin = call.admin();
-        let status = admin.recovery.recovery_status(call.permit).await?;
+        let from = Page::read::<Self>(call, input.next_token.as_deref(), None)?.after;
+        let status = admin.recovery.recovery_status(call.permit, from.as_deref()).await?;
         let visibility = call.services().access.visibility(call.permit)?;
         Ok(GetRecoveryStatusOutput {
             node_name: admin.local.node().name.clone(),
@@ -49,6 +53,7 @@ impl Handle for GetRecoveryStatus {
             bucket_only_blobs: status.bucket_only_blobs,
             missing_in: status.repositories.into_iter().filter(|name| visibility.shows_image(name)).collect(),
             complete: status.is_complete,
+            next_token: status.next.map(|next| token::<Self>(call, &next)).transpose()?,
             regions: status.regions.into_iter().map(region_shape).collect(),
             promised_to: status.promised_to,
             promotion: status.promotion.as_ref().map(promotion_shape),
