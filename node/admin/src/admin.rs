@@ -59,6 +59,7 @@ impl Admin {
             blobs: parts.blobs.clone(),
             local: local.clone(),
             nodes: nodes.clone(),
+            artifacts: crate::cluster::spawn_size_check(parts),
             work: OnceLock::new(),
             integrity: OnceLock::new(),
             conversion: OnceLock::new(),
@@ -103,7 +104,6 @@ impl Admin {
         });
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
         crate::cluster::register_state_gauges(registry, parts);
-        crate::cluster::spawn_size_check(parts);
         let backups = Backups::new(parts, audit);
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }

@@ -226,6 +226,13 @@ impl<'a> Tables<'a> {
         rows.iter().map(|(_, row)| decode_row(IMAGES, row)).collect()
     }
 
+    /// Counts a page of the images, indexes and artifacts of all repositories, from the position `from`. Also returns
+    /// the next position. The first position is empty, and `None` is the end.
+    pub fn count_images(&self, from: &[u8]) -> Result<Option<(u64, Vec<u8>)>, StoreError> {
+        let page = self.0.page(IMAGES, from, PAGE_ROWS)?;
+        Ok(page.last().map(|(last, _)| (page.len() as u64, successor(last))))
+    }
+
     /// Returns the number of pushed images in the repository.
     pub fn pushed_images(&self, repository: &Name) -> Result<u64, StoreError> {
         Ok(self.row(PUSHED_IMAGES, repository.as_str().as_bytes())?.unwrap_or_default())

@@ -36,6 +36,8 @@ pub struct Reports {
     pub(crate) blobs: BlobStore,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) nodes: Arc<Nodes>,
+    /// The last count of the indexes and other artifacts.
+    pub(crate) artifacts: Published<u64>,
     pub(crate) work: OnceLock<BacklogSource>,
     pub(crate) integrity: OnceLock<Arc<dyn Integrity>>,
     pub(crate) conversion: OnceLock<ConversionSource>,
