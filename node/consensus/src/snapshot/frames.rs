@@ -1,5 +1,6 @@
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -138,6 +139,8 @@ pub struct StateRows<'a> {
     frames: Option<FrameReader<'a>>,
     meta: SnapshotMeta,
     count: u64,
+    /// The number of pages that are still wanted, unless all are.
+    pages_left: Option<usize>,
 }
 
 impl<'a> StateRows<'a> {
@@ -148,7 +151,20 @@ impl<'a> StateRows<'a> {
     pub fn over(file: &'a dyn File) -> Result<Self, SnapshotError> {
         let mut frames = FrameReader::over(file)?;
         let meta = frames.read_header()?;
-        Ok(Self { frames: Some(frames), meta, count: 0 })
+        Ok(Self { frames: Some(frames), meta, count: 0, pages_left: None })
+    }
+
+    /// Like [`StateRows::over`], but decodes only these pages. The checksum still covers the whole file.
+    ///
+    /// # Errors
+    /// Fails if the file is damaged or cannot be read.
+    pub fn over_pages(file: &'a dyn File, pages: Range<usize>) -> Result<Self, SnapshotError> {
+        let mut frames = FrameReader::over(file)?;
+        let meta = frames.read_header()?;
+        for _ in 0..pages.start {
+            frames.next_record()?;
+        }
+        Ok(Self { frames: Some(frames), meta, count: 0, pages_left: Some(pages.len()) })
     }
 
     /// Returns the index of the last log entry that the state includes.
@@ -163,6 +179,11 @@ impl<'a> StateRows<'a> {
     /// Fails if the snapshot is damaged or cannot be read. No more rows are returned after an error.
     pub fn page(&mut self) -> Result<Option<Vec<TableRow>>, SnapshotError> {
         let Some(mut frames) = self.frames.take() else { return Ok(None) };
+        match &mut self.pages_left {
+            Some(0) => return frames.verify_rest().map(|()| None),
+            Some(left) => *left -= 1,
+            None => {}
+        }
         match frames.next()? {
             Frame::Rows(rows) => {
                 self.count += rows.len() as u64;
@@ -183,13 +204,7 @@ pub(crate) fn read_header(file: &dyn File) -> Result<SnapshotMeta, SnapshotError
 
 /// Verifies the file's checksum without decoding its frames. Does blocking I/O.
 pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
-    let mut frames = FrameReader::over(file)?;
-    while frames.offset < frames.end {
-        let step = (frames.end - frames.offset).min(FRAME_BYTES as u64);
-        let bytes = frames.bytes(step, frames.end)?;
-        frames.hash.update(&bytes);
-    }
-    frames.finish()
+    FrameReader::over(file)?.verify_rest()
 }
 
 struct FrameReader<'a> {
@@ -223,12 +238,17 @@ impl<'a> FrameReader<'a> {
         Ok(bytes)
     }
 
-    fn next(&mut self) -> Result<Frame, SnapshotError> {
+    fn next_record(&mut self) -> Result<Vec<u8>, SnapshotError> {
         let read_header = self.bytes(4, self.end)?;
         self.hash.update(&read_header);
         let len = read_header.try_into().map_or(0, u32::from_le_bytes);
-        let mut record = self.bytes(len.into(), self.end)?;
+        let record = self.bytes(len.into(), self.end)?;
         self.hash.update(&record);
+        Ok(record)
+    }
+
+    fn next(&mut self) -> Result<Frame, SnapshotError> {
+        let mut record = self.next_record()?;
         if let [COMPRESSED_FORMAT, compressed @ ..] = &record[..] {
             let len = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten().unwrap_or(0);
             let plain = zstd::bulk::decompress(compressed, len.min(FRAME_LIMIT.0) as usize);
@@ -242,6 +262,14 @@ impl<'a> FrameReader<'a> {
             Frame::Head(meta) => Ok(meta),
             _ => Err(SnapshotError::Damaged("it has no header")),
         }
+    }
+
+    fn verify_rest(mut self) -> Result<(), SnapshotError> {
+        while self.offset < self.end {
+            let bytes = self.bytes((self.end - self.offset).min(FRAME_BYTES as u64), self.end)?;
+            self.hash.update(&bytes);
+        }
+        self.finish()
     }
 
     fn finish(mut self) -> Result<(), SnapshotError> {

@@ -307,7 +307,7 @@ impl Writer for BucketWriter {
         self.put(&self.run.file(INDEX), index).await
     }
 
-    async fn clean_up(&mut self) -> Result<u64, BackupError> {
+    async fn clean_up(&mut self, _: Option<&BackupState>) -> Result<u64, BackupError> {
         let is_unneeded = |name: &&String| match Run::of_file(name) {
             Some((run, INDEX)) => Some(run) != self.previous,
             Some((run, "state" | "keys" | COPY_LIST)) => !self.is_listed(run),

@@ -1,6 +1,6 @@
 //! Reads the state file of a backup, and determines which of its blobs the backup contains.
 
-use std::{collections::BTreeMap, fs::File, iter};
+use std::{collections::BTreeMap, fs::File, iter, ops::Range};
 
 use flotilla_consensus::{SnapshotError, StateRows};
 use flotilla_oci::{Digest, Name};
@@ -27,6 +27,8 @@ const MAX_LISTED_BLOBS: usize = 100;
 pub(super) struct BackupState {
     at: Location,
     pub(super) file: File,
+    /// The pages of the file that have the rows of blobs.
+    blob_pages: Range<usize>,
     keys: BackupKeys,
     last_copies: LastCopies,
     /// Number of last copies that may be absent, because the cluster did not have them either.
@@ -92,12 +94,14 @@ impl BackupState {
         let (mut keys, mut documents, mut bucket) = (BackupKeys::default(), Vec::new(), None);
         let (mut rows, mut search) = (StateRows::over(&file)?, LastCopySearch::default());
         let mut shares = SharesBuilder::default();
-        while let Some(page) = rows.page()? {
-            for stored in page {
+        let mut blob_pages = None;
+        for (number, page) in iter::from_fn(move || rows.page().transpose()).enumerate() {
+            for stored in page? {
                 let row = BackupRow::read(stored.0, &stored.1, &stored.2)?;
                 search.note(&stored, &row);
                 match row {
                     BackupRow::Settings(settings) => keys.settings = settings,
+                    BackupRow::Blob(..) => blob_pages.get_or_insert(number..number).end = number + 1,
                     BackupRow::Key(record) => documents.push(*record),
                     BackupRow::KeyShares(digest, list) => shares.add(&digest, list),
                     BackupRow::Bucket(record) => bucket = BucketUse::of(&record.document).cloned(),
@@ -105,9 +109,9 @@ impl BackupState {
                 }
             }
         }
-        drop(rows);
+        let blob_pages = blob_pages.unwrap_or_default();
         (keys.documents, keys.shares) = (documents.into_iter().collect(), shares.finish());
-        Ok(Self { at, file, last_copies: search.finish(&keys.settings)?, keys, lost_before: 0, bucket })
+        Ok(Self { at, file, blob_pages, last_copies: search.finish(&keys.settings)?, keys, lost_before: 0, bucket })
     }
 
     /// Reads the rows from the beginning. The file is fully verified only once they have ended.
@@ -115,7 +119,19 @@ impl BackupState {
     /// # Errors
     /// [`BackupError::State`] if the file is unreadable or damaged.
     pub(super) fn rows(&self) -> Result<impl Iterator<Item = Result<BackupRow, BackupError>>, BackupError> {
-        let mut rows = StateRows::over(&self.file).map_err(|error| self.state_error(error))?;
+        self.decode(StateRows::over(&self.file))
+    }
+
+    /// Like [`BackupState::rows`], but skips most of the rows that are no blobs. Opening the file has decoded them.
+    pub(super) fn blob_rows(&self) -> Result<impl Iterator<Item = Result<BackupRow, BackupError>>, BackupError> {
+        self.decode(StateRows::over_pages(&self.file, self.blob_pages.clone()))
+    }
+
+    fn decode(
+        &self,
+        rows: Result<StateRows<'_>, SnapshotError>,
+    ) -> Result<impl Iterator<Item = Result<BackupRow, BackupError>>, BackupError> {
+        let mut rows = rows.map_err(|error| self.state_error(error))?;
         let pages = iter::from_fn(move || rows.page().transpose());
         let decoded = pages.flat_map(|page| match page {
             Ok(page) => page.iter().map(|(table, key, row)| Ok(BackupRow::read(*table, key, row)?)).collect(),
@@ -127,7 +143,7 @@ impl BackupState {
     /// Like [`BackupState::rows`], for the blobs. Those that only deleted keys protect are left out.
     pub(super) fn blobs(&self) -> Result<impl Iterator<Item = Result<StateBlob, BackupError>>, BackupError> {
         let blob = |row| if let BackupRow::Blob(digest, record) = row { self.blob(digest, record) } else { None };
-        Ok(self.rows()?.filter_map(move |row| row.map(blob).transpose()))
+        Ok(self.blob_rows()?.filter_map(move |row| row.map(blob).transpose()))
     }
 
     pub(super) fn blob(&self, digest: Digest, record: BlobRecord) -> Option<StateBlob> {
@@ -146,7 +162,7 @@ impl BackupState {
     /// Returns the nonces of all objects in the state, for a keep list.
     pub(super) fn object_nonces(&self) -> Result<Vec<u64>, BackupError> {
         let nonce = |row| if let BackupRow::Blob(_, record) = row { Some(record.object()?.id.nonce) } else { None };
-        self.rows()?.filter_map(|row| row.map(nonce).transpose()).collect()
+        self.blob_rows()?.filter_map(|row| row.map(nonce).transpose()).collect()
     }
 
     fn state_error(&self, source: SnapshotError) -> BackupError {

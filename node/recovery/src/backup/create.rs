@@ -299,7 +299,7 @@ async fn write(
     report.warning = report.warning.take().or(passphrases::warning(writer.set()));
     // If the turn was lost in between, the next run may not have seen this backup, and may have deleted it.
     confirm().await?;
-    match writer.clean_up().await {
+    match writer.clean_up(Some(&state)).await {
         Ok(removed) => report.older_removed = removed,
         Err(error) => report.removal_error = Some(error.chain()),
     }
@@ -329,7 +329,6 @@ async fn blobs(
             |blob: &Result<StateBlob, _>| blob.as_ref().map_or(true, |it| entry.blobs.includes(state, it));
         state.blobs().map(|blobs| blobs.filter(is_included))
     };
-    // This reads the entire state, which also verifies the download.
     let (mut wanted, mut total_bytes) = (0u64, 0u64);
     for blob in included()? {
         let blob = blob?;

@@ -272,7 +272,7 @@ impl Writer for FolderWriter {
         self.write_index()
     }
 
-    async fn clean_up(&mut self) -> Result<u64, BackupError> {
+    async fn clean_up(&mut self, newest: Option<&BackupState>) -> Result<u64, BackupError> {
         self.remove_unlisted()?;
         let older = self.set.index.drop_older(self.keep.unwrap_or(u32::MAX));
         if older.is_empty() {
@@ -283,7 +283,9 @@ impl Writer for FolderWriter {
             let path = self.path.join(backup.folder());
             fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
         }
-        retention::delete_unneeded_blobs(&self.set, None, &self.path).await?;
+        // The newest backup is never dropped, so it is still the last.
+        let unopened = &self.set.backups()[..self.set.backups().len() - usize::from(newest.is_some())];
+        retention::delete_unneeded_blobs(&self.set, unopened, newest, &self.path).await?;
         Ok(older.len() as u64)
     }
 
@@ -292,7 +294,8 @@ impl Writer for FolderWriter {
         if !error.is_disk_full() || self.set.backups().is_empty() {
             return Ok(());
         }
-        retention::delete_unneeded_blobs(&self.set, self.open_new_state().ok(), &self.path).await
+        let unfinished = self.open_new_state().ok();
+        retention::delete_unneeded_blobs(&self.set, self.set.backups(), unfinished.as_ref(), &self.path).await
     }
 }
 

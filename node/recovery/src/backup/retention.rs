@@ -4,16 +4,17 @@ use std::{fs, path::Path};
 
 use futures_util::TryStreamExt;
 
-use super::{BackupError, contents::BackupState, holdings::CopyName, set::BackupSet};
+use super::{BackupError, contents::BackupState, holdings::CopyName, index::BackupEntry, set::BackupSet};
 
-/// Deletes the unneeded blobs of `set`, which is in the folder `root`. Those of the `unfinished` backup stay.
+/// Deletes the blobs of `set`, which is in the folder `root`, that neither `backups` nor the `open` state need.
 pub(super) async fn delete_unneeded_blobs(
     set: &BackupSet,
-    unfinished: Option<BackupState>,
+    backups: &[BackupEntry],
+    open: Option<&BackupState>,
     root: &Path,
 ) -> Result<(), BackupError> {
     let mut needed = Vec::new();
-    let mut add = |state: BackupState| {
+    let mut add = |state: &BackupState| {
         for blob in state.blobs()? {
             needed.push(blob.map(|blob| CopyName::new(&blob.digest, &blob.form, 0).id())?);
         }
@@ -21,9 +22,9 @@ pub(super) async fn delete_unneeded_blobs(
         needed.dedup();
         Ok::<_, BackupError>(())
     };
-    unfinished.map(&mut add).transpose()?;
-    for backup in set.backups() {
-        add(set.state(backup).await?)?;
+    open.map(&mut add).transpose()?;
+    for backup in backups {
+        add(&set.state(backup).await?)?;
     }
     let mut copies = CopyName::list(set);
     while let Some((copy, _)) = copies.try_next().await? {

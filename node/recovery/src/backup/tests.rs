@@ -174,7 +174,7 @@ impl Fixture {
         let keys = has_keys.then(|| self.keyring.export().wrap(&self.host, &passphrase()));
         writer.put_folder(&entry, keys.as_deref()).unwrap();
         writer.commit(entry.clone()).await.unwrap();
-        writer.clean_up().await.unwrap();
+        writer.clean_up(None).await.unwrap();
         Ok(entry)
     }
 
@@ -389,7 +389,7 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     assert!(matches!(fixture.begin(&cluster, None).await.map(drop), Err(BackupError::InUse(_))));
     let unreferenced = fixture.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap());
     put(&writer, b"x", &unreferenced);
-    assert_eq!(writer.clean_up().await.unwrap(), 1);
+    assert_eq!(writer.clean_up(Some(&folder.state(&second).await.unwrap())).await.unwrap(), 1);
     assert!(
         !unreferenced.exists()
             && !fixture.backups().join(first.state()).exists()
@@ -434,7 +434,7 @@ async fn the_backup_made_last_is_the_newest_whatever_its_index_and_time() {
     fixture.edit_index(|index| assert_eq!(index["format"], 2, "an earlier release would restore the wrong state"));
 
     let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
-    assert_eq!(fixture.begin(&cluster, Some(1)).await.unwrap().clean_up().await.unwrap(), 2);
+    assert_eq!(fixture.begin(&cluster, Some(1)).await.unwrap().clean_up(None).await.unwrap(), 2);
     assert!(fixture.listed().await == ["40"] && fixture.backups().join(last.state()).exists());
 }
 
@@ -478,4 +478,27 @@ async fn a_list_that_an_earlier_release_sorted_by_index_is_put_in_order() {
     assert_eq!(fixture.listed().await, ["90", "40"]);
     fixture.back_up_with(false, false, |it| (it.log_index, it.taken_at_ms) = (60, Timestamp(1))).await.unwrap();
     assert_eq!(fixture.listed().await, ["90", "40", "60"]);
+}
+
+#[tokio::test]
+async fn listing_blobs_decodes_only_their_pages_but_notices_damage_in_any() {
+    let fixture = Fixture::new().await;
+    // These rows come before those of the blobs, and fill the first page.
+    for index in 0..24 {
+        let (digest, bytes) = (BLOBS[0].0.parse().unwrap(), vec![0; 48 << 10].into());
+        fixture.propose(Op::PutManifestPart { digest, index, bytes }).await;
+    }
+    let entry = fixture.back_up(false).await;
+    let state = fixture.set().await.state(&entry).await.unwrap();
+    assert!(!state.blob_rows().unwrap().any(|row| matches!(row.unwrap(), flotilla_state::BackupRow::Manifest(..))));
+    let blobs = || state.blobs()?.map(|blob| Ok(blob?.digest.to_string())).collect::<Result<Vec<_>, BackupError>>();
+    assert_eq!(blobs().unwrap(), [BLOBS[1].0, BLOBS[0].0]);
+    let path = fixture.backups().join(entry.state());
+    let intact = fs::read(&path).unwrap();
+    for at in (0..intact.len()).step_by(31) {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        assert!(blobs().is_err(), "damage at byte {at} must be noticed");
+    }
 }

@@ -51,10 +51,11 @@ pub(super) trait Writer {
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError>;
 
     /// Deletes the backups beyond the number to keep, with the blobs that only they need. Returns their number.
+    /// `newest` is the state of the newest backup, if it is open already.
     ///
     /// # Errors
     /// The backups that are still listed remain complete.
-    async fn clean_up(&mut self) -> Result<u64, BackupError>;
+    async fn clean_up(&mut self, newest: Option<&BackupState>) -> Result<u64, BackupError>;
 
     /// Deletes what a backup that failed with `error` has written and the next attempt cannot use. It may follow any
     /// other method.
