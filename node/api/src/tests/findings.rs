@@ -202,3 +202,26 @@ async fn a_long_list_of_scanned_images_continues_on_the_next_page() {
     assert_eq!((&first["scanned"], &last["scanned"], last.get("nextToken")), (&json!(200), &json!(1), None));
     assert!(!first["images"].as_array().unwrap().contains(&last["images"][0]));
 }
+
+#[tokio::test]
+async fn the_pages_of_a_search_by_cve_have_each_image_once() {
+    let world = start().await;
+    let (affected, other) = (result(&world, 0).await, result(&world, 1).await);
+    let add = async |n: u32| {
+        let result = if n < 501 { &affected } else { &other };
+        scan(&world, "team/app", &push(&world, "team/app", &n.to_string()).await, result.clone()).await;
+    };
+    stream::iter(0..510).for_each_concurrent(16, add).await;
+    let (mut input, mut found, mut searched) = (json!({ "vulnerabilityId": "CVE-1" }), Vec::<u32>::new(), 0);
+    loop {
+        let page = world.json(Flotilla, "FindVulnerableImages", input.clone()).await;
+        let images = page["images"].as_array().unwrap();
+        found.extend(images.iter().map(|image| image["imageTags"][0].as_str().unwrap().parse::<u32>().unwrap()));
+        searched += page["searched"].as_u64().unwrap();
+        assert!(images.len() <= 500 && searched <= 510, "{} found, {searched} searched", images.len());
+        let Some(token) = page.get("nextToken") else { break };
+        input["nextToken"] = token.clone();
+    }
+    found.sort_unstable();
+    assert_eq!((found, searched), (Vec::from_iter(0..501), 510));
+}
