@@ -152,8 +152,11 @@ impl Transfer {
     /// Returns whether all other nodes, if there are any, are still joining.
     pub(super) fn is_only_node(&self) -> bool {
         let (own, nodes) = (self.core.cluster.node, self.core.cluster.nodes());
-        let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
-        nodes.map.nodes().iter().all(|node| node.id == own || is_joining(node.id))
+        nodes.map.nodes().iter().all(|node| node.id == own || self.is_joining(node.id))
+    }
+
+    fn is_joining(&self, node: NodeId) -> bool {
+        self.core.cluster.nodes().get(node).is_some_and(|node| node.record.state == NodeState::Joining)
     }
 
     /// Returns whether the bucket has the blob, whose record cannot be collected before a new link is recorded.
@@ -175,7 +178,13 @@ impl Transfer {
         let map = cluster.nodes().map.clone();
         let in_region = map.candidates(cluster.region(&map), blob_key(digest), MAX_CANDIDATES);
         let troubled = in_region.iter().filter(|node| *node != cluster.node && cluster.has_disk_trouble(*node));
-        for node in cluster.other_candidates(digest).into_iter().chain(troubled).chain(self.remote_nodes()) {
+        // A node without a share, such as a draining one, may leave at any moment. It is asked only if no other node
+        // has a share, because the push could then never get a better copy.
+        let rest = || map.nodes().iter().filter(|node| node.id != cluster.node);
+        let is_only_owner = rest().all(|node| node.weight == 0);
+        let shareless = rest().map(|node| node.id).filter(|node| is_only_owner && !self.is_joining(*node));
+        let near = cluster.other_candidates(digest).into_iter().chain(troubled);
+        for node in near.chain(shareless).chain(self.remote_nodes()) {
             if !others.contains(&node) {
                 others.push(node);
             }

@@ -178,6 +178,13 @@ impl Fleet {
         self.nodes.iter().for_each(|node| node.view.publish(view_of(self.map.clone())));
     }
 
+    /// Takes away the node's share of the ring, as a drain does.
+    pub(super) fn drain(&mut self, id: NodeId) {
+        let nodes = self.map.nodes().iter().map(|node| RingNode { weight: u32::from(node.id != id), ..node.clone() });
+        self.map = ClusterMap::new(vec![(self.map.epoch() + 1, nodes.collect())]);
+        self.nodes.iter().for_each(|node| node.view.publish(view_of(self.map.clone())));
+    }
+
     /// Publishes the next epoch of the same ring to `first` only.
     pub(super) fn bump_epoch_on(&self, first: NodeId) {
         let nodes: Vec<(NodeId, &str)> = self.nodes.iter().map(|node| (node.id, "r")).collect();

@@ -128,3 +128,15 @@ async fn a_census_counts_complete_copies_and_drops_unresponsive_nodes() {
     assert_eq!(holders[1_500..], [both.clone(), both, vec![]]);
     assert_eq!(nodes, (1..=3).map(NodeId).collect());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_draining_node_takes_the_second_copy_only_if_a_single_node_stays() {
+    for (nodes, expected) in [(2, Some(vec![NodeId(1), NodeId(2)])), (3, None)] {
+        let (mut fleet, bytes) = (Fleet::new(nodes).await, blob_of(1, 100));
+        fleet.drain(NodeId(2));
+        fleet.suspect(&[NodeId(3)]);
+        let (node, digest) = (fleet.node(NodeId(1)), wanted(&bytes, "a").digest);
+        store_blob(&node.blobs, &bytes).await;
+        assert_eq!(node.transfer.reach_write_quorum(&digest, ByteLen(100)).await.unwrap(), expected);
+    }
+}
