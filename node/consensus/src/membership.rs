@@ -31,7 +31,7 @@ use tokio::{
 use crate::{
     clocks::ClockStatus,
     log_store::LogStore,
-    network::contacts::MemberContacts,
+    network::{contacts::MemberContacts, protocol::APPEND_TIMEOUT},
     proposal::{leader_client::LeaderClient, proposal_batcher::PendingOp, writer::RaftMetricsSnapshot},
     ticker::Ticker,
 };
@@ -47,6 +47,8 @@ const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How often the leader checks the membership. This is quick enough for an operator who waits for a change, and still
 /// rare compared with heartbeats.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the answer to a snapshot may follow its receiver's last report of progress.
+const SNAPSHOT_ANSWER_DELAY: Duration = Duration::from_secs(2);
 
 /// The background task that adjusts the Raft membership while this node is the leader.
 pub(crate) struct MembershipManager {
@@ -73,6 +75,8 @@ struct LeaderState {
     /// How long each unresponsive member has been silent. Only time during which this node was checking counts.
     /// Otherwise a leader that was suspended for an hour would think that the others had been silent for an hour.
     silent: BTreeMap<NodeId, Duration>,
+    /// The time before which each member owes no answer, because its first entries or a snapshot are on their way.
+    excused_until: BTreeMap<NodeId, Instant>,
     last_check: Instant,
     catching_up: CatchingUp,
     profile_check: ProfileCheck,
@@ -90,6 +94,7 @@ impl LeaderState {
             upgradable_since: None,
             last_hand_over: None,
             silent,
+            excused_until: BTreeMap::new(),
             last_check: since,
             catching_up: CatchingUp::default(),
             profile_check,
@@ -102,10 +107,18 @@ impl LeaderState {
     /// member stops answering, and once when it answers again.
     fn update_silence(&mut self, members: &BTreeMap<NodeId, bool>) {
         let passed = self.last_check.elapsed().min(CHECK_INTERVAL * 4);
-        self.last_check = Instant::now();
+        let now = Instant::now();
+        self.last_check = now;
+        self.excused_until.retain(|node, _| members.contains_key(node));
         self.silent.retain(|node, _| members.contains_key(node));
         for (node, is_alive) in members {
-            let is_alive = *is_alive || self.catching_up.is_getting_snapshot(*node);
+            let excused_until = self.excused_until.entry(*node).or_insert(now + APPEND_TIMEOUT);
+            if self.catching_up.is_getting_snapshot(*node) {
+                *excused_until = now + SNAPSHOT_ANSWER_DELAY;
+            } else if *is_alive {
+                *excused_until = now;
+            }
+            let is_alive = *is_alive || now < *excused_until;
             match self.silent.get_mut(node) {
                 Some(_) if is_alive => {
                     self.silent.remove(node);
@@ -357,6 +370,21 @@ impl MembershipManager {
         match answer.await {
             Ok(Ok(_)) | Err(_) => {}
             Ok(Err(error)) => tracing::info!(error = causes(&error), "a membership change was refused"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_member_has_time_for_its_first_answer_only() {
+        let (mut state, slow, failed) = (LeaderState::new(Instant::now(), CHECK_INTERVAL), NodeId(2), NodeId(3));
+        for second in 0..12 {
+            state.update_silence(&[(slow, false), (failed, second == 1)].into());
+            assert_eq!([slow, failed].map(|node| state.silent.contains_key(&node)), [second >= 10, second >= 2]);
+            tokio::time::advance(Duration::from_secs(1)).await;
         }
     }
 }

@@ -133,7 +133,10 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         tokio::select! {
             closed = pin!(cancel) => Err(closed.into()),
             answer = exchange => match answer {
-                Ok(answer) => Ok(SnapshotResponse::new(answer.head)),
+                Ok(answer) => {
+                    self.network.contacts.record(self.target);
+                    Ok(SnapshotResponse::new(answer.head))
+                }
                 Err(error) => Err(unreachable(error)),
             },
             () = wait_for_stall(progress) => {

@@ -7,7 +7,7 @@ use flotilla_base::NodeId;
 use flotilla_peer::Peers;
 use tokio::{
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 
 use crate::{CatchUpProgress, network::protocol::AskProgress};
@@ -18,7 +18,11 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
-pub(super) struct CatchingUp(BTreeMap<NodeId, Report>);
+pub(super) struct CatchingUp {
+    reports: BTreeMap<NodeId, Report>,
+    /// The running questions. The deadline of [`AskProgress`] limits them to a few for each member.
+    calls: JoinSet<Option<(NodeId, Option<CatchUpProgress>)>>,
+}
 
 struct Report {
     heard_at: Instant,
@@ -27,28 +31,29 @@ struct Report {
 }
 
 impl CatchingUp {
-    /// Asks `nodes` for their progress, and waits at most `patience` for them.
+    /// Asks `nodes` for their progress, and waits at most `patience` for them. The next call takes the later answers,
+    /// because a snapshot can fill a member's link.
     pub(super) async fn ask(&mut self, peers: &Peers, nodes: Vec<NodeId>, patience: Duration) {
-        let mut calls = JoinSet::new();
         for node in nodes {
             let peers = peers.clone();
-            calls.spawn(async move { (node, timeout(patience, peers.call::<AskProgress>(node, &())).await) });
+            self.calls.spawn(async move { Some((node, peers.call::<AskProgress>(node, &()).await.ok()?.head)) });
         }
-        while let Some(called) = calls.join_next().await {
-            if let Ok((node, Ok(Ok(answer)))) = called {
-                self.record(node, answer.head);
+        let deadline = Instant::now() + patience;
+        while let Ok(Some(called)) = timeout_at(deadline, self.calls.join_next()).await {
+            if let Ok(Some((node, progress))) = called {
+                self.record(node, progress);
             }
         }
-        self.0.retain(|_, report| report.heard_at.elapsed() < REPORT_LIFETIME);
+        self.reports.retain(|_, report| report.heard_at.elapsed() < REPORT_LIFETIME);
     }
 
     fn record(&mut self, node: NodeId, progress: Option<CatchUpProgress>) {
         let Some(progress) = progress else {
-            self.0.remove(&node);
+            self.reports.remove(&node);
             return;
         };
         let now = Instant::now();
-        let report = self.0.entry(node).or_insert_with(|| {
+        let report = self.reports.entry(node).or_insert_with(|| {
             tracing::info!(%node, "a member is catching up: {progress}");
             Report { heard_at: now, furthest: None }
         });
@@ -60,11 +65,11 @@ impl CatchingUp {
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.0.contains_key(&node)
+        self.reports.contains_key(&node)
     }
 
     pub(super) fn is_getting_snapshot(&self, node: NodeId) -> bool {
-        self.0.get(&node).and_then(|report| report.furthest).is_some_and(|(_, at)| at.elapsed() < STALL_TIMEOUT)
+        self.reports.get(&node).and_then(|report| report.furthest).is_some_and(|(_, at)| at.elapsed() < STALL_TIMEOUT)
     }
 }
 

@@ -4,8 +4,8 @@ use flotilla_base::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The time at which each member last answered an append from this node. The leader uses it to detect unresponsive
-/// members. Clones share the same data.
+/// The time at which each member last answered an append or a snapshot from this node. The leader uses it to detect
+/// unresponsive members. Clones share the same data.
 #[derive(Clone, Default)]
 pub(crate) struct MemberContacts(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
 

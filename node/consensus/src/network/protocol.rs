@@ -41,7 +41,7 @@ macro_rules! protocol {
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of an `Append` request. It is long enough to send the largest one at 105 kbit/s. The receiving node
 /// allows the same time for a request to arrive.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 protocol!(
     /// Up to 128 KiB of log entries, or a heartbeat.
@@ -81,8 +81,8 @@ protocol!(
 );
 
 protocol!(
-    /// Waits until the receiver serves no client from a state before this entry. Unlike with [`CaughtUp`], a new node
-    /// answers before it has the entry. Release 0.3.0 does not understand this message.
+    /// Waits until the receiver serves no client from a state before this entry. Unlike with [`CaughtUp`], a node that
+    /// catches up answers at once. Release 0.3.0 does not understand this message.
     Obey = 0x0113, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, LogIndex => (), after_seen false
 );
 protocol!(
