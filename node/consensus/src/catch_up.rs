@@ -1,7 +1,9 @@
-//! Detects when this node, after starting, has applied everything that the cluster committed while it was down.
+//! Detects when this node has applied everything that the cluster committed while it was down or cut off.
+//!
+//! Changes do not wait for a node that catches up. It *defers* them: it answers at once, and applies them later.
 //!
 //! A node is *new* from a start with a state that does not list it, until it has caught up once. It serves no clients,
-//! so changes need not wait for it. It *defers* them instead: it confirms them at once, and applies them later.
+//! so it confirms the changes that it defers. Any other node answers that it is behind.
 
 pub(crate) mod progress;
 
@@ -18,8 +20,8 @@ use flotilla_runtime::{Blocking, Published, Publisher};
 use flotilla_state::View;
 use parking_lot::Mutex;
 use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
+    sync::{Notify, watch},
+    time::{Instant, sleep, timeout},
 };
 
 use self::progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL};
@@ -27,7 +29,7 @@ use crate::{
     Consensus,
     log_store::LogStore,
     network::protocol::AskProgress,
-    proposal::leader_client::LeaderClient,
+    proposal::{leader_client::LeaderClient, visibility::VISIBILITY_TIMEOUT},
     state_machine::{
         StateMachineInner,
         marker_files::{Marker, MarkerFiles},
@@ -36,7 +38,7 @@ use crate::{
 
 /// How often to check whether the node is isolated (cut off from any leader that has a majority).
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a new node applies the changes that it has deferred meanwhile. Each round is normally shorter than the one
+/// How often a node applies the changes that it has deferred meanwhile. Each round is normally shorter than the one
 /// before. After the last one changes wait for the node, so that it catches up even with a faster cluster.
 const DEFERRING_ROUNDS: usize = 10;
 /// Maximum committed entries that a starting node accepts ahead of its state. openraft keeps them all in memory.
@@ -51,6 +53,7 @@ pub(crate) struct CatchUp {
     markers: MarkerFiles,
     is_new: bool,
     goal: Mutex<Goal>,
+    returned: Notify,
     /// An install holds its file to the end, even if the leader gives up the request.
     snapshot: Mutex<Weak<IncomingSnapshot>>,
 }
@@ -58,7 +61,7 @@ pub(crate) struct CatchUp {
 struct Goal {
     /// The entry that the node must apply before it has caught up.
     index: LogIndex,
-    defers: bool,
+    defers_from: Option<Instant>,
 }
 
 impl CatchUp {
@@ -73,7 +76,7 @@ impl CatchUp {
         let find =
             move || if is_listed { markers.is_set(Marker::New) } else { markers.set(Marker::New, &[]).map(|()| true) };
         let is_new = blocking.run(find).await?;
-        let goal = Goal { index: LogIndex(0), defers: is_new }.into();
+        let goal = Goal { index: LogIndex(0), defers_from: is_new.then(Instant::now) }.into();
         Ok(Arc::new(Self {
             view,
             log,
@@ -81,38 +84,61 @@ impl CatchUp {
             markers: state.markers.clone(),
             is_new,
             goal,
+            returned: Notify::new(),
             snapshot: Mutex::default(),
         }))
     }
 
-    /// Publishes `true` once, when the node has caught up with a leader.
+    /// Catches up after the start, and after each time without a leader. Publishes `true` when the first of these ends.
+    /// A sole voter has caught up at its start, and passes no publisher.
     pub(crate) async fn run(
         self: Arc<Self>,
         leader_client: LeaderClient,
-        caught_up: Publisher<bool>,
+        caught_up: Option<Publisher<bool>>,
         mut stopping: watch::Receiver<bool>,
     ) {
-        let catch_up = async {
+        let follow = async {
+            if let Some(caught_up) = caught_up {
+                self.catch_up(&leader_client).await?;
+                let markers = self.markers.clone();
+                if self.is_new
+                    && let Err(error) = self.blocking.run(move || markers.remove(Marker::New)).await
+                {
+                    tracing::warn!(%error, "failed to remove state/new, so the next start will wait for a leader");
+                }
+                caught_up.publish(true);
+            }
+            self.goal.lock().defers_from = None;
+            loop {
+                self.returned.notified().await;
+                self.catch_up(&leader_client).await?;
+            }
+        };
+        let _: Option<()> = tokio::select! {
+            _ = stopping.wait_for(|stopping| *stopping) => None,
+            ended = follow => ended,
+        };
+    }
+
+    /// Applies what the leader has committed, and what is deferred meanwhile. Returns `None` if the state is closed.
+    async fn catch_up(&self, leader_client: &LeaderClient) -> Option<()> {
+        let rounds = async {
             let committed = leader_client.read_index().await;
+            // A node that serves clients is worth waiting for, until it has needed longer than a change would wait.
+            self.goal.lock().defers_from.get_or_insert(Instant::now() + VISIBILITY_TIMEOUT);
             for round in 0..=DEFERRING_ROUNDS {
                 let index = {
                     let mut goal = self.goal.lock();
-                    *goal = Goal { index: goal.index.max(committed), defers: goal.defers && round < DEFERRING_ROUNDS };
+                    goal.defers_from.take_if(|_| round == DEFERRING_ROUNDS);
+                    goal.index = goal.index.max(committed);
                     goal.index
                 };
                 self.view.clone().wait_until(|view| view.applied >= index).await?;
             }
-            let markers = self.markers.clone();
-            if self.is_new
-                && let Err(error) = self.blocking.run(move || markers.remove(Marker::New)).await
-            {
-                tracing::warn!(%error, "failed to remove state/new, so this node's next start will wait for a leader");
-            }
             Some(())
         };
         tokio::select! {
-            _ = stopping.wait_for(|stopping| *stopping) => {}
-            Some(()) = catch_up => caught_up.publish(true),
+            done = rounds => done,
             never = self.log_replay() => match never {},
         }
     }
@@ -160,21 +186,33 @@ impl Consensus {
         }
     }
 
-    /// Defers the changes up to `index`, and returns whether this node may still do that.
-    pub(crate) fn defer(&self, index: LogIndex) -> bool {
-        let mut goal = self.catch_up.goal.lock();
+    fn is_new(&self) -> bool {
+        self.catch_up.is_new && !*self.caught_up.load()
+    }
 
-        goal.defers &= !*self.caught_up.load();
-        if goal.defers {
-            goal.index = goal.index.max(index);
+    /// Defers the changes up to `index`, or waits for them. Returns whether no client will be served an older state.
+    pub(crate) async fn obey(&self, index: LogIndex) -> bool {
+        {
+            let mut goal = self.catch_up.goal.lock();
+            if goal.defers_from.is_some_and(|from| from <= Instant::now()) {
+                goal.index = goal.index.max(index);
+                return self.is_new() || self.view.load().applied >= index;
+            }
         }
-        goal.defers
+        matches!(timeout(VISIBILITY_TIMEOUT, self.view().wait_until(|view| view.applied >= index)).await, Ok(Some(_)))
+    }
+
+    /// Begins to catch up again if a leader's request ends a time without one. Call it before the contact is recorded.
+    pub(crate) fn notice_return(&self) {
+        if !self.hears_leader() {
+            self.catch_up.returned.notify_waiters();
+        }
     }
 
     /// Keeps a new node from counting as isolated while the leader waits for its install and sends no
     /// heartbeats. A node that serves clients does count as isolated then, because its state grows stale.
     pub(crate) async fn keep_leader_contact(&self) -> Infallible {
-        while self.catch_up.is_new && !*self.caught_up.load() {
+        while self.is_new() {
             self.leader_contact.record();
             sleep(self.heartbeat).await;
         }

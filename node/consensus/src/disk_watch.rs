@@ -1,16 +1,20 @@
-//! Notices a log disk that hangs, and restarts a node that a disk error has halted.
+//! Notices a log disk that hangs, a failed store and a damaged snapshot. Restarts a node that a disk error has halted.
 //!
 //! After a failed write, the log and the state must be opened anew, which only a restart does. The restart waits until
 //! the disk takes writes again: a node could not start on a full disk, while a halted one still serves pulls.
 
 use std::{
+    convert::Infallible,
     io,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, store::Store};
+use flotilla_base::{
+    ByteLen, causes,
+    store::{Batch, Store},
+};
 use flotilla_runtime::{Blocking, Disk};
 use tokio::{
     sync::watch,
@@ -18,10 +22,10 @@ use tokio::{
 };
 
 use crate::{
-    RestartReason, SnapshotError,
+    RestartReason,
     halt::Halt,
+    log_store::LogStore,
     promotion::fence::Fence,
-    snapshot,
     state_machine::{StateMachineInner, marker_files::Marker},
 };
 
@@ -31,6 +35,11 @@ const HUNG_AFTER: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause between two checks of whether a damaged state can be rebuilt. Each reads the whole snapshot.
 const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the store is asked whether a read, a flush or a compaction has made it fail.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time from the start to the first check of the snapshot, and between the later ones. Each reads the whole file.
+const FIRST_SNAPSHOT_CHECK: Duration = Duration::from_secs(60);
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Number of bytes that the disk must take, so that a start has room for its own writes.
 const PROBE_BYTES: usize = 4 << 20;
 /// How long a disk that is not merely full may fail before the node restarts anyway. That start fails and ends the
@@ -60,6 +69,7 @@ pub(crate) struct DiskRecovery {
     /// The folders of the log, the state and the snapshots, which may be on different disks.
     pub dirs: [PathBuf; 3],
     pub state: Weak<StateMachineInner>,
+    pub log: LogStore,
     pub halt: Halt,
     pub fence: Fence,
 }
@@ -73,17 +83,53 @@ impl DiskRecovery {
         }
     }
 
+    /// Halts consensus when the store has failed, which an idle node would otherwise learn only from its next change.
+    async fn watch_store(&self) -> Infallible {
+        loop {
+            sleep(STORE_CHECK_INTERVAL).await;
+            let Some(state) = self.state.upgrade() else { continue };
+            let check = move || {
+                // A failed store refuses even an empty batch.
+                let written = state.applied().generation.write(Batch::default());
+                if let Err(error) = written {
+                    state.markers.mark_if_damaged(&error);
+                    state.halt.set(&error);
+                }
+            };
+            self.blocking.run(check).await;
+        }
+    }
+
+    /// Has a damaged snapshot replaced while the state is whole. The file stays until the new one is complete.
+    async fn watch_snapshot(&self) -> Infallible {
+        sleep(FIRST_SNAPSHOT_CHECK).await;
+        loop {
+            if let Some(state) = self.state.upgrade()
+                && let Err(error) = self.blocking.run(move || state.snapshots.check()).await
+            {
+                tracing::error!(error = causes(&error), "the snapshot is unusable: writing a new one from the state");
+                self.log.request_compaction();
+            }
+            sleep(SNAPSHOT_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Waits for as long as a damaged state could not be rebuilt, because the next start would fail.
     async fn until_state_can_be_opened(&self) {
         while let Some(state) = self.state.upgrade() {
-            let Some(obstacle) = self.blocking.run(move || obstacle_to_rebuilding(&state)).await else { return };
+            let find = move || state.markers.is_set(Marker::Damaged).ok()?.then(|| obstacle_to_rebuilding(&state))?;
+            let Some(obstacle) = self.blocking.run(find).await else { return };
             tracing::error!("this node cannot rebuild its damaged state, and only serves what it has: {obstacle}");
             sleep(REBUILD_INTERVAL).await;
         }
     }
 
     async fn restart_after_disk_error(&self) {
-        self.halt.wait().await;
+        tokio::select! {
+            () = self.halt.wait() => {}
+            never = self.watch_store() => match never {},
+            never = self.watch_snapshot() => match never {},
+        }
         if !self.halt.is_disk_error() {
             return;
         }
@@ -112,12 +158,11 @@ fn probe(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     written.and(disk.remove(&path))
 }
 
-fn obstacle_to_rebuilding(state: &StateMachineInner) -> Option<String> {
-    state.markers.is_set(Marker::Damaged).ok().filter(|is_damaged| *is_damaged)?;
+/// Returns why a start could not rebuild the state now. Does blocking I/O.
+pub(crate) fn obstacle_to_rebuilding(state: &StateMachineInner) -> Option<String> {
     let needed = ByteLen(3 * state.applied().generation.size().0);
-    if state.disk.usage(state.pointer.parent()?).ok()?.free_bytes < needed.0 {
+    if state.disk.usage(state.pointer.parent()?).is_ok_and(|usage| usage.free_bytes < needed.0) {
         return Some(format!("the disk needs {needed} of free space"));
     }
-    let (_, file) = state.snapshots.current().ok()??;
-    snapshot::verify(&*file.0).err().filter(SnapshotError::is_damage).map(|error| error.to_string())
+    state.snapshots.check().err().map(|error| causes(&error))
 }

@@ -180,6 +180,7 @@ pub(crate) async fn start(
         blocking: host.blocking,
         dirs: [log_dir, state_dir.clone(), snapshot_dir],
         state: Arc::downgrade(&inner),
+        log: log.clone(),
         halt: halt.clone(),
         fence: fence.clone(),
     };
@@ -191,9 +192,8 @@ pub(crate) async fn start(
     let catch_up =
         catch_up.map_err(|source| StartError::Io { operation: "mark a new node in", path: state_dir, source })?;
     let (has_caught_up, caught_up) = Publisher::new(is_alone);
-    if !is_alone {
-        host.tasks.spawn("catch up", catch_up.clone().run(leader_client.clone(), has_caught_up, stopped.clone()));
-    }
+    let has_caught_up = (!is_alone).then_some(has_caught_up);
+    host.tasks.spawn("catch up", catch_up.clone().run(leader_client.clone(), has_caught_up, stopped.clone()));
     host.tasks.spawn("promise", promise_cleanup::run(leader_client.clone(), host.blocking, stopped.clone()));
     let lease = RecoveryLease::new(leader_client.clone(), leader_contact.clone(), metrics.clone());
     host.tasks.spawn("lease", lease.clone().run(stopped.clone()));

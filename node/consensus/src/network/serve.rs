@@ -10,7 +10,6 @@ use openraft::{
     error::RaftError,
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
 };
-use tokio::time::timeout;
 
 use crate::{
     CatchUpProgress, Consensus,
@@ -22,7 +21,7 @@ use crate::{
         ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
-    proposal::{visibility::VISIBILITY_TIMEOUT, writer::WriteError},
+    proposal::writer::WriteError,
     snapshot::receive,
     state_machine::{hash_history::HashPoint, state_hash_check::Diverged},
     types::{LogId, Snapshot, TypeConfig, Vote as RaftVote},
@@ -127,6 +126,7 @@ impl Serve<Append> for Consensus {
         // leader.
         self.check_promise()?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.notice_return();
             self.leader_contact.record();
         }
         Ok(Answer::head(response))
@@ -169,6 +169,7 @@ impl Serve<Install> for Consensus {
         if own > vote {
             return Ok(Answer::head(own));
         }
+        self.notice_return();
         let _election_pause = self.candidacy.pause_elections();
         let inner = self.state.clone();
         let file = self.blocking.run(move || inner.snapshots.create_receive_file()).await;
@@ -236,9 +237,7 @@ impl Serve<CaughtUp> for Consensus {
 
 impl Serve<Obey> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, index: LogIndex, _: ByteStream) -> Result<Answer<()>, Fault> {
-        let mut view = self.view();
-        let applied = timeout(VISIBILITY_TIMEOUT, view.wait_until(|view| view.applied >= index));
-        if self.defer(index) || matches!(applied.await, Ok(Some(_))) {
+        if self.obey(index).await {
             return Ok(Answer::head(()));
         }
         Err(Fault::new(FaultKind::Behind, format!("has not applied entry {}", index.0)))

@@ -14,11 +14,12 @@ use tokio::sync::watch;
 
 use crate::{
     SnapshotError,
+    disk_watch::obstacle_to_rebuilding,
     metrics::Metrics,
     state_machine::{
         StateMachineInner,
         applied_record::AppliedRecord,
-        marker_files::{catch_store_panic, is_damage},
+        marker_files::{Marker, catch_store_panic, is_damage},
     },
     types::{Snapshot, StorageError, StorageIoError, TypeConfig},
 };
@@ -26,6 +27,10 @@ use crate::{
 /// The delay before a failed snapshot is retried. It is a compromise: a full disk takes a while to clear, but the log
 /// keeps growing until a snapshot succeeds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Number of attempts in a row that the store must end with `EIO` before it counts as damaged. A network volume returns
+/// that error for a while when it reconnects.
+const MAX_UNREADABLE_ATTEMPTS: u32 = 7;
+const EIO: i32 = 5;
 
 /// The stop signal and the metrics of the snapshot builder.
 pub(crate) struct SnapshotBuilderContext {
@@ -71,6 +76,18 @@ impl StateMachineInner {
         done
     }
 
+    /// Halts consensus, so that the next start rebuilds a state that stays unreadable. Without a way to rebuild it,
+    /// the node goes on, because the state may be the last copy and the fault may still pass. Does blocking I/O.
+    fn give_up_unreadable_state(&self) {
+        match obstacle_to_rebuilding(self).or_else(|| Some(self.markers.set(Marker::Damaged, &[]).err()?.to_string())) {
+            Some(obstacle) => tracing::error!("this node can neither read all its state nor rebuild it: {obstacle}"),
+            None => {
+                let source = io::Error::from_raw_os_error(EIO);
+                self.halt.set(&StoreError::Io { operation: "read the state", source });
+            }
+        }
+    }
+
     pub(super) fn until_stopped<'a>(&'a self, rows: &'a dyn Rows) -> impl Rows + 'a {
         UntilStopped { rows, stopping: &self.builder_context.stopping }
     }
@@ -99,7 +116,7 @@ impl Rows for UntilStopped<'_> {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let mut stopping = self.inner.builder_context.stopping.clone();
-
+        let mut unreadable = 0;
         loop {
             let (inner, frozen) = (self.inner.clone(), self.frozen.take());
             let attempt = self.inner.blocking.run(move || {
@@ -108,7 +125,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                     let frozen = frozen.unwrap_or_else(|| generation.freeze())?;
                     // The log is purged next. A store that fell behind it in a crash would have to be rebuilt.
                     generation.make_durable()?;
-                    inner.write_snapshot(&*frozen)
+                    inner.blocking.in_background(|| inner.write_snapshot(&*frozen))
                 })
             });
             let error = match attempt.await {
@@ -121,6 +138,17 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             if !*stopping.borrow() {
                 self.inner.builder_context.metrics.snapshot_errors.inc();
                 tracing::warn!(error = causes(&error), retry_after = ?RETRY_DELAY, "failed to write a snapshot");
+            }
+            unreadable = match &error {
+                SnapshotError::Store(StoreError::Io { source, .. }) if source.raw_os_error() == Some(EIO) => {
+                    unreadable + 1
+                }
+                _ => 0,
+            };
+            if unreadable == MAX_UNREADABLE_ATTEMPTS {
+                unreadable = 0;
+                let inner = self.inner.clone();
+                self.inner.blocking.run(move || inner.give_up_unreadable_state()).await;
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY_DELAY) => {}

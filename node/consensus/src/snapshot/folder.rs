@@ -12,7 +12,7 @@ use flotilla_runtime::{Disk, File};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::frames::{dump, read_header};
+use super::frames::{dump, read_header, verify};
 use crate::{
     SnapshotError,
     types::{LogId, SnapshotFile, SnapshotMeta},
@@ -67,6 +67,16 @@ impl SnapshotFolder {
     pub(crate) fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
         let _guard = self.rename_lock.lock();
         self.newest()
+    }
+
+    /// Reads the whole snapshot. Fails if it is damaged or unreadable, or if there was one and it is gone.
+    pub(crate) fn check(&self) -> Result<(), SnapshotError> {
+        let is_expected = self.end.borrow().is_some();
+        match self.current()? {
+            Some((_, file)) => verify(&*file.0),
+            None if is_expected => Err(SnapshotError::Damaged("its file is missing or has no readable header")),
+            None => Ok(()),
+        }
     }
 
     fn newest(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
@@ -146,8 +156,10 @@ impl SnapshotFolder {
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
         let _guard = self.rename_lock.lock();
         // Discard the snapshot just written if a newer one was installed in the meantime. The older snapshot is
-        // useless, because the log no longer has the entries that follow it.
-        if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
+        // useless, because the log no longer has the entries that follow it. A file's header alone does not prove
+        // that, because it may be damaged.
+        let is_overtaken = *self.end.borrow() > meta.last_log_id;
+        if is_overtaken && let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
             self.discard(&temp);
             return Ok(newer);
         }

@@ -36,13 +36,17 @@ pub const NOON: u64 = 1_800_000_000_000;
 #[derive(Clone, Default)]
 pub struct Stores(Arc<Mutex<BTreeMap<u64, MemoryStore>>>);
 
-/// A failure to inject into reads of an open store.
+/// A failure to inject into an open store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StoreFault {
     Damage,
     Panic,
     /// A full disk, which is a temporary failure and not damage.
     Full,
+    /// An earlier read has found damage, so writes fail.
+    FoundDamage,
+    /// The disk answers a scan of all rows with `EIO`.
+    Unreadable,
 }
 
 #[derive(Clone, Default)]
@@ -79,7 +83,7 @@ impl Rows for MemoryStore {
         }
         let fault = *self.fault.lock().unwrap();
         match fault {
-            None => self.live.get(table, key),
+            None | Some(StoreFault::FoundDamage | StoreFault::Unreadable) => self.live.get(table, key),
             Some(StoreFault::Damage) => Err(StoreError::Corrupt { table, reason: "made by the test".into() }),
             Some(StoreFault::Panic) => panic!("made by the test"),
             Some(StoreFault::Full) => {
@@ -95,6 +99,9 @@ impl Rows for MemoryStore {
 
 impl Store for MemoryStore {
     fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        if *self.fault.lock().unwrap() == Some(StoreFault::FoundDamage) {
+            return Err(StoreError::Io { operation: "write", source: io::ErrorKind::InvalidData.into() });
+        }
         self.live.write(batch)
     }
 
@@ -104,6 +111,9 @@ impl Store for MemoryStore {
     }
 
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
+        if *self.fault.lock().unwrap() == Some(StoreFault::Unreadable) {
+            return Err(StoreError::Io { operation: "read", source: io::Error::from_raw_os_error(5) });
+        }
         self.live.freeze()
     }
 

@@ -3,14 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::ByteLen;
+use flotilla_peer::Router;
 use flotilla_registry::NodeState;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     fixtures::{create, has_rule},
-    group::{Group, id, joining, root},
+    group::{Group, LONG_TIMEOUT, id, joining, root},
 };
-use crate::{Consensus, catch_up::progress::IncomingSnapshot};
+use crate::{Consensus, catch_up::progress::IncomingSnapshot, proposal::visibility::VISIBILITY_TIMEOUT};
 
 /// Returns a leader, and a node that has begun to receive its snapshot. That takes longer than a node may be silent.
 async fn slow_join() -> (Group, Arc<Consensus>, Arc<Consensus>) {
@@ -104,4 +105,68 @@ async fn a_new_node_does_not_serve_without_the_changes_that_it_has_confirmed() {
     sleep(Duration::from_secs(90)).await;
     assert!(new.is_isolated() && !has_rule(&new, "meanwhile"));
     assert!(!new.is_ready());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_that_restarts_before_it_has_caught_up_still_serves_nothing() {
+    let mut group = Group::new(2).await;
+    let leader = group.leader().await;
+    // The leader sends its log, but answers no request, so the new node never learns how far it must come.
+    group.hub.remove(leader.node);
+    group.hub.port(leader.node).serve(Arc::new(Router::new(leader.view())));
+    leader.propose(&root(), None, joining(id(2))).await.unwrap();
+    create(&leader, "meanwhile").await.unwrap();
+    group.wait_until_applied().await;
+    group.nodes[&id(2)].stop().await;
+    group.kill(id(2)).await;
+    group.kill(leader.node).await;
+    let new = group.start(id(2)).await;
+    assert!(new.view().load().cluster.get(new.node).is_some(), "only the marker may show that the node is new");
+    assert!(timeout(LONG_TIMEOUT, new.until_may_serve()).await.is_err() && !new.is_ready());
+
+    group.start(leader.node).await;
+    timeout(LONG_TIMEOUT, new.until_may_serve()).await.unwrap();
+    group.kill(new.node).await;
+    group.kill(leader.node).await;
+    timeout(Duration::ZERO, group.start(new.node).await.until_may_serve()).await.expect("the node is no longer new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_snapshot_delays_its_answers_is_not_lost() {
+    let (group, leader, _) = slow_join().await;
+    group.hub.set_delay(Duration::from_millis(400));
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(state_of_new(&leader), NodeState::Joining);
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_wait_for_a_returning_node_only_once_it_has_caught_up() {
+    for restarts in [true, false] {
+        let mut group = Group::with_config(2, |machine| machine.config.compact_after = ByteLen::kib(2)).await;
+        group.join_all().await;
+        let leader = group.leader().await;
+        sleep(Duration::from_secs(2)).await;
+        create(&leader, "before").await.unwrap();
+        group.isolate(id(2));
+        for n in 0..30 {
+            create(&leader, &format!("r{n}")).await.unwrap();
+        }
+        sleep(Duration::from_secs(15)).await;
+        group.set_snapshot_duration(Duration::from_secs(25));
+        if restarts {
+            group.kill(id(2)).await;
+            group.start(id(2)).await;
+        }
+        group.hub.heal();
+        sleep(Duration::from_secs(8)).await;
+        let (back, unconfirmed) = (&group.nodes[&id(2)], leader.metrics.visibility_timeouts.get());
+        assert!(!has_rule(back, "r0"));
+        timeout(VISIBILITY_TIMEOUT / 2, create(&leader, "meanwhile")).await.expect("the change waits").unwrap();
+        assert_eq!(leader.metrics.visibility_timeouts.get(), unconfirmed + 1, "a serving node must not confirm");
+        group.wait_until_applied().await;
+        sleep(Duration::from_secs(2)).await;
+        group.limit_entry_rate(5_000);
+        create(&leader, "after").await.unwrap();
+        assert!(has_rule(back, "after"));
+    }
 }

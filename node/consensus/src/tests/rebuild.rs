@@ -1,9 +1,16 @@
 //! Tests rebuilding a state store whose damage is found only during use, or after an unclean stop.
 
-use flotilla_base::store::{Batch, Store};
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use flotilla_base::{
+    ByteLen,
+    store::{Batch, Store},
+};
+use flotilla_runtime::Disk;
+use tokio::time::{sleep, timeout};
 
 use super::fixtures::{Machine, NODE, StoreFault, create, has_rule};
-use crate::{ConsensusHealth, state_machine::store_factory::StoreFactory};
+use crate::{Consensus, ConsensusHealth, state_machine::store_factory::StoreFactory};
 
 #[tokio::test(start_paused = true)]
 async fn damage_found_while_applying_an_entry_is_repaired_at_the_next_start() {
@@ -59,4 +66,83 @@ async fn a_row_lost_in_a_crash_is_detected_and_the_state_is_rebuilt() {
     let again = machine.start().await.unwrap();
     assert_eq!(again.state.applied().generation.number(), 1);
     assert!(has_rule(&again, "hub"));
+}
+
+/// Returns an idle node whose rule `hub` is no longer in its log, and the path of its snapshot.
+async fn with_snapshot() -> (Machine, Arc<Consensus>, PathBuf) {
+    let mut machine = Machine::new(NODE);
+    machine.config.compact_after = ByteLen::kib(32);
+    let consensus = machine.founded().await;
+    create(&consensus, "hub").await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    consensus.log.request_compaction();
+    consensus.raft.wait(None).metrics(|now| now.purged.is_some(), "the log is purged").await.unwrap();
+    let path = machine.disk.list(&Machine::dir().join("snapshot")).unwrap().remove(0);
+    (machine, consensus, path)
+}
+
+async fn restarts_within(consensus: &Consensus, seconds: u64) -> bool {
+    timeout(Duration::from_secs(seconds), consensus.restart_required()).await.is_ok()
+}
+
+async fn assert_rebuilds(machine: &Machine, consensus: &Consensus) {
+    consensus.stop().await;
+    let again = machine.start().await.unwrap();
+    assert_eq!(again.state.applied().generation.number(), 1);
+    assert!(has_rule(&again, "hub"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_that_a_read_has_found_is_repaired_without_a_change() {
+    let (machine, consensus, _) = with_snapshot().await;
+    machine.stores.inject_fault(Some(StoreFault::FoundDamage));
+    assert!(restarts_within(&consensus, 10).await);
+    assert_rebuilds(&machine, &consensus).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_state_that_stays_unreadable_is_rebuilt_unless_it_is_the_last_copy() {
+    for is_last_copy in [false, true] {
+        let (machine, consensus, path) = with_snapshot().await;
+        machine.stores.inject_fault(Some(StoreFault::Unreadable));
+        consensus.log.request_compaction();
+        assert!(!restarts_within(&consensus, 40).await, "a brief fault is no damage");
+        if is_last_copy {
+            machine.disk.corrupt(&path, 200);
+            assert!(!restarts_within(&consensus, 60).await);
+            create(&consensus, "quay").await.unwrap();
+        } else {
+            assert!(restarts_within(&consensus, 60).await);
+            assert_rebuilds(&machine, &consensus).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_node_restarts_only_once_its_snapshot_is_whole() {
+    // The first offset is in the rows, and the second one in the header.
+    for offset in [200, 3] {
+        let (machine, consensus, path) = with_snapshot().await;
+        machine.disk.corrupt(&path, offset);
+        machine.stores.inject_fault(Some(StoreFault::FoundDamage));
+        create(&consensus, "quay").await.unwrap_err();
+        assert!(!restarts_within(&consensus, 30).await, "offset {offset}");
+        machine.disk.corrupt(&path, offset);
+        assert!(restarts_within(&consensus, 60).await);
+        assert_rebuilds(&machine, &consensus).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_node_replaces_a_damaged_or_missing_snapshot() {
+    for offset in (3..12).chain([200]).map(Some).chain([None]) {
+        let (machine, consensus, path) = with_snapshot().await;
+        match offset {
+            Some(offset) => machine.disk.corrupt(&path, offset),
+            None => machine.disk.remove(&path).unwrap(),
+        }
+        assert!(!restarts_within(&consensus, 70).await);
+        machine.stores.damage();
+        assert_rebuilds(&machine, &consensus).await;
+    }
 }
