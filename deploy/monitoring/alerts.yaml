@@ -38,6 +38,15 @@ groups:
           summary: "{{ $labels.instance }} has stopped applying changes."
           runbook_url: docs/troubleshooting.md#flotillaraftstopped
 
+      - alert: FlotillaSnapshotsFailing
+        expr: increase(flotilla_raft_snapshot_errors_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot write a snapshot of its state."
+          runbook_url: docs/troubleshooting.md#flotillasnapshotsfailing
+
       - alert: FlotillaClockWrong
         expr: flotilla_clock_wrong == 1
         for: 5m

@@ -59,6 +59,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaRaftStopped", instance="bad"}', value: 1}
 
+  - name: snapshots fail again and again
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_raft_snapshot_errors_total{instance="bad"}', values: '0+6x30'}
+      - {series: 'flotilla_raft_snapshot_errors_total{instance="once"}', values: '0 6x29'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="FlotillaSnapshotsFailing", instance="bad"}', value: 1}
+
   - name: a clock stays wrong
     interval: 1m
     input_series:
