@@ -2,6 +2,8 @@
 
 mod largest;
 mod search;
+#[cfg(test)]
+mod tests;
 mod usage;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -173,7 +175,7 @@ impl Repositories {
         let is_large = view.tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() > DELETE_BATCH_SIZE;
         drop(view);
         if is_large {
-            self.delete_images_in_batches(name).await?;
+            self.delete_images_in_batches(name, incarnation).await?;
         }
         let mut passes = 0;
         while passes < MAX_PASSES && needs_shrinking()? {
@@ -181,21 +183,31 @@ impl Repositories {
                 Ok(_) => {}
                 Err(ServiceError::Refused(Refusal::RepositoryNotEmpty(_))) => {
                     passes += 1;
-                    self.delete_images_in_batches(name).await?;
+                    self.delete_images_in_batches(name, incarnation).await?;
                 }
-                Err(ServiceError::Refused(Refusal::NoRepository(_))) => break,
+                Err(ServiceError::Refused(Refusal::NoRepository(_) | Refusal::Moved)) => break,
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        self.check_incarnation(name, incarnation)
+    }
+
+    /// Fails if the repository was deleted, even if another one has its name now.
+    fn check_incarnation(&self, name: &Name, incarnation: u64) -> Result<(), ServiceError> {
+        match self.view.load().tables().repository(name)? {
+            Some(current) if current.incarnation == incarnation => Ok(()),
+            _ => Err(Refusal::NoRepository(name.clone()).into()),
+        }
     }
 
     /// Makes several passes, because an image cannot be deleted while an index references it.
-    async fn delete_images_in_batches(&self, name: &Name) -> Result<(), ServiceError> {
+    async fn delete_images_in_batches(&self, name: &Name, incarnation: u64) -> Result<(), ServiceError> {
         for _ in 0..MAX_PASSES {
             let (mut after, mut deleted) = (None, 0);
             loop {
                 let page = self.view.load().tables().images(name, after.as_ref(), DELETE_BATCH_SIZE)?;
+                // The check follows the read, so that the page cannot be that of a new repository.
+                self.check_incarnation(name, incarnation)?;
                 let Some(last) = page.last() else { break };
                 after = Some(last.digest);
                 let images = page.iter().map(|image| ImageId { digest: Some(image.digest), tag: None }).collect();
