@@ -15,9 +15,9 @@ use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     BucketJob, BucketParts, Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter,
     Events, EventsParts, Post, Remotes, RemotesParts, Replicas, Replication, ReplicationParts, ScanningParts, Scrub,
-    SigningParts, register_job_metrics, spawn_budget_eviction, spawn_key_rotation, spawn_lifecycle_job,
-    spawn_migration_job, spawn_retention_job, spawn_scanning_jobs, spawn_signing_job, spawn_warming_job,
-    spawn_watermark_eviction,
+    SigningParts, register_job_metrics, spawn_budget_eviction, spawn_expiry_job, spawn_key_rotation,
+    spawn_lifecycle_job, spawn_migration_job, spawn_retention_job, spawn_scanning_jobs, spawn_signing_job,
+    spawn_warming_job, spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
@@ -282,6 +282,7 @@ pub async fn assemble(
     if !config.upstream.is_drill {
         let retention = Duration::from_secs(config.collection.metadata_retention_seconds);
         spawn_retention_job(host, consensus.clone(), view.clone(), retention);
+        spawn_expiry_job(host, consensus.clone(), view.clone());
         spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
         spawn_key_rotation(host, consensus.clone(), services.keys.clone());
         let (group, signing) = (consensus.clone(), services.signing.clone());

@@ -22,6 +22,7 @@ mod config;
 mod encryption;
 mod events;
 mod eviction;
+mod expiry;
 mod leader;
 mod lifecycle;
 mod metrics;
@@ -45,6 +46,7 @@ pub use config::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig
 pub use encryption::{Conversion, ConversionParts, spawn_key_rotation};
 pub use events::{Deliver, DeliveryError, Events, EventsParts, Post};
 pub use eviction::{spawn_budget_eviction, spawn_watermark_eviction};
+pub use expiry::spawn_expiry_job;
 pub use lifecycle::spawn_lifecycle_job;
 pub use metrics::register_job_metrics;
 pub use migration::spawn_migration_job;

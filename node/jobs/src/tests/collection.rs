@@ -1,11 +1,12 @@
 //! Tests that garbage collection deletes unreferenced blobs from every disk, and nothing else.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, MediaType, Name};
-use flotilla_state::{MAX_LEVEL, Op, Placement, PushBlob, PushImage};
+use flotilla_registry::image::ImageId;
+use flotilla_state::{MAX_LEVEL, MAX_LIFECYCLE_IMAGES, Op, Placement, PushBlob, PushImage, UNDELETE_WINDOW};
 use flotilla_storage::{BlobLookup, UploadError};
 use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
@@ -13,7 +14,7 @@ use flotilla_upstream::Priority;
 use super::{
     N1, N2, N3, TEST_TIMEOUT,
     fleet::{Fleet, LEN, content, digest_of},
-    world::World,
+    world::{GroupMember, World},
 };
 use crate::RepairConfig;
 
@@ -413,4 +414,29 @@ async fn a_push_that_races_with_the_collection_keeps_its_blob() {
         let holders = fleet.holders(&digest).await;
         assert!(!record.condemned && holders.len() >= 2, "moment {moment}: {record:?}, held by {holders:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mass_deletion_expires_without_waiting_for_further_ticks() {
+    let (fleet, name): (_, Name) = (Fleet::founded(RepairConfig::default()).await, APP.parse().unwrap());
+    fleet.run(Op::CreateRepository { name: name.clone(), settings: Box::default() });
+    fleet.replicate_all();
+    let config = fleet.upload(N1, PUSHED).await.unwrap();
+    assert!(fleet.record(N1, APP, &config, None).await);
+    let push_and_delete = |spaces: usize| {
+        fleet.run(fleet.image_with_layers(APP, &config, &" ".repeat(spaces)));
+        let digest = Some(fleet.view().tables().images(&name, None, 1).unwrap()[0].digest);
+        fleet.run(Op::DeleteImages { repository: name.clone(), images: vec![ImageId { digest, tag: None }] });
+    };
+    (1..=2 * MAX_LIFECYCLE_IMAGES + 1).for_each(push_and_delete);
+    fleet.advance_clock(MINUTE * 60);
+    push_and_delete(0);
+    (1..UNDELETE_WINDOW.as_secs() / 3600).for_each(|_| fleet.advance_clock(MINUTE * 60));
+    let restorable = || fleet.view().tables().deleted_images(&name, None, 1_000).unwrap().len();
+    assert_eq!(restorable(), MAX_LIFECYCLE_IMAGES + 2, "one tick must remove only one batch");
+
+    let group = Arc::new(GroupMember { node: N1, world: fleet.world().clone() });
+    crate::spawn_expiry_job(&fleet.node(N1).host, group, fleet.world().views.clone());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(restorable(), 1, "only the image that was deleted later must stay");
 }

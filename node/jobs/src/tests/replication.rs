@@ -48,7 +48,7 @@ impl Fleet {
         self.run(Op::DeleteDocument { id, expect_revision });
     }
 
-    fn replicate_all(&self) {
+    pub(super) fn replicate_all(&self) {
         let destinations = vec![Destination { region: FAR_REGION.into(), account_id: "000000000000".into() }];
         let rule = ReplicationRule { destinations, prefixes: vec![], delete_replication: None };
         let document = Box::new(Replication { rules: vec![rule] }.into());
