@@ -161,6 +161,16 @@ impl Tables<'_> {
         [UseKind::Pushed, UseKind::Cached, UseKind::Unlinked].into_iter().map(images).sum()
     }
 
+    /// Returns the repositories that link a blob and have a cached image that names it. There are none below level 14.
+    pub fn repositories_caching(&self, digest: &Digest) -> Result<Vec<Name>, StoreError> {
+        let mut names = Vec::new();
+        self.walk(BLOB_USES, &use_key(UseKind::Cached, digest, ""), |name| {
+            names.push(String::from_utf8_lossy(name).parse().map_err(|error| corrupt(BLOB_USES, error))?);
+            Ok(())
+        })?;
+        Ok(names)
+    }
+
     pub(crate) fn blob_use(&self, kind: UseKind, digest: &Digest, name: &Name) -> Result<Option<BlobUse>, StoreError> {
         self.row(BLOB_USES, &use_key(kind, digest, name.as_str()))
     }

@@ -1,8 +1,15 @@
 //! Tests of background eviction, which frees space before a fill needs it.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use bytes::Bytes;
+use flotilla_base::store::{Batch, InMemoryStore, Row, Rows, Store, StoreError, Table};
 use flotilla_oci::Digest;
 use flotilla_registry::document::{CacheRuleContent, Document, OnUpstreamMissing};
-use flotilla_state::Op;
+use flotilla_state::{Op, View};
 use flotilla_storage::Evictable;
 use flotilla_transfer::EvictionPolicy;
 
@@ -98,4 +105,58 @@ async fn cached_blobs_are_evicted_to_meet_a_rules_budget() {
     assert_eq!(held(&fleet, &durable).await, [true; 3]);
     let left = held(&fleet, &cached).await.into_iter().filter(|is_held| *is_held).count();
     assert_eq!(left, 4, "eviction must stop at the low watermark's share of the budget");
+}
+
+/// A store that counts the reads of single rows.
+struct CountedStore(InMemoryStore, AtomicUsize);
+
+impl Rows for CountedStore {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.0.get(table, key)
+    }
+
+    fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
+        self.0.page(table, from, limit)
+    }
+}
+
+impl Store for CountedStore {
+    fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        self.0.write(batch)
+    }
+
+    fn make_durable(&self) -> Result<(), StoreError> {
+        self.0.make_durable()
+    }
+
+    fn freeze(&self) -> Result<Box<dyn Rows>, StoreError> {
+        self.0.freeze()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_decision_about_a_blob_does_not_read_every_repository() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let create = |name: String| Op::CreateRepository { name: name.parse().unwrap(), settings: Box::default() };
+    for number in 0..200 {
+        fleet.run(create(format!("team/app{number}")));
+    }
+    fleet.run(create("hub/by-hand".into()));
+    fleet.import("by-hand", None);
+    let of_an_image = fleet::digest_of(b"by-handNone");
+    fleet.run(fleet.link("by-hand", of_an_image, &[]));
+    let blobs = [of_an_image, fleet.add_cached_blobs(N1, 1).await[0]];
+    let decide = || {
+        let store = Arc::new(CountedStore((*fleet.world().store).clone(), AtomicUsize::new(0)));
+        let (_publisher, view) = flotilla_runtime::Publisher::new(View::load(store.clone()).unwrap());
+        store.1.store(0, Ordering::Relaxed);
+        let answers = EvictionPolicy::new(view).evictable(&blobs);
+        let reads = store.1.load(Ordering::Relaxed);
+        assert!(reads < 20, "{reads} rows were read");
+        answers
+    };
+    assert_eq!(decide(), [true, true]);
+    fleet.run(Op::DeleteCacheRule { prefix: "hub".parse().unwrap() });
+    assert_eq!(decide(), [false, false]);
 }

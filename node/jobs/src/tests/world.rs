@@ -28,7 +28,7 @@ const START: Timestamp = Timestamp(1_800_000_000_000);
 
 /// The shared state. Every node sees each change immediately.
 pub(crate) struct World {
-    store: Arc<InMemoryStore>,
+    pub(super) store: Arc<InMemoryStore>,
     view: Publisher<View>,
     pub(crate) views: Published<View>,
     applied: Mutex<u64>,

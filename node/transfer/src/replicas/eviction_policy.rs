@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::{NodeState, Settings, cache_rule::CacheRules, document::Documents};
+use flotilla_registry::{NodeState, Repository, Settings, cache_rule::CacheRules, document::Documents};
 use flotilla_runtime::{BoxFuture, Published};
 use flotilla_state::View;
 use flotilla_storage::Evictable;
@@ -21,11 +21,12 @@ use crate::{
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
 /// - A durable blob must have an object that the bucket delivers at that moment, or verified copies in other regions.
-/// - For a cached blob, every repository that links it must still have an upstream.
+/// - For a cached blob, every repository that caches it must still have an upstream.
 ///
-/// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
-/// keeps a list of those repositories, and rebuilds it only when the cluster's configuration changes. Pulls cannot make
-/// the list outdated, because they add cached blobs only to repositories that have an upstream.
+/// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The state
+/// knows whose images name a blob, but has no index of other links. For those, the policy keeps a list of the caches
+/// without an upstream, and rebuilds it only when the cluster's configuration changes. Pulls cannot make the list
+/// outdated, because they add cached blobs only to repositories that have an upstream.
 pub struct EvictionPolicy {
     view: Published<View>,
     /// This node's id, which identifies its edge copies. Those are evicted first.
@@ -99,13 +100,17 @@ impl EvictionPolicy {
         if let Some(known) = without_upstream.as_ref().filter(|known| known.is_current_for(view)) {
             return Ok(known.repositories.clone());
         }
+        // Below level 14, the list must also stand in for the missing index of images.
+        let is_cache = |it: &Repository| {
+            it.cached_by.is_some() || view.rules.rule_of(&it.name).is_some() || !view.meta.knows_teams()
+        };
         let mut repositories = Vec::new();
         let mut after: Option<Name> = None;
         loop {
             let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
-            let names = page.into_iter().map(|repository| repository.name);
+            let names = page.into_iter().filter(is_cache).map(|repository| repository.name);
             repositories.extend(names.filter(|name| !has_upstream(view, name)));
         }
         let repositories: Arc<[Name]> = repositories.into();
@@ -118,13 +123,7 @@ impl EvictionPolicy {
         Ok(repositories)
     }
 
-    fn is_evictable(
-        &self,
-        view: &View,
-        without_upstream: &[Name],
-        is_current: bool,
-        digest: &Digest,
-    ) -> Result<bool, StoreError> {
+    fn is_evictable(&self, view: &View, is_current: bool, digest: &Digest) -> Result<bool, StoreError> {
         let tables = view.tables();
         let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
         if record.object().is_some() {
@@ -140,7 +139,12 @@ impl EvictionPolicy {
         if record.links == 0 || view.settings.is_offline() {
             return Ok(record.links == 0 && is_current);
         }
-        for repository in without_upstream {
+        let caching = tables.repositories_caching(digest)?;
+        let can_fetch = caching.iter().all(|repository| has_upstream(view, repository));
+        if !can_fetch || caching.len() as u64 == record.links {
+            return Ok(can_fetch);
+        }
+        for repository in &*self.without_upstream(view)? {
             if tables.link(repository, digest)?.is_some() {
                 return Ok(false);
             }
@@ -151,7 +155,7 @@ impl EvictionPolicy {
 
 fn has_upstream(view: &View, repository: &Name) -> bool {
     let origin = view.rules.resolve(repository).origin;
-    origin.is_some_and(|origin| view.rules.options(&origin.rule).admits(&origin.name) && !view.is_offline(&origin.rule))
+    origin.is_some_and(|origin| !view.is_offline(&origin.rule))
 }
 
 impl Evictable for EvictionPolicy {
@@ -164,12 +168,7 @@ impl Evictable for EvictionPolicy {
         if !self.node.is_none_or(has_joined) {
             return vec![false; digests.len()];
         }
-        let answers = self.without_upstream(&view).and_then(|without_upstream| {
-            digests
-                .iter()
-                .map(|digest| self.is_evictable(&view, &without_upstream, is_current, digest))
-                .collect::<Result<_, _>>()
-        });
+        let answers: Result<_, _> = digests.iter().map(|digest| self.is_evictable(&view, is_current, digest)).collect();
         answers.unwrap_or_else(|error| {
             tracing::error!(error = %error, "failed to read the replicated state, evicting nothing");
             vec![false; digests.len()]
