@@ -53,7 +53,7 @@ const GAUGES: [(&str, Gauge); 7] = [
     ("anonymous MiB", Registry::memory),
     ("open files", |registry| entries(registry, "fd")),
     ("threads", |registry| entries(registry, "task")),
-    ("tasks", |registry| registry.most(|node| node.metrics().sum("flotilla_tasks", &[]).unwrap_or(f64::NAN))),
+    ("tasks", |registry| registry.most(|node| node.metrics().sum("flotilla_tasks", &[]).expect("its tasks"))),
     ("state and snapshot MiB", |registry| registry.disk("state") + registry.disk("snapshot")),
     ("log MiB", |registry| registry.disk("raft")),
     ("data folder MiB", |registry| registry.disk("")),
