@@ -17,7 +17,7 @@ use flotilla_base::{
 };
 use flotilla_runtime::{Blocking, Disk};
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
 
@@ -37,8 +37,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the store is asked whether a read, a flush or a compaction has made it fail.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time from the start to the first check of the snapshot, and between the later ones. Each reads the whole file.
-const FIRST_SNAPSHOT_CHECK: Duration = Duration::from_secs(60);
+/// The time from the start to the first check of the snapshot, and the least between two. Each reads the whole file.
+const MIN_SNAPSHOT_PAUSE: Duration = Duration::from_secs(60);
+/// The further time until the next check, unless a transfer of the snapshot fails.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Number of bytes that the disk must take, so that a start has room for its own writes.
 const PROBE_BYTES: usize = 4 << 20;
@@ -70,6 +71,7 @@ pub(crate) struct DiskRecovery {
     pub dirs: [PathBuf; 3],
     pub state: Weak<StateMachineInner>,
     pub log: LogStore,
+    pub snapshot_failed: Arc<Notify>,
     pub halt: Halt,
     pub fence: Fence,
 }
@@ -102,7 +104,7 @@ impl DiskRecovery {
 
     /// Has a damaged snapshot replaced while the state is whole. The file stays until the new one is complete.
     async fn watch_snapshot(&self) -> Infallible {
-        sleep(FIRST_SNAPSHOT_CHECK).await;
+        let _ = timeout(MIN_SNAPSHOT_PAUSE, self.snapshot_failed.notified()).await;
         loop {
             if let Some(state) = self.state.upgrade()
                 && let Err(error) = self.blocking.run(move || state.snapshots.check()).await
@@ -110,7 +112,8 @@ impl DiskRecovery {
                 tracing::error!(error = causes(&error), "the snapshot is unusable: writing a new one from the state");
                 self.log.request_compaction();
             }
-            sleep(SNAPSHOT_CHECK_INTERVAL).await;
+            sleep(MIN_SNAPSHOT_PAUSE).await;
+            let _ = timeout(SNAPSHOT_CHECK_INTERVAL, self.snapshot_failed.notified()).await;
         }
     }
 

@@ -26,7 +26,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, watch},
+    sync::{Notify, OwnedSemaphorePermit, watch},
     time::{sleep, timeout},
 };
 
@@ -59,6 +59,8 @@ pub(crate) struct Network {
     pub rollback_checker: RollbackChecker,
     pub log_check: Arc<LogCheck>,
     pub fence: Fence,
+    /// Wakes the check of the snapshot after a failed transfer.
+    pub snapshot_failed: Arc<Notify>,
     /// The delay before retrying an unreachable member. It is only one heartbeat interval, so that a returning member
     /// hears from the leader quickly and starts no election.
     pub retry_delay: Duration,
@@ -137,7 +139,10 @@ impl RaftNetwork<TypeConfig> for MemberClient {
                     self.network.contacts.record(self.target);
                     Ok(SnapshotResponse::new(answer.head))
                 }
-                Err(error) => Err(unreachable(error)),
+                Err(error) => {
+                    self.network.snapshot_failed.notify_one();
+                    Err(unreachable(error))
+                }
             },
             () = wait_for_stall(progress) => {
                 tracing::warn!(to = %self.target, "aborting a snapshot transfer because the receiver stopped reading");

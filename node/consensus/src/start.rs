@@ -9,7 +9,7 @@ use flotilla_runtime::Publisher;
 use flotilla_state::Op;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     Consensus, ConsensusParts, StartError,
@@ -107,7 +107,9 @@ pub(crate) async fn start(
     let retry_delay = config.profile.heartbeat();
     let fence = Fence::new(node, view.clone(), halt.clone());
     let log_check = LogCheck::new(inner.history.clone(), peers.clone(), halt.clone(), &host, &log_dir);
+    let snapshot_failed = Arc::new(Notify::new());
     let network = Network {
+        snapshot_failed: snapshot_failed.clone(),
         log_check: log_check.clone(),
         peers: peers.clone(),
         blocking: host.blocking,
@@ -181,6 +183,7 @@ pub(crate) async fn start(
         dirs: [log_dir, state_dir.clone(), snapshot_dir],
         state: Arc::downgrade(&inner),
         log: log.clone(),
+        snapshot_failed,
         halt: halt.clone(),
         fence: fence.clone(),
     };

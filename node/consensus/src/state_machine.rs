@@ -330,13 +330,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let inner = self.0.clone();
-        let current = self.0.blocking.run(move || inner.snapshots.current()).await;
-        match current {
-            Ok(current) => Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) })),
-            Err(error) => {
-                self.0.halt.set(&error);
-                Err(StorageIoError::read_snapshot(None, &error).into())
-            }
-        }
+        let current = self.0.blocking.run(move || inner.snapshots.for_sending()).await;
+        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) }))
     }
 }

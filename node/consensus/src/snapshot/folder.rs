@@ -27,9 +27,9 @@ const COPY_BYTES: usize = 1 << 20;
 pub(crate) struct SnapshotFolder {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Held while files are renamed or removed, but not while one is written. Installing a snapshot therefore does not
-    /// wait for one that is being built.
-    rename_lock: Mutex<()>,
+    /// The newest snapshot, as it was found or written. The lock is held while files are renamed or removed, but not
+    /// while one is written. Installing a snapshot therefore does not wait for one that is being built.
+    opened: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     temp_counter: AtomicU64,
     /// The last log id of the newest snapshot that is synced to disk.
     end: watch::Sender<Option<LogId>>,
@@ -40,7 +40,7 @@ impl SnapshotFolder {
         let folder = Self {
             disk,
             dir,
-            rename_lock: Mutex::default(),
+            opened: Mutex::default(),
             temp_counter: AtomicU64::new(0),
             end: watch::Sender::default(),
         };
@@ -53,7 +53,9 @@ impl SnapshotFolder {
         // Make sure that the existing snapshots survive a power loss. The previous process may have been killed after
         // renaming a snapshot into place, but before syncing the folder.
         folder.disk.sync_dir(&folder.dir).map_err(folder.io("sync", &folder.dir))?;
-        folder.end.send_replace(folder.newest()?.and_then(|(meta, _)| meta.last_log_id));
+        let newest = folder.newest()?;
+        folder.end.send_replace(newest.as_ref().and_then(|(meta, _)| meta.last_log_id));
+        *folder.opened.lock() = newest;
         Ok(folder)
     }
 
@@ -65,8 +67,14 @@ impl SnapshotFolder {
 
     /// Returns the newest snapshot whose header is readable.
     pub(crate) fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
-        let _guard = self.rename_lock.lock();
+        let _guard = self.opened.lock();
         self.newest()
+    }
+
+    /// Returns the newest snapshot, even if its file was damaged or deleted since. openraft would stop for good if it
+    /// got none, whereas a receiver only refuses a damaged one.
+    pub(crate) fn for_sending(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
+        self.opened.lock().as_ref().map(|(meta, file)| (meta.clone(), SnapshotFile(file.0.clone())))
     }
 
     /// Reads the whole snapshot. Fails if it is damaged or unreadable, or if there was one and it is gone.
@@ -154,7 +162,7 @@ impl SnapshotFolder {
     ) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let temp = self.temp_path();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
-        let _guard = self.rename_lock.lock();
+        let mut opened = self.opened.lock();
         // Discard the snapshot just written if a newer one was installed in the meantime. The older snapshot is
         // useless, because the log no longer has the entries that follow it. A file's header alone does not prove
         // that, because it may be damaged.
@@ -167,6 +175,7 @@ impl SnapshotFolder {
         self.disk.rename(&temp, &path).map_err(self.io("rename", &path))?;
         self.disk.sync_dir(&self.dir).map_err(self.io("sync the folder of", &path))?;
         self.end.send_replace(meta.last_log_id);
+        *opened = Some((meta.clone(), SnapshotFile(file.clone())));
         for older in self.list_complete()?.into_iter().filter(|other| *other != path) {
             self.discard(&older);
         }

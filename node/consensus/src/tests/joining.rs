@@ -5,10 +5,11 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::ByteLen;
 use flotilla_peer::Router;
 use flotilla_registry::NodeState;
+use flotilla_runtime::Disk;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    fixtures::{create, has_rule},
+    fixtures::{Machine, create, has_rule},
     group::{Group, LONG_TIMEOUT, id, joining, root},
 };
 use crate::{Consensus, catch_up::progress::IncomingSnapshot, proposal::visibility::VISIBILITY_TIMEOUT};
@@ -168,5 +169,29 @@ async fn changes_wait_for_a_returning_node_only_once_it_has_caught_up() {
         group.limit_entry_rate(5_000);
         create(&leader, "after").await.unwrap();
         assert!(has_rule(back, "after"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_joins_although_the_leaders_snapshot_is_damaged_or_missing() {
+    // The first offset is in the header, and the second one in the rows.
+    for offset in [Some(3), Some(200), None] {
+        let group = Group::with_config(2, |machine| machine.config.compact_after = ByteLen::kib(32)).await;
+        let (leader, new) = (group.leader().await, &group.nodes[&id(2)]);
+        create(&leader, "before").await.unwrap();
+        leader.log.request_compaction();
+        // The first periodic check must be over.
+        sleep(Duration::from_secs(130)).await;
+        assert!(leader.log.purged().is_some());
+        let disk = &group.machines[&leader.node].disk;
+        let path = disk.list(&Machine::dir().join("snapshot")).unwrap().remove(0);
+        match offset {
+            Some(offset) => disk.corrupt(&path, offset),
+            None => disk.remove(&path).unwrap(),
+        }
+        leader.propose(&root(), None, joining(new.node)).await.unwrap();
+        assert!(timeout(Duration::from_secs(30), new.until_may_serve()).await.is_ok(), "offset {offset:?}");
+        assert!(has_rule(new, "before"));
+        create(&leader, "after").await.unwrap();
     }
 }
