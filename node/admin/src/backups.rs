@@ -348,6 +348,9 @@ fn is_disk_full(error: &SnapshotError) -> bool {
 
 fn export_error(error: SnapshotError) -> ServiceError {
     match error {
+        SnapshotError::Store(StoreError::Io { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+            ServiceError::NotNow("this node's state is damaged; use another node, or wait until it is rebuilt".into())
+        }
         SnapshotError::Store(error) => error.into(),
         error if is_disk_full(&error) => {
             ServiceError::NotNow("this node has no room for another copy of the state".into())

@@ -43,8 +43,8 @@ pub(crate) use metrics::register_state_gauges;
 pub use nodes::{NodeRole, NodeView, Nodes};
 pub use overview::Overview;
 pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};
-use report::GetDiskHealth;
 pub use report::{Counts, GetNodeReport, NodeReport, NodeStatus, Reports};
+use report::{GetDiskHealth, GetHalt};
 pub use rotation::{AuthorityRotation, CompromisedRemoval, ExposedCredentials, KeyRotation, Rotation};
 pub(crate) use size::spawn_size_check;
 pub use tokens::{JoinTokenOptions, Joining, NewJoinToken};
@@ -63,6 +63,7 @@ impl Admin {
         router
             .mount::<GetNodeReport>(&self.reports)
             .mount::<GetDiskHealth>(&self.reports)
+            .mount::<GetHalt>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
             .mount::<GetBucketNotes>(&self.reports)
             .mount::<GetHeldBack>(&self.reports)

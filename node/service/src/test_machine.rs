@@ -21,6 +21,8 @@ use crate::{ACCESS_KEY_PURPOSE, Audit, AuditConfig, Caller, NodeIdentity, Permit
 pub const ACCOUNT: &str = "123456789012";
 
 pub struct Machine {
+    /// The disk of the log and the blobs.
+    pub disk: Arc<MemoryDisk>,
     pub host: Host,
     pub registry: Registry,
     pub consensus: Arc<Consensus>,
@@ -36,7 +38,8 @@ impl Machine {
     pub async fn start(id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
-        let host = Host { disk: Arc::new(MemoryDisk::default()), ..Host::system() };
+        let disk = Arc::new(MemoryDisk::default());
+        let host = Host { disk: disk.clone(), ..Host::system() };
         let mut registry = Registry::default();
         let parts = ConsensusParts::alone(id, host.clone(), dir.path().join("consensus"), ConsensusConfig::default());
         let consensus = Consensus::start(parts, &mut registry).await.unwrap();
@@ -58,12 +61,14 @@ impl Machine {
         let blobs = BlobStore::open(host.clone(), blobs, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let upstreams = Upstreams::new(host.clone(), UpstreamConfig::default(), &mut registry).unwrap();
         let origins = Arc::new(Origins::new(consensus.view(), upstreams.clone(), keyring.clone()));
-        Self { host, registry, consensus, keyring, blobs, upstreams, origins, dir }
+        Self { host, registry, consensus, keyring, blobs, upstreams, origins, dir, disk }
     }
 }
 
 /// A [`Machine`] with an audit log and a port on an in-memory network. The test mounts the protocols that it needs.
 pub struct NetworkedMachine {
+    /// The disk of the log and the blobs.
+    pub disk: Arc<MemoryDisk>,
     pub parts: crate::Parts,
     pub audit: Arc<Audit>,
     health: Publisher<Health>,
@@ -73,7 +78,7 @@ pub struct NetworkedMachine {
 impl NetworkedMachine {
     pub async fn start(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = Machine::start(id, keys).await;
-        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
+        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir, disk } = machine;
         let view = consensus.view();
         let transfer =
             flotilla_transfer::TransferParts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
@@ -95,7 +100,7 @@ impl NetworkedMachine {
         };
         let audit =
             Audit::start(&parts.for_access(), &AuditConfig::default(), Some(dir.path().join("audit")), &mut registry);
-        Self { parts, audit, health, _dir: dir }
+        Self { parts, audit, health, disk, _dir: dir }
     }
 
     /// Reports every other node as healthy.

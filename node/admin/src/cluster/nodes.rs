@@ -40,6 +40,8 @@ pub struct NodeView {
     pub applied_lag: Option<u64>,
     /// `None` if the node is not catching up, or no report was requested.
     pub catching_up: Option<CatchUpProgress>,
+    /// The reason why consensus has halted on the node. `None` if it runs, or no report was requested.
+    pub halted: Option<String>,
     /// The node's own status report, or the reason why there is none. `None` if no report was requested.
     pub report: Option<Result<NodeReport, String>>,
 }
@@ -325,6 +327,7 @@ impl Nodes {
             health_seen,
             applied_lag,
             catching_up: None,
+            halted: None,
             report: None,
             record: node.record.clone(),
             member: node.member.clone(),

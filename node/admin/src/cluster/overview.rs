@@ -142,6 +142,9 @@ impl Reports {
         if node.record.state == NodeState::Joining && was_active && !node.suspect {
             warnings.push(format!("node '{name}' has returned, but is not active yet"));
         }
+        if let Some(reason) = &node.halted {
+            warnings.push(format!("consensus has stopped on node '{name}': {reason}"));
+        }
         if let Some(fault) = node.disk.fault() {
             warnings.push(format!("node '{name}' is not ready, and other nodes avoid it: {fault}"));
         }
@@ -207,7 +210,8 @@ fn unmarked_warnings(cluster: &Cluster) -> Vec<String> {
 fn vote_warning(nodes: &[NodeView], membership: &Membership) -> Option<String> {
     let voters: Vec<NodeId> = membership.voters.iter().copied().collect();
     // A lost voter is not among `nodes`.
-    let reachable_voters = nodes.iter().filter(|node| !node.suspect && voters.contains(&node.record.id)).count();
+    let working = nodes.iter().filter(|node| !node.suspect && node.halted.is_none());
+    let reachable_voters = working.filter(|node| voters.contains(&node.record.id)).count();
     let unreachable_voters = voters.len() - reachable_voters;
     match (voters.as_slice(), nodes.len()) {
         ([only], 2..) => Some(format!(

@@ -280,7 +280,9 @@ impl DisasterRecovery {
     ) -> Result<RegionStatus, StoreError> {
         let region_nodes: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
         let answering = region_nodes.iter().filter(|node| survey.answering.contains(&node.record.id));
-        let reports = answering.filter_map(|node| node.report.as_ref()?.as_ref().ok());
+        // The state of a halted node may be damaged, whatever it has applied.
+        let reports =
+            answering.filter(|node| node.halted.is_none()).filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut applied: Vec<u64> = reports.map(|report| report.applied.0).collect();
         applied.sort_unstable_by(|a, b| b.cmp(a));
         let copies = region_nodes.len().min(SAFE_COPIES);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
-use flotilla_consensus::{Consensus, ConsensusStatus};
+use flotilla_consensus::{Consensus, ConsensusHealth, ConsensusStatus};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Clock, Host, Published};
 use flotilla_service::{NodeIdentity, Permit, ServiceError};
@@ -96,6 +96,24 @@ impl Serve<GetDiskHealth> for Reports {
     }
 }
 
+/// Asks a node whether its consensus has halted, and why. Such a node still answers pings and sends its report.
+pub(super) struct GetHalt;
+
+impl Protocol for GetHalt {
+    const KIND: Kind = Kind(0x0309);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = GetNodeReport::DEADLINE;
+    const AFTER_SEEN: bool = false;
+    type Request = ();
+    type Response = Option<String>;
+}
+
+impl Serve<GetHalt> for Reports {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<String>>, Fault> {
+        Ok(Answer::head(self.halt()))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub version: String,
@@ -162,6 +180,14 @@ impl Reports {
         full.map(|node| node.record.id).collect()
     }
 
+    fn halt(&self) -> Option<String> {
+        match self.consensus.status().health {
+            // A node that was left behind is whole, and rejoins by itself.
+            ConsensusHealth::Stopped(reason) if !self.consensus.is_left_behind() => Some(reason),
+            _ => None,
+        }
+    }
+
     fn report(&self) -> NodeReport {
         let BlobUsage { used, max, free, blobs, quarantined, .. } = self.blobs.usage();
         NodeReport {
@@ -191,7 +217,7 @@ impl Reports {
             let id = node.record.id;
             if id == self.node {
                 node.report = Some(Ok(self.report()));
-                node.disk = self.blobs.disk_health();
+                (node.disk, node.halted) = (self.blobs.disk_health(), self.halt());
                 node.catching_up = self.consensus.progress_of(id).await;
             } else if node.suspect {
                 node.report = Some(Err("it is unreachable".to_owned()));
@@ -202,18 +228,19 @@ impl Reports {
                 calls.spawn(async move {
                     let disk =
                         async { if seems_full { peers.call::<GetDiskHealth>(id, &()).await.ok() } else { None } };
-                    let (answer, disk, progress) =
-                        tokio::join!(peers.call::<GetNodeReport>(id, &()), disk, consensus.progress_of(id));
+                    let halt = async { peers.call::<GetHalt>(id, &()).await.ok()?.head };
+                    let (answer, disk, progress, halt) =
+                        tokio::join!(peers.call::<GetNodeReport>(id, &()), disk, consensus.progress_of(id), halt);
                     let health = if is_unheard && answer.is_ok() { ping(&peers, &clock, id).await } else { None };
-                    (id, answer, health, disk.map(|disk| disk.head).unwrap_or_default(), progress)
+                    (id, answer, health, disk.map(|disk| disk.head).unwrap_or_default(), progress, halt)
                 });
             }
         }
         while let Some(answered) = calls.join_next().await {
-            let Ok((id, answer, health, disk, progress)) = answered else { continue };
+            let Ok((id, answer, health, disk, progress, halt)) = answered else { continue };
             let node = nodes.iter_mut().find(|node| node.record.id == id);
             if let Some(node) = node {
-                (node.disk, node.catching_up) = (disk, progress);
+                (node.disk, node.catching_up, node.halted) = (disk, progress, halt);
                 node.report = Some(answer.map(|answer| answer.head).map_err(|error| causes(&error)));
                 if let Some(health) = health {
                     node.applied_lag = applied_lag(&self.view.load(), &health);

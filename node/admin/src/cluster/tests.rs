@@ -331,3 +331,19 @@ async fn an_old_authority_is_not_retired_while_a_node_is_unreachable() {
     one.machine.hears_all();
     assert_eq!(one.admin.rotation.rotate_authority(permit(&caller)).await.unwrap().retired, 1);
 }
+
+#[tokio::test]
+async fn a_halted_node_is_reported_and_makes_no_region_safe() {
+    let (hub, caller) = (MemoryNetwork::default(), operator());
+    let (one, two) = two(&hub).await;
+    two.advance_past(&one).await;
+    let verdict = async || {
+        let warnings = one.admin.reports.overview(permit(&caller)).await.warnings;
+        let status = one.admin.recovery.recovery_status(permit(&caller), None).await.unwrap();
+        (warnings.iter().any(|it| it.contains("consensus has stopped on node 'n2'")), status.regions[0].is_safe)
+    };
+    assert_eq!(verdict().await, (false, true));
+    two.machine.disk.fail(Some(flotilla_runtime::Fault::cut(1)));
+    two.consensus.propose(&PrincipalArn::system(), None, Op::Tick).await.unwrap_err();
+    assert_eq!(verdict().await, (true, false));
+}

@@ -37,7 +37,7 @@ struct Node {
 impl Node {
     async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = Machine::start(id, keys).await;
-        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir } = machine;
+        let Machine { host, mut registry, consensus, keyring, blobs, upstreams, origins, dir, .. } = machine;
         let view = consensus.view();
         let (publisher, health) = Publisher::new(Health::default());
         let peers = Peers::new(hub.port(id), view.clone());
