@@ -54,7 +54,7 @@ use flotilla_registry::{
     cache_rule::Target,
     mapping::{MappingError, Namespace},
 };
-use flotilla_runtime::TtlCache;
+use flotilla_runtime::{SingleFlight, TtlCache};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
@@ -101,6 +101,8 @@ pub struct Pull {
     mismapped: TtlCache<String, ()>,
     /// For each blob, an image with it that has passed the gates.
     image_of_blob: TtlCache<(Name, Digest), Digest>,
+    /// The repositories in which a request is looking for such an image.
+    owner_searches: SingleFlight<Name, ()>,
     counter: Arc<PullCounter>,
 }
 
@@ -127,7 +129,18 @@ impl Pull {
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
         let (mismapped, image_of_blob) = (TtlCache::new(MAX_MISMAPPED_HOSTS), TtlCache::new(CACHE_CAPACITY));
-        Arc::new(Self { context, manifests, blobs, lists, signatures, provisional, mismapped, image_of_blob, counter })
+        Arc::new(Self {
+            context,
+            manifests,
+            blobs,
+            lists,
+            signatures,
+            provisional,
+            mismapped,
+            image_of_blob,
+            owner_searches: SingleFlight::default(),
+            counter,
+        })
     }
 
     /// Keeps the pulls that cannot be recorded in the file at `path`, and takes over those of the last run.

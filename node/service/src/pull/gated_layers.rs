@@ -1,13 +1,17 @@
 //! Applies the gates to the layers that a writer downloads. A writer may look up a refused manifest, and would
 //! otherwise get the whole image.
 
-use std::time::Duration;
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use flotilla_base::store::{PAGE_ROWS, StoreError};
+use flotilla_base::{
+    Timestamp,
+    store::{PAGE_ROWS, StoreError},
+};
 use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::cache_rule::Target;
+use flotilla_runtime::Flight;
 use flotilla_state::View;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Freshness, Pull};
 use crate::{
@@ -20,6 +24,9 @@ const PASSED_TTL: Duration = Duration::from_secs(3600);
 
 /// Maximum number of layers that are checked for the request of a config.
 const MAX_TRIED_LAYERS: usize = 8;
+
+/// How long a request waits for the other searches in its repository.
+const SEARCH_WAIT: Duration = Duration::from_secs(50);
 
 impl Pull {
     pub fn has_gate(&self, repository: &Name) -> bool {
@@ -60,25 +67,38 @@ impl Pull {
                 gates.is_known_to_pass(repository, image) || gates.decide(repository, image).await?.refusal.is_none(),
             )
         };
-        if let Some(image) = self.image_of_blob.get(&(repository.clone(), blob))
-            && self.context.view.load().tables().image(repository, &image)?.is_some()
-            && (self.context.view.load().tables().images_using(repository, &blob)? == 1
-                || !only_carries(&self.context.view.load(), repository, &image, &blob)?)
-            && passes(&image).await?
-        {
-            return Ok(None);
-        }
-        let (view, name) = (self.context.view.load(), repository.clone());
-        let images = self.context.host.blocking.run(move || images_with(&view, &name, &blob)).await?;
-        for image in &images {
-            if passes(image).await? {
-                for blob in blobs_of(&self.context.view.load(), image)? {
-                    self.image_of_blob.put((repository.clone(), blob), *image, PASSED_TTL);
+        // A search lists the whole repository. Searches take turns, because the first one usually answers the others.
+        let deadline = Instant::now() + SEARCH_WAIT;
+        let _turn = loop {
+            if let Some(image) = self.image_of_blob.get(&(repository.clone(), blob))
+                && self.context.view.load().tables().image(repository, &image)?.is_some()
+                && (self.context.view.load().tables().images_using(repository, &blob)? == 1
+                    || !only_carries(&self.context.view.load(), repository, &image, &blob)?)
+                && passes(&image).await?
+            {
+                return Ok(None);
+            }
+            match self.owner_searches.claim(repository.clone()) {
+                Flight::Lead(turn) => break turn,
+                Flight::Follow(mut other) => {
+                    let busy = |_| ServiceError::Unavailable { retry_after: Duration::from_secs(5) };
+                    let _ended = timeout_at(deadline, other.changed()).await.map_err(busy)?;
+                }
+            }
+        };
+        let (view, name, blocking) = (self.context.view.load(), repository.clone(), self.context.host.blocking);
+        let (mut owners, mut newest) = (blocking.run(move || Owners::of(view, name, blob)).await?, None);
+        loop {
+            let (next, rest) = blocking.run(move || (owners.next(), owners)).await;
+            let Some(image) = next? else { return Ok(newest) };
+            if passes(&image).await? {
+                for blob in blobs_of(&self.context.view.load(), &image)? {
+                    self.image_of_blob.put((repository.clone(), blob), image, PASSED_TTL);
                 }
                 return Ok(None);
             }
+            (owners, newest) = (rest, newest.or(Some(image)));
         }
-        Ok(images.first().copied())
     }
 }
 
@@ -87,26 +107,49 @@ fn blobs_of(view: &View, image: &Digest) -> Result<Vec<Digest>, StoreError> {
     Ok(manifest.iter().flat_map(Manifest::named_blobs).map(|blob| blob.digest).collect())
 }
 
-/// Returns the images that name a blob, newest first. Attachments count only if no other image does.
-fn images_with(view: &View, repository: &Name, blob: &Digest) -> Result<Vec<Digest>, StoreError> {
-    let (tables, mut images, mut found) = (view.tables(), Vec::<(_, Digest)>::new(), Vec::new());
-    let users = tables.images_using(repository, blob)?;
-    while users > 0
-        && let page @ [_, ..] = &*tables.images(repository, images.last().map(|it| &it.1), PAGE_ROWS)?
-    {
-        images.extend(page.iter().map(|image| (image.pushed_at, image.digest)));
+/// Finds the images that name a blob, newest first. Attachments count only if no other image does.
+struct Owners {
+    view: Arc<View>,
+    repository: Name,
+    blob: Digest,
+    /// The images whose manifests have not been read, oldest first.
+    unread: Vec<(Timestamp, Digest)>,
+    /// The number of those that name the blob.
+    left: u64,
+    /// The attachments with the blob, or `None` once another image was found.
+    attachments: Option<VecDeque<Digest>>,
+}
+
+impl Owners {
+    fn of(view: Arc<View>, repository: Name, blob: Digest) -> Result<Self, StoreError> {
+        let (left, mut unread) = (view.tables().images_using(&repository, &blob)?, Vec::<(_, Digest)>::new());
+        while left > 0
+            && let page @ [_, ..] = &*view.tables().images(&repository, unread.last().map(|it| &it.1), PAGE_ROWS)?
+        {
+            unread.extend(page.iter().map(|image| (image.pushed_at, image.digest)));
+        }
+        unread.sort_unstable();
+        Ok(Self { view, repository, blob, unread, left, attachments: Some(VecDeque::new()) })
     }
-    images.sort_unstable();
-    while (found.len() as u64) < users
-        && let Some((_, image)) = images.pop()
-    {
-        found.extend(blobs_of(view, &image)?.contains(blob).then_some(image));
+
+    fn next(&mut self) -> Result<Option<Digest>, StoreError> {
+        while self.left > 0
+            && let Some((_, image)) = self.unread.pop()
+        {
+            if !blobs_of(&self.view, &image)?.contains(&self.blob) {
+                continue;
+            }
+            self.left -= 1;
+            if !only_carries(&self.view, &self.repository, &image, &self.blob)? {
+                self.attachments = None;
+                return Ok(Some(image));
+            }
+            if let Some(attachments) = &mut self.attachments {
+                attachments.push_back(image);
+            }
+        }
+        Ok(self.attachments.as_mut().and_then(VecDeque::pop_front))
     }
-    let mut owners = Vec::new();
-    for image in &found {
-        owners.extend((!only_carries(view, repository, image, blob)?).then_some(*image));
-    }
-    Ok(if owners.is_empty() { found } else { owners })
 }
 
 /// Returns whether `image` is an attachment that has the blob as a file. Such a manifest passes the gates with any
