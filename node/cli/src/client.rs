@@ -167,7 +167,7 @@ impl Client {
         self.decode(&reply)
     }
 
-    /// Like [`Client::call`], for an operation that reads the node's whole state before it answers.
+    /// Like [`Client::call`], for an operation whose time grows with the number of images.
     ///
     /// # Errors
     /// As [`Client::call`].

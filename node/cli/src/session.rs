@@ -102,6 +102,12 @@ impl Session {
         reply.and_then(|reply| self.client.decode(&reply)).map_err(|error| self.explain(error))
     }
 
+    /// Like [`Session::call`], with the timeout of [`Client::call_patiently`].
+    pub(crate) async fn call_patiently<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
+        O::check(input)?;
+        self.client.call_patiently::<O>(input).await.map_err(|error| self.explain(error))
+    }
+
     /// Converts the error of a call. If the node rejected the access keys, adds where those keys came from.
     fn explain(&self, error: CallError) -> CliError {
         if let CredentialsSource::Login { renewal } = &self.keys

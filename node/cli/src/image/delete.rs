@@ -63,7 +63,7 @@ async fn delete(
     for (name, ids) in by_repository {
         let has_uses = !in_use::first_uses(session, &name, &ImageIdentifier::default()).await.is_empty();
         // A caller may delete images without being allowed to list them.
-        let relations = Relations::read(&name, session).await.unwrap_or_default();
+        let relations = Relations::read(&name, &ids, session).await.unwrap_or_default();
         for ids in ids.chunks(BATCH) {
             let mut uses = Vec::new();
             for id in ids.iter().filter(|_| has_uses) {
@@ -142,6 +142,7 @@ mod tests {
         let error = report.outcome.unwrap_err();
         assert_eq!(error.to_string(), "cannot delete cd:v2: Requested image not found (ImageNotFound)");
         assert_eq!(error.code(), 1);
+        assert!(calls(&node)[1].1.contains("imageIds"), "the repository must not be listed");
         let sent: Value = serde_json::from_str(&calls(&node)[2].1).unwrap();
         assert_eq!(sent, json!({"repositoryName": "ab", "imageIds": [{"imageTag": "v1"}, {"imageDigest": digest}]}));
     }
@@ -157,7 +158,8 @@ mod tests {
     async fn batches_are_merged_and_reported_even_if_a_later_call_fails() {
         let unknown = (400, r#"{"__type": "RepositoryNotFoundException", "message": "no cd"}"#);
         let node =
-            FakeNode::start(&[NO_USES, NO_IMAGES, (200, DELETED), (200, DELETED), unknown, unknown, unknown]).await;
+            FakeNode::start(&[NO_USES, NO_IMAGES, (200, DELETED), (200, DELETED), unknown, unknown, unknown, unknown])
+                .await;
         let images: Vec<String> = (0..101).map(|tag| format!("ab:{tag}")).collect();
         let line = ["image", "delete", "--json", "cd:v1"].into_iter().chain(images.iter().map(String::as_str));
         let report = execute_line(&node, &line.collect::<Vec<_>>()).await.unwrap();

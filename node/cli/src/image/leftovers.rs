@@ -21,17 +21,20 @@ pub(super) struct Relations {
 }
 
 impl Relations {
-    pub(super) async fn read(repository: &str, session: &Session) -> Result<Self, CliError> {
+    /// Lists the whole repository, unless none of the images `ids` is an index.
+    pub(super) async fn read(repository: &str, ids: &[ImageIdentifier], session: &Session) -> Result<Self, CliError> {
         let (mut found, mut indexes) = (Self::default(), Vec::new());
         let input = DescribeImagesInput { repository_name: repository.to_owned(), ..Default::default() };
+        let named = session
+            .call::<DescribeImages>(&DescribeImagesInput { image_ids: Some(ids.to_vec()), ..input.clone() })
+            .await;
+        let is_index = |media_type: Option<String>| media_type.is_some_and(|it| MediaType(it).is_index());
+        if named.is_ok_and(|named| !named.image_details.into_iter().any(|it| is_index(it.image_manifest_media_type))) {
+            return Ok(found);
+        }
         for image in session.call_all::<DescribeImages>(input).await?.image_details {
             found.tags.extend(image.image_digest.parse().ok().zip(Some(image.image_tags.unwrap_or_default())));
-            indexes.extend(
-                image
-                    .image_manifest_media_type
-                    .is_some_and(|it| MediaType(it).is_index())
-                    .then_some(image.image_digest),
-            );
+            indexes.extend(is_index(image.image_manifest_media_type).then_some(image.image_digest));
         }
         for page in indexes.chunks(MAX_CHECKED_IMAGES) {
             let input = CheckImagesInput { repository_name: repository.to_owned(), image_digests: page.to_vec() };

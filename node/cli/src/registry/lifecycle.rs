@@ -156,7 +156,8 @@ pub(crate) async fn run(
             Ok(session.report(&output, || list(&output.preview_results, session.now)))
         }
         LifecycleCommand::Run { repository } => {
-            let output = session.call::<RunLifecycle>(&RunLifecycleInput { repository_name: repository }).await?;
+            let output =
+                session.call_patiently::<RunLifecycle>(&RunLifecycleInput { repository_name: repository }).await?;
             Ok(session.report(&output, || format!("expired {}, archived {}\n", output.expired, output.archived)))
         }
     }

@@ -65,7 +65,7 @@ pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result
             let uses = if force { in_use::first_uses(session, &name, &Default::default()).await } else { Vec::new() };
             let warning = in_use::deletion_warning(&format!("an image of {name}"), &uses);
             let input = DeleteRepositoryInput { repository_name: name, registry_id: None, force };
-            let output = session.call::<DeleteRepository>(&input).await?;
+            let output = session.call_patiently::<DeleteRepository>(&input).await?;
             let mut report =
                 session.report(&output, || format!("deleted {}\n", plain(&output.repository.repository_name)));
             report.notes.extend(warning);

@@ -119,7 +119,7 @@ impl ResourceHandler for Repositories {
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, force: bool) -> Pending<'a, ()> {
         Box::pin(async move {
             let input = DeleteRepositoryInput { repository_name: id.to_owned(), registry_id: None, force };
-            session.call::<DeleteRepository>(&input).await?;
+            session.call_patiently::<DeleteRepository>(&input).await?;
             Ok(())
         })
     }
