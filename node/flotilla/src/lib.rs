@@ -25,3 +25,7 @@ pub use config::{Config, ConfigError};
 pub use flotilla_upstream::EnvironmentProxies;
 pub use member::{Addresses, MemberError, Membership};
 pub use start_error::StartError;
+
+/// glibc's allocator keeps freed memory in each of its arenas, so that a node would grow to several times what it uses.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -172,7 +172,7 @@ pub fn run(
         forbid_dumps();
     }
     open_files::raise_limit();
-    keep_freed_buffers();
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().on_thread_park(log_output::flush).build();
     let runtime = runtime.map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
@@ -184,16 +184,6 @@ pub fn run(
         NextAction::Exit => Ok(()),
         NextAction::Reexec(sockets) => Err(NodeError::Restart(restart::reexec(&sockets))),
     }
-}
-
-/// Makes glibc's allocator reuse freed network buffers. By default it returns them to the kernel almost at once, and
-/// the page faults of the next buffers slow down a fill.
-///
-/// After glibc has freed one block of this size, it keeps up to twice as much free memory per arena (see
-/// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code. The result exceeds the
-/// 16 MiB that another node may send ahead of one blob's reader.
-fn keep_freed_buffers() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(10 << 20)));
 }
 
 /// Disables core dumps, which would contain secrets in plaintext. A size limit is not enough, because the kernel
