@@ -21,7 +21,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The program needs at least the glibc that it was built with, so build it on the oldest supported system.
     container: rust:1.95-bookworm
-    timeout-minutes: 60
+    timeout-minutes: 120
     permissions:
       contents: read
     steps:

@@ -4,7 +4,7 @@
 # The base must provide glibc, libgcc, CA certificates, and a shell with the usual tools; the tag `debug` adds busybox.
 # The builder's glibc must not be newer than the base's. The builder needs make, which the `slim` images lack.
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian13:debug
-ARG BUILDER_IMAGE=docker.io/library/rust:1.95-slim-bookworm
+ARG BUILDER_IMAGE=docker.io/library/rust:1.95-bookworm
 ARG TRIVY_IMAGE=docker.io/aquasec/trivy:0.70.0
 # `source` compiles the binary, and `prebuilt` takes it and its licence notices from deploy/container.
 ARG BINARY=source
@@ -15,9 +15,11 @@ COPY Cargo.toml Cargo.lock ./
 # Cargo reads the manifests of all members of the workspace, even of those that it does not build.
 COPY cluster-tests cluster-tests
 COPY node node
+COPY deploy/fast-build.toml deploy/
 # The context has no .git, so `flotilla --version` takes its commit from here.
 ARG FLOTILLA_COMMIT
-RUN cargo build --release --locked -p flotilla && mv target/release/flotilla /flotilla && rm -r target
+RUN cargo build --release --locked -p flotilla --config deploy/fast-build.toml \
+    && mv target/release/flotilla /flotilla && rm -r target
 COPY deploy/third-party-licenses deploy/
 RUN sh deploy/third-party-licenses >/THIRD-PARTY-LICENSES
 

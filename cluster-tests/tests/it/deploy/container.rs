@@ -34,7 +34,10 @@ fn the_builder_gets_a_complete_workspace_and_the_commit() {
     host.sh("mkdir -p cluster-tests/browser/node_modules");
     host.sh(&format!("{BUILD} --target source --build-arg FLOTILLA_COMMIT=0123abc -t source"));
     let call = host.sh("docker run --rm --entrypoint cat source /cargo-call");
-    assert_eq!(call, "FLOTILLA_COMMIT=0123abc cargo build --release --locked -p flotilla");
+    assert_eq!(
+        call,
+        "FLOTILLA_COMMIT=0123abc cargo build --release --locked -p flotilla --config deploy/fast-build.toml"
+    );
     let licenses = host.sh("docker run --rm --entrypoint cat source /THIRD-PARTY-LICENSES");
     assert!(licenses.contains("== example v1.0.0: MIT") && licenses.ends_with("An example licence."), "{licenses}");
 
@@ -43,8 +46,9 @@ fn the_builder_gets_a_complete_workspace_and_the_commit() {
         host.sh("cd ../src; echo * cluster-tests/b*"),
         "Cargo.lock Cargo.toml cluster-tests deploy node cluster-tests/b*"
     );
-    // This fails if a member of the workspace is missing, or if the lock file does not fit the members.
-    let resolve = ["tree", "--locked", "--offline", "--depth=0", "--package=flotilla"];
+    // This fails if the settings or a member of the workspace are missing, or if the lock file does not fit.
+    let resolve =
+        ["tree", "--locked", "--offline", "--depth=0", "--package=flotilla", "--config=deploy/fast-build.toml"];
     let package = run(Command::new(env!("CARGO")).args(resolve).current_dir(host.checkout().join("../src")));
     assert!(package.starts_with(concat!("flotilla v", env!("CARGO_PKG_VERSION"))), "{package}");
 }
