@@ -1,5 +1,6 @@
 //! Tests of a status that takes several calls. No call has any time, so each checks one page.
 
+use bytes::Bytes;
 use flotilla_oci::Algorithm;
 use flotilla_peer::MemoryNetwork;
 use flotilla_state::{Op, PushBlob};
