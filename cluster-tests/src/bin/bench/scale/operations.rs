@@ -25,8 +25,7 @@ use super::{
 };
 use crate::table::{Bound, Row, Table, median};
 
-/// The shortest grace period that a node accepts.
-pub const SHORT_GRACE: (&str, &str) = ("FLOTILLA_COLLECTION_GRACE_SECONDS", "10");
+pub const COLLECTION_GRACE: &str = "FLOTILLA_COLLECTION_GRACE_SECONDS";
 pub const COLLECTION_INTERVAL: &str = "FLOTILLA_COLLECTION_EVERY_SECONDS";
 /// The padding of a manifest that fills the log. The manifest still fits into one entry.
 const PADDING_BYTES: u64 = 40_000;
@@ -228,7 +227,7 @@ pub fn collection(registry: &mut Registry, table: &mut Table) {
     let mut files: Vec<_> = files.filter(is_garbage).collect();
     assert!(!files.is_empty(), "the expired images must have blobs on disk");
     let title = format!("the collection of {} blobs, after a restart, with a grace period of 10 s", names.len());
-    registry.restart_with(&[SHORT_GRACE, (COLLECTION_INTERVAL, "5")]);
+    registry.restart_with(&[(COLLECTION_GRACE, "10"), (COLLECTION_INTERVAL, "5")]);
     let are_gone = || {
         while files.pop_if(|file| !file.exists()).is_some() {}
         files.is_empty()

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{
     catalogue::name,
-    operations::{COLLECTION_INTERVAL, SHORT_GRACE},
+    operations::{COLLECTION_GRACE, COLLECTION_INTERVAL},
     registry::{Registry, Session, fresh_rng},
     watch::{Failures, MAX_MEMORY_MIB, beside, greatest, p99, seconds},
 };
@@ -126,7 +126,13 @@ fn prepare(registry: &mut Registry, failures: &Failures) -> Vec<Image> {
     let used = registry.status(0)["storage"]["usedBytes"].as_u64().expect("the used bytes");
     // Eviction goes on until a fifth of the space is free.
     let (limit, interval) = ((used * 5 / 4 + size.room_bytes).to_string(), size.collection_seconds.to_string());
-    registry.restart_with(&[SHORT_GRACE, (COLLECTION_INTERVAL, &interval), ("FLOTILLA_STORAGE_MAX_BYTES", &limit)]);
+    // A push fails if it outlasts the grace period, so that must be longer than a stall of a busy machine.
+    let grace = (size.collection_seconds * 3).to_string();
+    registry.restart_with(&[
+        (COLLECTION_GRACE, &grace),
+        (COLLECTION_INTERVAL, &interval),
+        ("FLOTILLA_STORAGE_MAX_BYTES", &limit),
+    ]);
     let rule = json!({"ecrRepositoryPrefix": "docker-hub", "upstreamRegistryUrl": DOCKER_HUB});
     aws.ecr("CreatePullThroughCacheRule", &rule);
     if aws.try_ecr("DescribeRepositories", &json!({"repositoryNames": [REPOSITORY]})).is_err() {
