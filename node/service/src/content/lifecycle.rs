@@ -3,6 +3,8 @@
 //! Any node can evaluate a policy, because that needs only the replicated state. An image may change after the
 //! evaluation, so the state machine checks it again before acting on it.
 
+mod order;
+
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, store::StoreError};
@@ -18,6 +20,7 @@ use flotilla_state::{
 };
 use tokio::sync::Semaphore;
 
+use self::order::Order;
 use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
 /// Number of rows read from the state at a time.
@@ -25,9 +28,6 @@ const PAGE_SIZE: usize = 256;
 /// How often a policy run is recorded if it changed nothing. An occasional record is enough to show clients that the
 /// policy is still being evaluated.
 const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of passes per run. An image can be removed only after the index that references it, so each level of
-/// nested indexes needs its own pass. Deeper levels are left for the next run.
-const MAX_PASSES: usize = 8;
 /// Maximum number of evaluated previews that a node keeps for their later pages.
 const KEPT_PREVIEWS: usize = 16;
 /// A preview with more images than this is large. A node keeps only [`KEPT_LARGE_PREVIEWS`] of those.
@@ -262,51 +262,36 @@ impl Lifecycle {
         always_recorded: bool,
     ) -> Result<LifecycleCounts, ServiceError> {
         let name = &repository.name;
-        let mut left = self.evaluate(name, self.check(text)?).await?;
-        let mut counts = LifecycleCounts::default();
-        if left.is_empty() {
+        let due = self.evaluate(name, self.check(text)?).await?;
+        if due.is_empty() {
             let last = self.view.load().tables().lifecycle_run(name)?;
             let is_old = last.is_none_or(|last| self.view.load().meta.time.since(last) >= IDLE_RUN_RECORD_INTERVAL);
             if always_recorded || is_old {
                 self.propose(repository, text, &[]).await?;
             }
-            return Ok(counts);
+            return Ok(LifecycleCounts::default());
         }
-        for _ in 0..MAX_PASSES {
-            let mut done = Vec::new();
-            for slice in left.chunks(BATCH_SIZE) {
-                done.extend(self.propose(repository, text, slice).await?);
-            }
-            done.sort_unstable();
-            // An image takes its signatures along, so they count as done too.
-            let reported = done.len();
-            for image in left.iter().filter(|image| reported > 0 && image.decision.action == LifecycleAction::Expire) {
-                tokio::task::coop::consume_budget().await;
-                if done[..reported].binary_search(&image.digest).is_err()
-                    && self.view.load().tables().image(name, &image.digest)?.is_none()
-                {
-                    done.push(image.digest);
-                }
-            }
-            done.sort_unstable();
-            let before = left.len();
-            left.retain(|image| {
-                let is_done = done.binary_search(&image.digest).is_ok();
-                match image.decision.action {
-                    LifecycleAction::Expire => counts.expired += u64::from(is_done),
-                    LifecycleAction::Archive => counts.archived += u64::from(is_done),
-                }
-                !is_done
-            });
-            // Stop when all images are done, or when a pass makes no progress. No progress means that the policy's
-            // decisions are outdated: the remaining images have changed, or the indexes that list them have.
-            if left.is_empty() || left.len() == before {
-                break;
-            }
-        }
+        let counts = self.retire(repository, text, &due).await?;
         let LifecycleCounts { expired, archived } = counts;
         tracing::info!(repository = %name, expired, archived, "lifecycle policy applied");
         Ok(counts)
+    }
+
+    /// Expires or archives those of the `due` images that nothing has spared since the evaluation.
+    async fn retire(
+        &self,
+        repository: &Repository,
+        text: &str,
+        due: &[AffectedImage],
+    ) -> Result<LifecycleCounts, ServiceError> {
+        let mut order = Order::of(&self.view, &repository.name, due).await?;
+        loop {
+            let batch = order.next_batch().await?;
+            if batch.is_empty() {
+                return Ok(order.counts);
+            }
+            self.propose(repository, text, &batch).await?.iter().for_each(|digest| order.finish(digest));
+        }
     }
 
     /// Proposes the expiry or archiving of `images`. Returns the digests to which it was applied.

@@ -8,10 +8,11 @@ mod usage;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use flotilla_oci::Name;
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Refusal, Repository,
-    image::ImageId,
+    image::{ImageId, ImageRecord},
     repository::{Encryption, Mutability},
     template::Scenario,
 };
@@ -27,6 +28,8 @@ use crate::{Keys, Parts, Permit, PolicyEngine, Proposer, ServiceError};
 
 /// Maximum number of images that one Raft command deletes.
 const DELETE_BATCH_SIZE: usize = 200;
+/// Number of references to blobs and children at which a batch of deletions ends. Each one costs several rows.
+pub(super) const MAX_BATCH_REFERENCES: usize = 4_000;
 
 /// Maximum number of repositories that are read for one page of a listing, and turn out to be hidden from the caller. A
 /// page can therefore be short although more pages follow.
@@ -172,7 +175,7 @@ impl Repositories {
             let view = self.view.load();
             view.tables().needs_shrinking(name).map(|needs| needs && view.meta.shrinks_repositories())
         };
-        let is_large = view.tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() > DELETE_BATCH_SIZE;
+        let is_large = view.tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() > batch(&view, name, None)?.len();
         drop(view);
         if is_large {
             self.delete_images_in_batches(name, incarnation).await?;
@@ -205,7 +208,7 @@ impl Repositories {
         for _ in 0..MAX_PASSES {
             let (mut after, mut deleted) = (None, 0);
             loop {
-                let page = self.view.load().tables().images(name, after.as_ref(), DELETE_BATCH_SIZE)?;
+                let page = batch(&self.view.load(), name, after.as_ref())?;
                 // The check follows the read, so that the page cannot be that of a new repository.
                 self.check_incarnation(name, incarnation)?;
                 let Some(last) = page.last() else { break };
@@ -230,4 +233,21 @@ impl Repositories {
             _ => Err(ServiceError::Unexpected("a change of a repository")),
         }
     }
+}
+
+/// Returns as many of the next images as one command should delete.
+fn batch(view: &View, name: &Name, after: Option<&Digest>) -> Result<Vec<ImageRecord>, StoreError> {
+    let (mut batch, mut weight) = (Vec::new(), 0);
+    for image in view.tables().images(name, after, DELETE_BATCH_SIZE)? {
+        weight += references(view, &image)?;
+        batch.push(image);
+        if weight >= MAX_BATCH_REFERENCES {
+            break;
+        }
+    }
+    Ok(batch)
+}
+
+pub(super) fn references(view: &View, image: &ImageRecord) -> Result<usize, StoreError> {
+    Ok(view.tables().parsed_manifest(image)?.map_or(0, |manifest| manifest.blobs.len() + manifest.children.len()))
 }
