@@ -35,6 +35,13 @@ pub enum StartError {
     )]
     LogLost { dir: PathBuf, last: Option<LogIndex>, applied: LogIndex },
     #[error(
+        "the log in {} ends at entry {held}, but this node has applied entry {applied}, so acknowledged changes are \
+         missing: put the newest .seg file back, or move the node's folder away and let it join again as a new node; \
+         if it is the only node, deleting the file `applied` there gives those changes up",
+        dir.display()
+    )]
+    LogEndLost { dir: PathBuf, held: u64, applied: u64 },
+    #[error(
         "this node has applied changes that the rest of the cluster lacks, because other nodes' disks were rolled \
          back: to give the changes up, move the node's folder away and let it join again as a new node; to keep them, \
          stop the other nodes, delete {}, start this node and promote it",

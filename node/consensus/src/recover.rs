@@ -143,9 +143,14 @@ pub(crate) fn recover(
     let applied_mark = AppliedMark::open(&*host.disk, &log_dir);
     let applied_mark = applied_mark.map_err(|source| StartError::Io {
         operation: "open the applied mark in",
-        path: log_dir,
+        path: log_dir.clone(),
         source,
     })?;
+    // After a crash the state lags by its write buffer, so only the mark shows that the log's end is missing.
+    let held = log.last().max(snapshot_end).map_or(0, |id| id.index);
+    if let Some(marked) = applied_mark.read().filter(|marked| marked.index > held) {
+        return Err(StartError::LogEndLost { dir: log_dir, held, applied: marked.index });
+    }
     // Tell the log which entries are known to be committed, so that openraft applies them during startup. These are the
     // entries in the snapshot, and those that this node applied before the restart.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {

@@ -136,7 +136,7 @@ impl SnapshotFolder {
     /// Creates a file for receiving a snapshot from the leader. The file is unlinked, so it is deleted when the
     /// transfer drops it.
     pub(crate) fn create_receive_file(&self) -> Result<SnapshotFile, SnapshotError> {
-        let path = self.temp_path();
+        let path = self.temp_path()?;
         let file = self.disk.create(&path).map_err(self.io("create", &path))?;
         self.disk.remove(&path).map_err(self.io("unlink", &path))?;
         Ok(SnapshotFile(file))
@@ -144,15 +144,21 @@ impl SnapshotFolder {
 
     /// Writes `rows` to an unlinked file for an export. The file is deleted when its last reader drops it.
     pub(crate) fn export(&self, meta: &SnapshotMeta, rows: &dyn Rows) -> Result<SnapshotFile, SnapshotError> {
-        let path = self.temp_path();
+        let path = self.temp_path()?;
         let written = dump(&*self.disk, &path, meta, rows);
         self.discard(&path);
         written.map(SnapshotFile)
     }
 
     /// Returns a temporary path that has not been used since the node started.
-    fn temp_path(&self) -> PathBuf {
-        self.dir.join(format!("{}.{TEMP_SUFFIX}", self.temp_counter.fetch_add(1, Ordering::Relaxed)))
+    fn temp_path(&self) -> Result<PathBuf, SnapshotError> {
+        // An operator may have deleted the folder to make room.
+        if self.disk.list(&self.dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            self.disk.create_dir(&self.dir).map_err(self.io("create", &self.dir))?;
+            let parent = self.dir.parent().unwrap_or(&self.dir);
+            self.disk.sync_dir(parent).map_err(self.io("sync", parent))?;
+        }
+        Ok(self.dir.join(format!("{}.{TEMP_SUFFIX}", self.temp_counter.fetch_add(1, Ordering::Relaxed))))
     }
 
     fn publish(
@@ -160,7 +166,7 @@ impl SnapshotFolder {
         meta: &SnapshotMeta,
         write: impl FnOnce(&Path) -> Result<Arc<dyn File>, SnapshotError>,
     ) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
-        let temp = self.temp_path();
+        let temp = self.temp_path()?;
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
         let mut opened = self.opened.lock();
         // Discard the snapshot just written if a newer one was installed in the meantime. The older snapshot is

@@ -3,7 +3,10 @@ use flotilla_state::MAX_LEVEL;
 use openraft::storage::RaftStateMachine;
 
 use super::fixtures::{Machine, NODE, create, has_rule, state_hash};
-use crate::{Consensus, ConsensusParts, StartError, state_machine::StateMachine, types::Vote};
+use crate::{
+    Consensus, ConsensusParts, StartError, log_store::applied_mark::AppliedMark, state_machine::StateMachine,
+    types::Vote,
+};
 
 async fn compacted(machine: &Machine) -> std::sync::Arc<Consensus> {
     let consensus = machine.founded().await;
@@ -58,6 +61,20 @@ async fn a_damaged_state_is_rebuilt_unless_the_snapshot_is_damaged_too() {
     machine.stores.damage();
     let lost = machine.start().await.map(drop).unwrap_err();
     assert!(matches!(lost, StartError::StateLost { .. }), "{lost}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_that_has_lost_its_end_is_refused_although_the_state_lags() {
+    let machine = Machine::new(NODE);
+    let consensus = machine.founded().await;
+    let earlier = machine.crash(None);
+    create(&consensus, "acknowledged").await.unwrap();
+    let mark = |machine: &Machine| AppliedMark::open(&machine.disk, &Machine::dir().join("raft")).unwrap();
+    mark(&earlier).write(mark(&machine).read().unwrap(), true).unwrap();
+    let lost = earlier.start().await.map(drop).unwrap_err();
+    assert!(matches!(lost, StartError::LogEndLost { .. }), "{lost}");
+    flotilla_runtime::Disk::remove(&earlier.disk, &Machine::dir().join("raft/applied")).unwrap();
+    assert!(!has_rule(&earlier.start().await.unwrap(), "acknowledged"));
 }
 
 #[tokio::test(start_paused = true)]
