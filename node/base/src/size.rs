@@ -50,24 +50,28 @@ impl fmt::Display for ByteLen {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not a size: write a number of bytes, or a number with KiB, MiB, GiB or TiB")]
+#[error("'{0}' is not a size: write a number of bytes, or one with a unit, such as 500MB, 10GB, 10Gi or 1.5TiB")]
 pub struct InvalidByteLen(String);
 
 impl FromStr for ByteLen {
     type Err = InvalidByteLen;
 
-    /// Parses a size such as `1048576`, `20 GiB` or `1.5TiB`.
+    /// Parses a size such as `1048576`, `10GB`, `10Gi` or `1.5 TiB`. As in Kubernetes, a unit with an `i` is a power of
+    /// 1024, and one without it is a power of 1000.
     fn from_str(text: &str) -> Result<Self, InvalidByteLen> {
         let invalid = || InvalidByteLen(text.to_owned());
-        let trimmed = text.trim();
-        for (unit, size) in UNITS {
-            if let Some(number) = trimmed.strip_suffix(unit) {
-                let number: f64 = number.trim().parse().map_err(|_| invalid())?;
-                let bytes = number * size as f64;
+        let upper = text.trim().to_ascii_uppercase();
+        let scaled = upper.strip_suffix('B').unwrap_or(&upper);
+        let (rest, base) = scaled.strip_suffix('I').map_or((scaled, 1000_u64), |rest| (rest, 1024));
+        for (letter, power) in ['K', 'M', 'G', 'T'].into_iter().zip(1..) {
+            if let Some(number) = rest.strip_suffix(letter) {
+                let bytes = number.trim().parse::<f64>().map_err(|_| invalid())? * base.pow(power) as f64;
+                // As a float, 4.1 times a million is just below 4,100,000.
+                let bytes = if base == 1000 { bytes.round() } else { bytes };
                 return if (0.0..u64::MAX as f64).contains(&bytes) { Ok(Self(bytes as u64)) } else { Err(invalid()) };
             }
         }
-        trimmed.strip_suffix('B').unwrap_or(trimmed).trim().parse().map(Self).map_err(|_| invalid())
+        scaled.trim().parse().map(Self).map_err(|_| invalid())
     }
 }
 
@@ -99,11 +103,14 @@ mod tests {
             ("1.5TiB", 3 << 39, "1.5 TiB"),
             ("512", 512, "512 B"),
             ("4KiB", 4096, "4 KiB"),
+            ("10Gi", 10 << 30, "10 GiB"),
+            ("10GB", 10_000_000_000, "9.3 GiB"),
+            ("4.1 mb", 4_100_000, "3.9 MiB"),
         ] {
             let len: ByteLen = text.parse().unwrap();
             assert_eq!((len.0, len.to_string().as_str()), (bytes, printed));
         }
-        for bad in ["", "x", "-1", "-1 GiB", "GiB", "1e400 GiB", "NaN MiB"] {
+        for bad in ["", "x", "-1", "-1 GiB", "GiB", "1e400 GiB", "NaN MiB", "1iB", "1GG"] {
             assert!(bad.parse::<ByteLen>().is_err(), "{bad}");
         }
     }
