@@ -211,6 +211,10 @@ impl Builder {
             Role::Serve { config } => command.arg("serve").arg("--config").arg(config),
             Role::Agent => command.arg("agent").arg("--data").arg(folder),
         };
+        // Without a level, `flotilla dev` hides the log of its start.
+        if matches!(self.role, Role::Dev) && std::env::var_os("FLOTILLA_LOG").is_none() {
+            command.env("FLOTILLA_LOG", "info");
+        }
         // A server must not find the developer's cloud credentials.
         let is_cloud =
             |name: &String| ["AWS_", "AZURE_", "GOOGLE_", "FLOTILLA_BUCKET_"].iter().any(|it| name.starts_with(it));

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod apply;
 pub(crate) mod aws;
+pub(crate) mod command_line;
 pub(crate) mod engines;
 pub(crate) mod iam;
 pub(crate) mod login;

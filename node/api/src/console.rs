@@ -105,7 +105,10 @@ impl Node<'_> {
             }
             ConsoleSignInError::TooManyAttempts { retry_after } => {
                 let seconds = retry_after.as_secs() + 1;
-                (ErrorCode::THROTTLING, format!("Too many attempts have failed. Try again in {seconds} seconds."))
+                (
+                    ErrorCode::THROTTLING,
+                    format!("Too many attempts have failed. Try again in {}.", flotilla_base::count(seconds, "second")),
+                )
             }
             ConsoleSignInError::Service(error) if self.app.services.pull.is_isolated() => {
                 let message = "Without a majority of the cluster, this node accepts only access keys that it knows.";

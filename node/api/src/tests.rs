@@ -48,6 +48,7 @@ mod stacks;
 mod teams;
 mod tls;
 mod traffic;
+mod typed_names;
 mod unsupported;
 mod upstream;
 mod usage;

@@ -9,7 +9,7 @@ pub(crate) mod login;
 pub(crate) mod login_options;
 pub(crate) mod policy;
 mod policy_name;
-mod robot;
+pub(crate) mod robot;
 pub(crate) mod role;
 pub(crate) mod secret;
 pub(crate) mod sign_on;

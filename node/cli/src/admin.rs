@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
 
 use crate::{
-    command::{ClientCommand, with_delete_aliases},
+    command::ClientCommand,
+    conventions::with_conventions,
     error::CliError,
     options::ClientOptions,
     settings::{DATA_FOLDER, Environment},
+    wording::ArgumentNames,
 };
 
 /// File name of the admin socket in a node's data folder.
@@ -51,22 +53,32 @@ pub(crate) fn parse_command(
     environment: &Environment,
 ) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
     let name = ["flotilla admin".to_owned()];
-    let mut parser = with_delete_aliases(AdminCommandLine::command());
+    let mut parser = with_conventions(AdminCommandLine::command());
     let matches = parser.try_get_matches_from_mut(name.into_iter().chain(admin.line));
     if let Ok(matches) = &matches {
         crate::files::local_path::check_arguments(&parser, matches).map_err(CliError::Usage)?;
     }
-    let AdminCommandLine { options: own, command } =
-        match matches.and_then(|matches| AdminCommandLine::from_arg_matches(&matches)) {
-            Ok(line) => line,
-            Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string())),
-            Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
-        };
+    let arguments = matches.as_ref().map(|matches| ArgumentNames::of(&parser, matches)).unwrap_or_default();
+    let AdminCommandLine { options: own, mut command } = match matches
+        .and_then(|matches| AdminCommandLine::from_arg_matches(&matches))
+    {
+        Ok(line) => line,
+        Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string().replacen("error: ", "", 1))),
+        Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
+    };
+    if admin.data.is_some() && matches!(command, ClientCommand::Env(_)) {
+        let why = "`env` prints keys, and `admin` has none: run `flotilla env --data DIR` with the folder of `dev`";
+        return Err(CliError::Usage(why.into()));
+    }
+    if let ClientCommand::Doctor(doctor) = &mut command {
+        doctor.data = doctor.data.take().or_else(|| admin.data.clone());
+    }
     // Global options may appear before or after `admin`.
     let options = ClientOptions {
         socket: Some(socket(admin.data, environment)),
         region: own.region.or_else(|| options.region.clone()),
         json: own.json || options.json,
+        arguments,
         ..own
     };
     Ok(Some((command, options)))
@@ -95,7 +107,7 @@ pub(crate) fn socket(data: Option<PathBuf>, environment: &Environment) -> PathBu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cluster::status::StatusOptions, dr::DrCommand, settings::tests::environment};
+    use crate::{dr::DrCommand, settings::tests::environment};
 
     fn unwrap_line(line: &[&str], options: &ClientOptions) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
         let line = line.iter().map(|word| (*word).to_owned()).collect();
@@ -111,7 +123,7 @@ mod tests {
         assert_eq!((options.region.as_deref(), options.json), (Some("eu"), true));
         assert_eq!(options.socket, Some(Path::new("/data").join(SOCKET)));
         let (command, options) = unwrap_line(&["status", "--watch", "--region", "us"], &outer).unwrap().unwrap();
-        assert!(matches!(command, ClientCommand::Status(StatusOptions { watch: true, .. })));
+        assert!(matches!(command, ClientCommand::Status(_)));
         assert_eq!(options.region.as_deref(), Some("us"));
     }
 

@@ -1,4 +1,4 @@
-use clap::{Command, Subcommand};
+use clap::Subcommand;
 
 use crate::{
     access::{
@@ -22,19 +22,6 @@ use crate::{
     },
     rewrite::RewriteOptions,
 };
-
-/// The words that name the deletion of a thing, whatever the thing is.
-const DELETE_WORDS: [&str; 3] = ["delete", "remove", "rm"];
-
-/// Makes every command below `command` that deletes something answer to `delete`, `remove` and `rm`.
-pub fn with_delete_aliases(command: Command) -> Command {
-    command.mut_subcommands(|command| {
-        let name = command.get_name().to_owned();
-        // Revoking is the only way to delete a join token.
-        let deletes = DELETE_WORDS.contains(&name.as_str()) || name == "revoke";
-        with_delete_aliases(command.visible_aliases(DELETE_WORDS.into_iter().filter(|word| deletes && *word != name)))
-    })
-}
 
 /// The commands that act as a client of a node.
 #[derive(Subcommand, Clone, Debug)]
@@ -70,6 +57,10 @@ pub enum ClientCommand {
     /// Images that Kubernetes clusters run, which retention spares
     #[command(subcommand)]
     InUse(InUseCommand),
+
+    /// Gates: refuse pulls of vulnerable or unsigned images
+    #[command(subcommand)]
+    Gate(crate::registry::gate::GateCommand),
 
     /// Limits of the registry
     #[command(subcommand)]
@@ -127,7 +118,11 @@ pub enum ClientCommand {
     )]
     Rewrite(RewriteOptions),
 
-    /// Access keys, and robots (identities that may only pull, or pull and push)
+    /// Robots: identities that may only pull, or pull and push
+    #[command(subcommand)]
+    Robot(crate::access::robot::RobotCommand),
+
+    /// Access keys of users, robots and other accounts
     #[command(subcommand)]
     Key(KeyCommand),
 
@@ -182,7 +177,7 @@ pub enum ClientCommand {
     )]
     Ready,
 
-    /// The nodes of the cluster: list, maintenance, drain, remove, approve
+    /// The nodes of the cluster: list, maintenance, drain, delete, approve
     #[command(subcommand)]
     Node(NodeCommand),
 

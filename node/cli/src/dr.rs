@@ -18,7 +18,7 @@ use flotilla_aws::flotilla::{
     AbortPromotion, AbortPromotionInput, GetRecoveryStatus, GetRecoveryStatusInput, GetRecoveryStatusOutput, GetStatus,
     GetStatusInput, PromoteNode, PromoteNodeInput, PromoteNodeOutput, RecoveryFence, RegionRecovery,
 };
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count, count_with};
 
 use crate::{
     admin,
@@ -153,7 +153,10 @@ async fn status(session: &Session) -> Result<Report, CliError> {
 async fn whole_status(session: &Session, progress: &mut Progress) -> Result<GetRecoveryStatusOutput, CliError> {
     let mut status = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await?;
     while status.next_token.is_some() {
-        progress.show(&ProgressUpdate { text: format!("{} blobs checked", status.blobs), ..ProgressUpdate::default() });
+        progress.show(&ProgressUpdate {
+            text: format!("{} checked", count(status.blobs, "blob")),
+            ..ProgressUpdate::default()
+        });
         let next = session.call::<GetRecoveryStatus>(&GetRecoveryStatusInput { next_token: status.next_token }).await?;
         let names = BTreeSet::from_iter(status.missing_in.into_iter().chain(next.missing_in));
         let missing_in = names.into_iter().take(MAX_LISTED_REPOSITORIES).collect();
@@ -210,11 +213,15 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
 
 fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
     let of = if status.missing_in.is_empty() { "unknown repositories".into() } else { status.missing_in.join(", ") };
-    format!("{} of {} blobs are on no reachable node, in {of}", status.missing_blobs, status.blobs)
+    format!(
+        "{} of {} on no reachable node, in {of}",
+        status.missing_blobs,
+        count_with(status.blobs, "blob", "is", "are")
+    )
 }
 
 fn bucket_only_blobs(status: &GetRecoveryStatusOutput) -> String {
-    format!("{} of {} blobs are only in the bucket", status.bucket_only_blobs, status.blobs)
+    format!("{} of {} only in the bucket", status.bucket_only_blobs, count_with(status.blobs, "blob", "is", "are"))
 }
 
 /// Promotes the node, which makes it the only voter of the cluster.
@@ -247,7 +254,7 @@ fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
     let name = plain(&status.node_name);
     let missing = match status.missing_changes {
         0 => "no changes are known to be missing".to_owned(),
-        count => format!("{count} changes are known to be missing"),
+        changes => format!("{} known to be missing", count_with(changes, "change", "is", "are")),
     };
     let ago = duration(status.leader_heard_seconds_ago);
     let blobs = match (status.missing_blobs, status.bucket_only_blobs) {

@@ -40,6 +40,9 @@ pub enum CliError {
     /// `flotilla explain` found that the pull would fail at this step. The report is on standard output.
     #[error("the pull would fail at the step '{name}'")]
     Step { name: &'static str, code: u8 },
+    /// An error of the API, in the terms of the command line.
+    #[error("{text}")]
+    Reworded { text: String, code: u8 },
     /// The API call succeeded, but its result is a failure. The report is on standard output.
     #[error("{0}")]
     Outcome(String),
@@ -66,7 +69,7 @@ impl CliError {
     /// answered.
     pub fn code(&self) -> u8 {
         match self {
-            Self::Step { code, .. } => *code,
+            Self::Step { code, .. } | Self::Reworded { code, .. } => *code,
             Self::Call(CallError::Transport(error)) | Self::Transport(error) => match error {
                 TransportError::Connect { .. }
                 | TransportError::Handshake { .. }

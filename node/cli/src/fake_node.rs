@@ -109,6 +109,11 @@ async fn answer(script: Arc<Mutex<Script>>, request: Request<Incoming>) -> Resul
     let signed =
         sigv4::claim(&head).and_then(|claim| claim.verify(&head, &body, &credentials().secret_access_key, now()));
     let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok()).unwrap_or_default();
+    // Most commands resolve a name first. An older node refuses that, and the name then means only itself.
+    if target.ends_with(".ResolveImageName") {
+        let unknown = Full::from(r#"{"__type": "UnknownOperationException"}"#);
+        return Response::builder().status(400).body(unknown).map_err(|_| Disconnect);
+    }
     let call = Call { target: target.to_owned(), body: String::from_utf8_lossy(&body).into_owned(), signed };
     let (status, body, number) = {
         let mut script = script.lock();

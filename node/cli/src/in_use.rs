@@ -11,6 +11,7 @@ use crate::{
     client::transport::Endpoint,
     error::CliError,
     image::name::ImageName,
+    names,
     output::{age, plain, short_digest, table},
     session::{Report, Session, WARNING, paged},
     settings::Environment,
@@ -42,7 +43,7 @@ pub enum InUseCommand {
         kubernetes: Option<Endpoint>,
     },
     /// Forget a Kubernetes cluster that is gone, and release its images at once
-    Forget {
+    Delete {
         /// The cluster's name, as `flotilla in-use clusters` shows it
         cluster: String,
     },
@@ -66,7 +67,7 @@ pub(crate) async fn run(
             };
             report(cluster, &api, session).await
         }
-        InUseCommand::Forget { cluster } => {
+        InUseCommand::Delete { cluster } => {
             let input = DeleteImageReporterInput { cluster_name: cluster };
             let output = session.call::<DeleteImageReporter>(&input).await?;
             Ok(session.report(&output, || format!("forgot {}\n", input.cluster_name)))
@@ -90,7 +91,7 @@ async fn report(cluster_name: String, api: &Api, session: &Session) -> Result<Re
 }
 
 async fn list(name: &str, session: &Session) -> Result<Report, CliError> {
-    let ImageName { repository, tag, digest } = ImageName::parse(name, session.client.endpoint().authority())?;
+    let ImageName { repository, tag, digest } = names::image(name, session).await?;
     let image = ImageIdentifier { image_digest: digest.map(|digest| digest.to_string()), image_tag: tag };
     let found = session.call_all::<ListImageUses>(uses_input(&repository, &image)).await?;
     let mut rows = Vec::new();

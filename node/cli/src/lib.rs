@@ -2,6 +2,7 @@
 //! on no server crate.
 //!
 //! Start at `command.rs`, which lists the commands, and `run.rs`, which dispatches each command to its module.
+//! `conventions.rs`, `names.rs` and `wording.rs` make all commands agree in their spellings, names and errors.
 //!
 //! Invariants:
 //! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`],
@@ -17,6 +18,7 @@ mod chart;
 mod client;
 mod cluster;
 mod command;
+mod conventions;
 mod dr;
 mod error;
 #[cfg(test)]
@@ -25,6 +27,7 @@ mod files;
 mod image;
 mod in_use;
 mod mirror;
+mod names;
 mod options;
 mod output;
 mod registry;
@@ -33,6 +36,7 @@ mod run;
 mod session;
 mod settings;
 mod time_arg;
+mod wording;
 
 pub use access::{
     credential_provider::{CredentialProviderOptions, DockerAction},
@@ -61,7 +65,8 @@ pub use cluster::{
     token::TokenCommand,
     upgrade::UpgradeCommand,
 };
-pub use command::{ClientCommand, with_delete_aliases};
+pub use command::ClientCommand;
+pub use conventions::{FLAGS, VERBS, with_conventions};
 pub use dr::{DrCommand, PromoteOptions, divergence::DivergenceOptions, drill::DrillOptions};
 pub use error::{CliError, EXIT_CONFIG};
 pub use files::{
@@ -91,3 +96,4 @@ pub use registry::{
 pub use rewrite::RewriteOptions;
 pub use run::{connect, main, run};
 pub use settings::{CredentialsError, Environment, read_credentials};
+pub use wording::ArgumentNames;

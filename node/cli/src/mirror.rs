@@ -101,7 +101,7 @@ pub struct MirrorOptions {
     #[arg(long, value_name = "FILE")]
     pub authorization_file: Option<PathBuf>,
     /// Write the files into this folder instead of printing them; a backup of each replaced file is kept next to it
-    #[arg(long, value_name = "DIR")]
+    #[arg(long = "output", short = 'o', value_name = "DIR")]
     pub write: Option<PathBuf>,
     /// Undo an earlier --write, and restore the files that it replaced
     #[arg(long, requires = "write")]

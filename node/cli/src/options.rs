@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::error::CliError;
+use crate::{error::CliError, wording::ArgumentNames};
 
 /// Options of every client command: how to reach the node, and the output format.
 #[derive(Args, Clone, Debug, Default)]
@@ -31,6 +31,10 @@ pub struct ClientOptions {
     /// Print the API's answer as JSON instead of text for people
     #[arg(long, global = true)]
     pub json: bool,
+
+    /// The arguments of the command, which its errors name.
+    #[arg(skip)]
+    pub arguments: ArgumentNames,
 
     /// The admin socket of a node on this machine. If set, it is used instead of an endpoint and keys.
     #[arg(skip)]

@@ -6,6 +6,7 @@ pub(crate) mod terminal;
 use comfy_table::{CellAlignment, Table, presets};
 use flotilla_base::{Timestamp, terminal::is_control};
 
+pub(crate) const SHORT_DIGEST_DIGITS: usize = 12;
 const MINUTE_S: u64 = 60;
 const HOUR_S: u64 = 60 * MINUTE_S;
 const DAY_S: u64 = 24 * HOUR_S;
@@ -54,10 +55,10 @@ pub(crate) fn duration(seconds: u64) -> String {
     }
 }
 
-/// Shortens a digest to 12 hex digits for display. The result is not a valid reference.
+/// Shortens a digest for display. Commands accept the result, but registries do not.
 pub(crate) fn short_digest(digest: &str) -> String {
     match digest.split_once(':') {
-        Some((algorithm, hex)) => format!("{algorithm}:{}", hex.chars().take(12).collect::<String>()),
+        Some((algorithm, hex)) => format!("{algorithm}:{}", hex.chars().take(SHORT_DIGEST_DIGITS).collect::<String>()),
         None => digest.to_owned(),
     }
 }

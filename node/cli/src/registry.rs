@@ -4,7 +4,7 @@
 pub(crate) mod cache;
 pub(crate) mod events;
 pub(crate) mod explain;
-mod gate;
+pub(crate) mod gate;
 pub(crate) mod lifecycle;
 pub(crate) mod migration;
 pub(crate) mod quota;

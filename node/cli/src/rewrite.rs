@@ -24,7 +24,7 @@ use std::{
 };
 
 use clap::Args;
-use flotilla_base::{ByteLen, text};
+use flotilla_base::{ByteLen, count, count_with, text};
 use serde::Serialize;
 
 pub(crate) use self::reference::is_host;
@@ -179,10 +179,11 @@ impl FileResults {
     fn check(&self, direction: Direction) -> Result<(), CliError> {
         let references: usize = self.files.iter().map(|file| file.references.len()).sum();
         let unchecked = self.files.iter().filter(|file| file.left_alone.is_some() && !file.is_helm_template).count();
-        let problem = if direction == Direction::Reverse { "use the cache" } else { "bypass the cache" };
+        let (one, many) = if direction == Direction::Reverse { ("uses", "use") } else { ("bypasses", "bypass") };
         let failures = [
-            (references > 0).then(|| format!("{references} references {problem}")),
-            (unchecked > 0).then(|| format!("{unchecked} of {} files could not be checked", self.files.len())),
+            (references > 0).then(|| format!("{} the cache", count_with(references as u64, "reference", one, many))),
+            (unchecked > 0)
+                .then(|| format!("{unchecked} of {} could not be checked", count(self.files.len() as u64, "file"))),
         ];
         let failures: Vec<String> = failures.into_iter().flatten().collect();
         if failures.is_empty() { Ok(()) } else { Err(CliError::Outcome(failures.join(", and "))) }
@@ -198,7 +199,7 @@ impl FileResults {
                     let _ = writeln!(text, "{}:{line}: {} -> {}", plain(file), plain(from), plain(to));
                 }
             } else {
-                let _ = writeln!(text, "{}: {} references", plain(file), references.len());
+                let _ = writeln!(text, "{}: {}", plain(file), count(references.len() as u64, "reference"));
             }
         }
         text
@@ -330,7 +331,7 @@ mod tests {
         assert_eq!(text(), "image: nginx:1 # one\nb: 1\n");
 
         let report = execute_line(&node, &["rewrite", &path]).await.unwrap();
-        assert_eq!(report.text, format!("{path}/a.yaml: 1 references\n"));
+        assert_eq!(report.text, format!("{path}/a.yaml: 1 reference\n"));
         assert_eq!(text(), format!("image: {host}/hub/library/nginx:1 # one\nb: 1\n"));
         execute_line(&node, &["rewrite", "--check", &path]).await.unwrap().outcome.unwrap();
 
@@ -411,7 +412,7 @@ mod tests {
             let report = rewrite(folder.path(), &["--check"]).await;
             assert!(report.notes[0].contains(name), "{:?}", report.notes);
             let error = report.outcome.unwrap_err();
-            assert_eq!((error.code(), error.chain().as_str()), (1, "1 of 1 files could not be checked"));
+            assert_eq!((error.code(), error.chain().as_str()), (1, "1 of 1 file could not be checked"));
         }
     }
 }

@@ -58,14 +58,15 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
         let (is_terminal, out) = (terminal::stdout().is_terminal(), terminal::stdout().unescaped());
         return status::watch(&mut session, every, out, terminal::stderr(), is_terminal).await;
     }
-    if let ClientCommand::Events(EventsCommand::Tail(tail)) = &command
+    if let ClientCommand::Events(EventsCommand::List(tail)) = &command
         && tail.follow
     {
         let session = Session::new(&options, &environment)?;
         return events::follow(tail, &session, terminal::stdout(), terminal::stderr()).await;
     }
     let is_data = !options.json && matches!(&command, ClientCommand::Rewrite(rewrite) if rewrite.prints_data());
-    let report = execute(command, &options, &environment).await?;
+    let reword = |error| options.arguments.reword(error);
+    let report = execute(command, &options, &environment).await.map_err(reword)?;
     for note in &report.notes {
         // A failure to write a note must not fail the command.
         let label = if note.starts_with(WARNING) { "" } else { "note: " };
@@ -77,7 +78,7 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         written => written.map_err(CliError::Write)?,
     }
-    report.outcome
+    report.outcome.map_err(reword)
 }
 
 /// Creates a client for commands that other crates implement. If `folder` is given, the client uses the admin socket in
@@ -107,6 +108,8 @@ pub(crate) async fn execute(
         ClientCommand::Cache(command) => cache::run(command, &session()?).await,
         ClientCommand::Lifecycle(command) => lifecycle::run(command, &session()?, environment).await,
         ClientCommand::InUse(command) => in_use::run(command, &session()?, environment).await,
+        ClientCommand::Gate(command) => Box::pin(crate::registry::gate::run(command, &session()?)).await,
+        ClientCommand::Robot(command) => crate::access::robot::run(command, &session()?).await,
         ClientCommand::Quota(command) => quota::run(command, &session()?).await,
         ClientCommand::Signing(command) => crate::registry::signing::run(command, &session()?, environment).await,
         ClientCommand::Remote(command) => Box::pin(crate::registry::remote::run(command, options, environment)).await,
@@ -147,7 +150,7 @@ pub(crate) async fn execute(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use clap::Parser;
+    use clap::{CommandFactory, FromArgMatches, Parser};
 
     use super::*;
     use crate::{fake_node::FakeNode, settings};
@@ -163,10 +166,10 @@ pub(crate) mod tests {
 
     /// Runs a command line against a scripted node.
     pub(crate) async fn execute_line(node: &FakeNode, line: &[&str]) -> Result<Report, CliError> {
-        let line = TestCommandLine::try_parse_from(
-            ["flotilla", "--endpoint", &node.endpoint().to_string()].iter().chain(line),
-        )
-        .map_err(|error| CliError::Usage(error.to_string()))?;
+        let line = crate::with_conventions(TestCommandLine::command())
+            .try_get_matches_from(["flotilla", "--endpoint", &node.endpoint().to_string()].iter().chain(line))
+            .and_then(|matches| TestCommandLine::from_arg_matches(&matches))
+            .map_err(|error| CliError::Usage(error.to_string()))?;
         let variables = [("AWS_ACCESS_KEY_ID", "AKIDTEST"), ("AWS_SECRET_ACCESS_KEY", "secret")];
         let environment = settings::tests::environment(Path::new("/nowhere"), &variables);
         let report = execute(line.command, &line.options, &environment).await;
@@ -192,7 +195,6 @@ pub(crate) mod tests {
 
     #[test]
     fn the_command_line_is_well_formed() {
-        use clap::CommandFactory;
         TestCommandLine::command().debug_assert();
     }
 
@@ -234,7 +236,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn invalid_input_is_rejected_before_it_is_sent() {
         let node = FakeNode::start(&[]).await;
-        let error = execute_line(&node, &["rule", "remove", "Bad!"]).await.unwrap_err();
+        let error = execute_line(&node, &["rule", "delete", "x"]).await.unwrap_err();
         assert_eq!((error.code(), node.calls().len()), (2, 0));
         assert!(error.to_string().starts_with("Invalid parameter at 'ecrRepositoryPrefix'"), "{error}");
     }

@@ -108,6 +108,15 @@ impl Session {
         self.client.call_patiently::<O>(input).await.map_err(|error| self.explain(error))
     }
 
+    fn is_local(&self) -> bool {
+        matches!(self.keys, CredentialsSource::Socket(_))
+    }
+
+    /// Returns the registry's host for an example. The admin socket has none.
+    pub(crate) fn example_host(&self) -> &str {
+        if self.is_local() { "HOST" } else { self.client.endpoint().authority() }
+    }
+
     /// Converts the error of a call. If the node rejected the access keys, adds where those keys came from.
     fn explain(&self, error: CallError) -> CliError {
         if let CredentialsSource::Login { renewal } = &self.keys
@@ -116,6 +125,13 @@ impl Session {
             return CliError::Outcome(format!("{error}\nthe node no longer accepts your login: run `{renewal}`"));
         }
         match &error {
+            CallError::Service { message, .. } if self.is_local() && message.contains("at 'Authorization'") => {
+                CliError::Outcome(
+                    "this command needs a login to the registry, which the socket of `flotilla admin` cannot give: \
+                     run it without `admin`, with an access key. `flotilla admin robot create NAME` creates one"
+                        .into(),
+                )
+            }
             CallError::Service { code, .. }
                 if [ErrorCode::UNRECOGNIZED_CLIENT.0, ErrorCode::INVALID_SIGNATURE.0].contains(&code.as_str()) =>
             {

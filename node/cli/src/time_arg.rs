@@ -31,6 +31,18 @@ pub(crate) fn span(text: &str) -> Result<u64, CliError> {
     seconds(text).ok_or_else(|| CliError::Usage(format!("'{text}' is not a time: write 30m, 12h or 7d")))
 }
 
+/// Parses a duration such as `12h`, or a bare number of seconds.
+pub(crate) fn in_seconds(text: &str) -> Result<u64, CliError> {
+    text.strip_suffix('s').unwrap_or(text).parse().or_else(|_| span(text))
+}
+
+/// Parses whole days: `14d`, `2w`, or a bare number.
+pub(crate) fn in_days(text: &str) -> Result<u32, &'static str> {
+    let whole = seconds(text).filter(|seconds| seconds.is_multiple_of(86_400)).map(|seconds| seconds / 86_400);
+    let days = whole.and_then(|days| u32::try_from(days).ok()).or_else(|| text.parse().ok());
+    days.filter(|days| *days > 0).ok_or("write whole days, such as 14d or 2w")
+}
+
 fn from_now(text: &str, now: Timestamp) -> Option<Timestamp> {
     Some(now.plus(Duration::from_secs(seconds(text)?)))
 }
@@ -45,6 +57,12 @@ fn seconds(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bare_number_keeps_the_unit_of_its_flag() {
+        assert_eq!(["0", "90", "2m", "x"].map(|text| in_seconds(text).ok()), [Some(0), Some(90), Some(120), None]);
+        assert_eq!(["14", "2w", "36h", "0"].map(|text| in_days(text).ok()), [Some(14), Some(14), None, None]);
+    }
 
     #[test]
     fn ago_parses_durations_and_dates_in_the_past() {

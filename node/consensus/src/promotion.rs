@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{Epoch, LogIndex, NodeId};
+use flotilla_base::{Epoch, LogIndex, NodeId, count};
 use flotilla_peer::{FaultKind, PeerError, Protocol};
 use flotilla_state::{ClusterNode, Promotion};
 use tokio::task::JoinSet;
@@ -61,9 +61,9 @@ pub enum PromotionError {
     /// A node has already promised to support the promotion of another node, and can only support one.
     #[error("node {node} has already promised to support the promotion of node {to}")]
     Promised { node: NodeId, to: NodeId },
-    #[error("node {node} has {entries} entries that this one lacks")]
+    #[error("node {node} has {} that this one lacks", count(*.entries, "entry"))]
     Behind { node: NodeId, entries: u64 },
-    #[error("{promised} of {of} nodes promised to support the promotion: more than half must")]
+    #[error("{promised} of {} promised to support the promotion: more than half must", count(*.of as u64, "node"))]
     TooFew { promised: usize, of: usize },
     /// Another node has already been promoted.
     #[error("node {0} is in a later epoch")]

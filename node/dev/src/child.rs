@@ -88,7 +88,12 @@ impl Launch {
         if let Some(err) = err {
             let prefix = prefix.clone();
             host.tasks.spawn("child-log", async move {
-                for_each_line(err, |line| write_line(&mut io::stderr(), prefix.as_deref(), line)).await;
+                let forward = |line: &[u8]| {
+                    if !crate::quiet::hides(line) {
+                        write_line(&mut io::stderr(), prefix.as_deref(), line);
+                    }
+                };
+                for_each_line(err, forward).await;
             });
         }
         let (line_sender, mut line_receiver) = mpsc::channel(64);

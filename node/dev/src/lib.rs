@@ -16,6 +16,7 @@ mod console;
 mod control;
 mod error;
 pub mod layout;
+mod quiet;
 mod rules;
 pub mod single;
 mod supervisor;
@@ -26,6 +27,7 @@ use std::path::{Path, PathBuf};
 
 pub use arguments::DevArguments;
 pub use error::DevError;
+pub use quiet::is_quiet;
 pub use rules::{LocalNode, create_defaults as default_rules, import_by_rule};
 
 /// The `flotilla` binary's next step after [`run`] returns.
@@ -53,6 +55,7 @@ pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
     if let Some(name) = &arguments.restart {
         return restart(&arguments.data, name);
     }
+    quiet::begin(arguments);
     let found = layout::nodes_found(&arguments.data);
     match arguments.nodes.map_or(found.max(1), usize::from) {
         wanted if wanted < found => Err(DevError::Usage(format!(

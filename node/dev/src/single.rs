@@ -68,5 +68,6 @@ fn print_banner(url: &str, data: &Path, console: &str, mirror_urls: &[String], s
     for url in mirror_urls {
         println!("mirror {url}");
     }
+    crate::quiet::end();
     println!("ready {url}");
 }

@@ -401,6 +401,7 @@ impl Supervisor<'_> {
         }
         let urls: Vec<&str> =
             self.members.iter().map(|member| member.url.as_str()).filter(|url| !url.is_empty()).collect();
+        crate::quiet::end();
         println!("ready {}", urls.join(" "));
     }
 

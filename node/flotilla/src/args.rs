@@ -1,5 +1,8 @@
 //! Parses the command line, dispatches to the commands, and maps their errors to exit codes.
 
+#[cfg(test)]
+mod tree_tests;
+
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
@@ -9,7 +12,7 @@ use std::{
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use clap_complete::Shell;
 use flotilla_base::{causes, terminal::escape};
-use flotilla_cli::{ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
+use flotilla_cli::{ArgumentNames, ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
 use flotilla_dev::{DevArguments, DevError};
 use flotilla_recovery::{
     backup::{self, BackupArguments, RestoreArguments},
@@ -87,7 +90,7 @@ enum Command {
         shell: Shell,
     },
     /// Write a manual page for every command
-    #[command(after_help = "Example:\n  flotilla man-pages ~/.local/share/man/man1 && man flotilla-rule-add")]
+    #[command(after_help = "Example:\n  flotilla man-pages ~/.local/share/man/man1 && man flotilla-rule-create")]
     ManPages {
         /// Folder for the pages; it is created if necessary
         #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
@@ -165,7 +168,14 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         }
         Err(error) => error.exit(),
     };
-    let Arguments { client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let Arguments { mut client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    client.arguments = ArgumentNames::of(&parser, &matches);
+    if let Command::Client(ClientCommand::Admin(admin)) = &command
+        && let Some(why) = admin.line.first().and_then(|name| why_not_under_admin(name))
+    {
+        print_error(&NodeError::Usage(why));
+        return ExitCode::from(EXIT_USAGE);
+    }
     // Commands that read a node's configuration check its variables with it, and have their own exit code.
     let configures = matches!(command, Command::Dev(_) | Command::Serve(_) | Command::Cluster(_) | Command::Config(_));
     let variables = || if configures { Ok(()) } else { flotilla_cli::check_variables() };
@@ -200,6 +210,14 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     }
 }
 
+/// Explains why `flotilla admin` cannot run the command `name`, if that is one of this crate's own.
+fn why_not_under_admin(name: &str) -> Option<String> {
+    (Command::has_subcommand(name) && !ClientCommand::has_subcommand(name)).then(|| match name {
+        "backup" => "`backup` opens a node's socket by itself: run `flotilla backup --data DIR`".to_owned(),
+        _ => format!("`{name}` does not use a node's socket: run `flotilla {name}` without `admin`"),
+    })
+}
+
 /// Returns the version, with the commit if `build.rs` found one.
 fn version() -> &'static str {
     option_env!("FLOTILLA_VERSION_WITH_COMMIT").unwrap_or(env!("CARGO_PKG_VERSION"))
@@ -207,7 +225,7 @@ fn version() -> &'static str {
 
 /// Returns the tree of all commands, from which the parser, the help, the completions and the manual pages are made.
 pub(crate) fn program() -> clap::Command {
-    help::grouped(flotilla_cli::with_delete_aliases(Arguments::command()))
+    help::grouped(flotilla_cli::with_conventions(Arguments::command()))
 }
 
 /// Returns the program's arguments. If the program runs as docker's credential helper, inserts the subcommand
@@ -325,23 +343,6 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         program().debug_assert();
-    }
-
-    /// Returns the path of each command below `command` that answers to a word for deleting, and checks that it answers
-    /// to all three.
-    fn deleting_commands(path: &str, command: &clap::Command) -> Vec<String> {
-        let names = ["delete", "remove", "rm"].map(|word| command.find_subcommand(word).map(clap::Command::get_name));
-        assert!(names.iter().all(|name| *name == names[0]), "{path}: {names:?}");
-        let below = command.get_subcommands().flat_map(|c| deleting_commands(&format!("{path} {}", c.get_name()), c));
-        names[0].map(|name| format!("{path} {name}")).into_iter().chain(below).collect()
-    }
-
-    #[test]
-    fn delete_remove_and_rm_are_one_command_on_every_noun() {
-        let found = deleting_commands("flotilla", &program());
-        for path in ["flotilla image delete", "flotilla events rule remove", "flotilla token revoke"] {
-            assert!(found.iter().any(|found| found == path), "{path}: {found:?}");
-        }
     }
 
     #[test]

@@ -18,8 +18,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Manage content", &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "apply"]),
     ("Copy images in and out", &["migrate", "migration", "replication", "remote"]),
     ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider", "in-use"]),
-    ("Control access", &["team", "user", "role", "key", "policy", "signing"]),
-    ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "pulls", "events"]),
+    ("Control access", &["team", "user", "role", "robot", "key", "policy", "gate", "signing"]),
+    ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "rollout", "pulls", "events"]),
     ("Recover", &["backup", "restore", "dr"]),
     ("Set up your shell", &["completions", "man-pages"]),
 ];

@@ -113,7 +113,7 @@ fn a_url_is_refused_wherever_a_path_is_expected() {
         ("restore --from b --data gs://bucket/x", "--data", 2),
         ("dr drill --data d --scratch file:///x", "--scratch", 2),
         ("man-pages s3://bucket/x", "DIR", 2),
-        ("mirror docker --write s3://bucket/x", "--write", 2),
+        ("mirror docker --output s3://bucket/x", "--output", 2),
         ("admin --data d image export a:1 -o s3://bucket/x", "--output", 2),
         ("status --ca-file https://a.example/ca.pem", "--ca-file", 2),
         ("AWS_CA_BUNDLE=https://a.example/ca.pem status", "AWS_CA_BUNDLE", 2),

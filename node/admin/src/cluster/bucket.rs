@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::NodeId;
+use flotilla_base::{NodeId, count};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::ByteStream;
 use flotilla_transfer::{BucketReport, BucketStanding, HeldBack};
@@ -114,7 +114,10 @@ impl BucketOverview {
         let failure = |(name, error): &(String, String)| format!("node '{name}' cannot use the bucket: {error}");
         let damaged = self.report.damaged;
         let damage = (damaged > 0).then(|| {
-            format!("the bucket's objects of {damaged} blobs are damaged or missing, and have not been replaced yet")
+            format!(
+                "the bucket's objects of {} are damaged or missing, and have not been replaced yet",
+                count(damaged, "blob")
+            )
         });
         self.failures.iter().map(failure).chain(damage).collect()
     }

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
+use flotilla_base::count;
 use flotilla_consensus::Consensus;
 use flotilla_registry::{
     Refusal,
@@ -154,8 +155,9 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
         let short = regions.into_iter().filter(|(_, (all, reachable))| *reachable < (*all).min(SYNC_COPIES));
         warnings.extend(short.map(|(region, (all, reachable))| {
             format!(
-                "{reachable} of {all} nodes in '{region}' are reachable, and all changes wait for that \
-                 region (`flotilla dr configure --sync`)"
+                "{reachable} of {} in '{region}' are reachable, and all changes wait for that \
+                 region (`flotilla dr configure --sync`)",
+                count(all as u64, "node")
             )
         }));
     }

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{NodeId, Timestamp, causes};
+use flotilla_base::{NodeId, Timestamp, causes, count};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_registry::event::CopyState;
@@ -158,14 +158,21 @@ pub(super) fn warnings(nodes: &[NodeIntegrity]) -> Vec<String> {
         let Ok(IntegrityReport { unrecoverable, unrepaired, skipped, is_repairing, .. }) = report else { continue };
         if *unrecoverable > 0 {
             warnings.push(format!(
-                "node '{name}' finds no good copy of {unrecoverable} blobs: push their images again, or restore a backup"
+                "node '{name}' finds no good copy of {}: push the images again, or restore a backup",
+                count(*unrecoverable, "blob")
             ));
         }
         if *unrepaired > 0 && !is_repairing {
-            warnings.push(format!("node '{name}' could not repair {unrepaired} damaged blobs yet, and keeps trying"));
+            warnings.push(format!(
+                "node '{name}' could not repair {} yet, and keeps trying",
+                count(*unrepaired, "damaged blob")
+            ));
         }
         if *skipped > 0 {
-            warnings.push(format!("the scrub of node '{name}' could not open {skipped} blobs: its log says why"));
+            warnings.push(format!(
+                "the scrub of node '{name}' could not open {}: its log says why",
+                count(*skipped, "blob")
+            ));
         }
     }
     warnings

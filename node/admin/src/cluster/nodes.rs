@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::NodeId;
+use flotilla_base::{NodeId, count};
 use flotilla_consensus::{CatchUpProgress, Consensus};
 use flotilla_peer::{Health, PeerHealth};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
@@ -203,9 +203,9 @@ impl Nodes {
         }
         let name = &node.record.name;
         Err(ServiceError::NotNow(format!(
-            "without '{name}' there are {reachable} of {} votes, too few to change anything: drain it first, so \
+            "without '{name}' there are {reachable} of {}, too few to change anything: drain it first, so \
              that its vote moves to another node",
-            voters.len()
+            count(voters.len() as u64, "vote")
         )))
     }
 

@@ -157,7 +157,7 @@ async fn the_only_voter_cannot_be_removed() {
     let (one, _two) = two(&hub).await;
     let node = one.admin.nodes.all().into_iter().find(|node| node.record.id == ONE).unwrap();
     let refused = one.admin.nodes.check_majority_without(&node);
-    assert!(matches!(&refused, Err(ServiceError::NotNow(text)) if text.contains("0 of 1 votes")), "{refused:?}");
+    assert!(matches!(&refused, Err(ServiceError::NotNow(text)) if text.contains("0 of 1 vote,")), "{refused:?}");
     let node = one.admin.nodes.all().into_iter().find(|node| node.record.id == TWO).unwrap();
     assert!(one.admin.nodes.check_majority_without(&node).is_ok(), "a node without a vote must be removable");
 }

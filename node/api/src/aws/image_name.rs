@@ -4,6 +4,8 @@
 //! registry that the image comes from (`docker.io/library/nginx`). In the second case, the cache rule that mirrors that
 //! registry determines the repository.
 
+mod resolve;
+
 use flotilla_aws::validate::InvalidParameter;
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::{mapping::Namespace, upstream};

@@ -10,7 +10,8 @@ use crate::{error::CliError, files::input};
 #[derive(Subcommand, Clone, Debug)]
 pub enum HolderPolicyCommand {
     /// Add an inline policy, or replace the one of the same name
-    Put {
+    #[command(visible_alias = "update")]
+    Create {
         /// Name of the user or role
         name: String,
         /// Name of the policy
@@ -26,7 +27,7 @@ pub enum HolderPolicyCommand {
         policy: String,
     },
     /// Remove an inline policy
-    Remove {
+    Delete {
         /// Name of the user or role
         name: String,
         /// Name of the policy
@@ -73,7 +74,7 @@ macro_rules! policy_commands {
             };
 
             match command {
-                Command::Put { name: owner, policy: policy_name, file } => {
+                Command::Create { name: owner, policy: policy_name, file } => {
                     let policy_document = read_document(&file)?;
                     let input = of::PolicyToPut { owner, policy_name, policy_document };
                     let done = session.call::<of::$put>(&input).await?;
@@ -85,7 +86,7 @@ macro_rules! policy_commands {
                     let shown = session.call::<of::$get>(&of::PolicyNamed { owner, policy_name }).await?;
                     Ok(session.report(&shown, || $crate::output::plain_lines(&shown.policy_document.0) + "\n"))
                 }
-                Command::Remove { name: owner, policy: policy_name } => {
+                Command::Delete { name: owner, policy: policy_name } => {
                     let input = of::PolicyNamed { owner, policy_name };
                     let done = session.call::<of::$delete>(&input).await?;
                     let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));

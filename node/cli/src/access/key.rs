@@ -6,9 +6,8 @@ use clap::Subcommand;
 use flotilla_aws::{
     flotilla::{
         AccessKey, CreateAccessKey, CreateAccessKeyInput, CreateAccessKeyOutput, CreateAccountKey,
-        CreateAccountKeyInput, DeleteAccessKey, DeleteAccessKeyInput, DeleteRobot, DeleteRobotInput, ListAccessKeys,
-        ListAccessKeysInput, ListAccessKeysOutput, ListRobots, ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey,
-        UpdateAccessKeyInput,
+        CreateAccountKeyInput, DeleteAccessKey, DeleteAccessKeyInput, ListAccessKeys, ListAccessKeysInput, ListRobots,
+        ListRobotsInput, NewAccessKey, Robot, UpdateAccessKey, UpdateAccessKeyInput,
     },
     iam,
 };
@@ -27,42 +26,35 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyCommand {
-    /// Create an access key for a user, another account, or a new robot (an identity that may only pull, or also push)
+    /// Create an access key for a user or another account; `flotilla robot create` creates one with a robot
     #[command(after_long_help = "Examples:\n  \
         flotilla key create --user dev\n  \
-        flotilla key create --for-account 111111111111\n  \
-        flotilla key create --pull-only --name ci\n  \
-        flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n  \
-        flotilla key create --push --name builder --prefix team --repositories 'docker-hub/*' --expires 90d\n\n\
+        flotilla key create --for-account 111111111111\n\n\
         The secret is shown once. `docker login -u ID -p SECRET` takes the key as it is.")]
     Create {
         /// User who gets the key; a user can have two keys
         #[arg(long, value_name = "NAME", conflicts_with_all = ["robot", "name", "prefixes", "repositories", "expires"])]
+        #[arg(required_unless_present_any = ["for_account", "pull_only", "push"])]
         user: Option<String>,
         /// Account whose cluster replicates into this one with the key, as far as the registry policy allows
         #[arg(long, value_name = "ID")]
         #[arg(conflicts_with_all = ["user", "robot", "name", "prefixes", "repositories", "expires"])]
         for_account: Option<String>,
-        /// Create a robot, which is an identity that may only pull
-        #[arg(long, group = "robot", required_unless_present_any = ["user", "for_account", "push"], requires = "name")]
+        // The hidden options are the earlier spelling of `robot create`.
+        #[arg(long, hide = true, group = "robot", requires = "name")]
         pull_only: bool,
-        /// Create a robot that may also push below its prefixes, but can neither delete nor change settings
-        #[arg(long, group = "robot", requires = "name", requires = "prefixes")]
+        #[arg(long, hide = true, group = "robot", requires = "name", requires = "prefixes")]
         push: bool,
-        /// Name of the robot
-        #[arg(long, requires = "robot")]
+        #[arg(long, hide = true, requires = "robot")]
         name: Option<String>,
-        /// Limit the robot to the repositories below this prefix (repeatable)
-        #[arg(long = "prefix", value_name = "PREFIX")]
+        #[arg(long = "prefix", hide = true, value_name = "PREFIX")]
         prefixes: Vec<String>,
-        /// Repositories that the robot may pull from, where `*` matches any text; default: its prefixes, or all
-        #[arg(long, value_name = "GLOB", num_args = 1..)]
+        #[arg(long, hide = true, value_name = "GLOB", num_args = 1..)]
         repositories: Vec<String>,
-        /// When the robot expires: after a duration such as 90d, 12h or 30m, or at a time such as 2027-01-31T12:00:00Z
-        #[arg(long, value_name = "WHEN")]
+        #[arg(long, hide = true, value_name = "WHEN")]
         expires: Option<String>,
         /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
-        #[arg(long, value_name = "FILE")]
+        #[arg(long = "output", short = 'o', value_name = "FILE")]
         write: Option<PathBuf>,
     },
     /// List the keys and their owners
@@ -77,13 +69,13 @@ pub enum KeyCommand {
         /// Id of the key, as `flotilla key list` shows it
         id: String,
     },
-    /// Remove a key for good, or a robot with its keys
-    Remove {
+    /// Remove a key for good
+    Delete {
         /// Id of the key, as `flotilla key list` shows it
         #[arg(required_unless_present = "robot", conflicts_with = "robot")]
         id: Option<String>,
-        /// Robot to remove, with all its keys
-        #[arg(long, value_name = "NAME")]
+        /// The earlier spelling of `robot delete`
+        #[arg(long, hide = true, value_name = "NAME")]
         robot: Option<String>,
     },
     /// Create a new key for the owner of an existing key; with --cluster, replace the cluster's encryption key instead
@@ -92,7 +84,7 @@ pub enum KeyCommand {
         #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]
         id: Option<String>,
         /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
-        #[arg(long, value_name = "FILE", conflicts_with = "cluster")]
+        #[arg(long = "output", short = 'o', value_name = "FILE", conflicts_with = "cluster")]
         write: Option<PathBuf>,
         /// Move the expiry of the key's robot: to after a duration such as 90d, or to a time
         #[arg(long, value_name = "WHEN", conflicts_with = "cluster")]
@@ -109,9 +101,9 @@ paged!(ListRobots, robots);
 /// The output of `key list --json`: the combined results of `ListAccessKeys` and `ListRobots`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct KeyListing {
-    access_keys: Vec<AccessKey>,
-    robots: Vec<Robot>,
+pub(super) struct KeyListing {
+    pub(super) access_keys: Vec<AccessKey>,
+    pub(super) robots: Vec<Robot>,
 }
 
 pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report, CliError> {
@@ -131,19 +123,13 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             robot::create(new, write.as_deref(), session).await
         }
         KeyCommand::List => {
-            let ListAccessKeysOutput { access_keys, .. } =
-                session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?;
-            let robots = session.call_all::<ListRobots>(ListRobotsInput::default()).await?.robots;
-            let listed = KeyListing { access_keys, robots };
+            let listed = listing(session).await?;
             Ok(session.report(&listed, || list(&listed, session.now)))
         }
         KeyCommand::Disable { id } => set_enabled(session, id, false).await,
         KeyCommand::Enable { id } => set_enabled(session, id, true).await,
-        KeyCommand::Remove { id: _, robot: Some(robot_name) } => {
-            let done = session.call::<DeleteRobot>(&DeleteRobotInput { robot_name: robot_name.clone() }).await?;
-            Ok(session.report(&done, || format!("removed robot {} with its keys\n", plain(&robot_name))))
-        }
-        KeyCommand::Remove { id, robot: None } => {
+        KeyCommand::Delete { id: _, robot: Some(name) } => robot::delete(name, session).await,
+        KeyCommand::Delete { id, robot: None } => {
             let access_key_id = id.unwrap_or_default();
             let input = DeleteAccessKeyInput { access_key_id: access_key_id.clone() };
             let done = session.call::<DeleteAccessKey>(&input).await?;
@@ -155,6 +141,11 @@ pub(crate) async fn run(command: KeyCommand, session: &Session) -> Result<Report
             rotate(&id.unwrap_or_default(), expires_at.map(Timestamp::seconds), write.as_deref(), session).await
         }
     }
+}
+
+pub(super) async fn listing(session: &Session) -> Result<KeyListing, CliError> {
+    let access_keys = session.call_all::<ListAccessKeys>(ListAccessKeysInput::default()).await?.access_keys;
+    Ok(KeyListing { access_keys, robots: session.call_all::<ListRobots>(ListRobotsInput::default()).await?.robots })
 }
 
 async fn rotate(
@@ -211,7 +202,7 @@ async fn set_enabled(session: &Session, access_key_id: String, enabled: bool) ->
     Ok(session.report(&done, || format!("{verb} {}\n", plain(&done.access_key.access_key_id))))
 }
 
-fn list(listed: &KeyListing, now: Timestamp) -> String {
+pub(super) fn list(listed: &KeyListing, now: Timestamp) -> String {
     let robot = |name: &str| listed.robots.iter().find(|robot| robot.robot_name == name);
     let rows = listed.access_keys.iter().map(|key| {
         let robot = key.robot_name.as_deref().and_then(robot);

@@ -1,32 +1,110 @@
-//! Creates and describes robots, for the commands `key` and `team`.
+//! `flotilla robot`, and the descriptions of robots for the commands `key` and `team`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::{Args, Subcommand};
 use flotilla_aws::flotilla::{
-    CreateRobot, CreateRobotInput, ListRobots, ListRobotsInput, NewAccessKey, Robot, check_team_prefix, glob_below,
+    CreateRobot, CreateRobotInput, DeleteRobot, DeleteRobotInput, ListRobots, ListRobotsInput, NewAccessKey, Robot,
+    check_team_prefix, glob_below,
 };
 use flotilla_base::Timestamp;
 
 use crate::{
     access::{
         holder::listed,
-        key::{discard_file, output_secret},
+        key::{self, discard_file, output_secret},
     },
     error::CliError,
     files::private_file::PrivateFile,
-    output::{duration, facts, plain},
+    output::{age, duration, facts, plain, table},
     session::{Report, Session, WARNING},
-    settings::CredentialsSource,
     time_arg,
 };
 
-pub(super) struct NewRobot {
+#[derive(Subcommand, Clone, Debug)]
+pub enum RobotCommand {
+    /// Create a robot with its first key; without --push, it may only pull
+    #[command(after_long_help = "Examples:\n  \
+        flotilla robot create ci\n  \
+        flotilla robot create edge --repositories 'docker-hub/library/*' --expires 90d\n  \
+        flotilla robot create builder --push --prefix team --repositories 'docker-hub/*' --expires 90d\n\n\
+        The secret is shown once. `docker login -u ID -p SECRET` takes the key as it is. `flotilla key rotate` gives \
+        the robot a new key, and can move its expiry.")]
+    Create {
+        #[command(flatten)]
+        robot: NewRobot,
+        /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
+        #[arg(long, short, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// List the robots, and what each may do
+    List,
+    /// Show a robot with its keys
+    Show {
+        /// Name of the robot
+        name: String,
+    },
+    /// Delete a robot with its keys
+    Delete {
+        /// Name of the robot
+        name: String,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct NewRobot {
+    /// Name of the robot
     pub(super) name: String,
-    /// Whether the robot may push below its prefixes.
+    /// Also let it push below its prefixes; it can neither delete nor change settings
+    #[arg(long, requires = "prefixes")]
     pub(super) push: bool,
+    /// Limit the robot to the repositories below this prefix (repeatable)
+    #[arg(long = "prefix", value_name = "PREFIX")]
     pub(super) prefixes: Vec<String>,
+    /// Repositories that the robot may pull from, where `*` matches any text; default: its prefixes, or all
+    #[arg(long, value_name = "GLOB", num_args = 1..)]
     pub(super) repositories: Vec<String>,
+    /// When the robot expires: after a duration such as 90d, 12h or 30m, or at a time such as 2027-01-31T12:00:00Z
+    #[arg(long, value_name = "WHEN")]
     pub(super) expires: Option<String>,
+}
+
+pub(crate) async fn run(command: RobotCommand, session: &Session) -> Result<Report, CliError> {
+    let now = session.now;
+    match command {
+        RobotCommand::Create { robot, output } => create(robot, output.as_deref(), session).await,
+        RobotCommand::List => {
+            let found = session.call_all::<ListRobots>(ListRobotsInput::default()).await?;
+            let row = |robot: &Robot| {
+                let ends = ends(robot, now).unwrap_or_else(|| "-".into());
+                [robot.robot_name.clone(), rights(robot), ends, age(robot.created_at, now)]
+            };
+            Ok(session.report(&found, || table(["ROBOT", "MAY", "ENDS", "AGE"], found.robots.iter().map(row))))
+        }
+        RobotCommand::Show { name } => {
+            let mut found = key::listing(session).await?;
+            found.robots.retain(|robot| robot.robot_name == name);
+            found.access_keys.retain(|key| key.robot_name.as_ref() == Some(&name));
+            let robot = found.robots.first().ok_or_else(|| CliError::Outcome(format!("there is no robot '{name}'")))?;
+            Ok(session.report(&found, || format!("{}\n{}", describe(robot, now), key::list(&found, now))))
+        }
+        RobotCommand::Delete { name } => delete(name, session).await,
+    }
+}
+
+pub(super) async fn delete(robot_name: String, session: &Session) -> Result<Report, CliError> {
+    let input = DeleteRobotInput { robot_name };
+    let done = session.call::<DeleteRobot>(&input).await?;
+    Ok(session.report(&done, || format!("removed robot {} with its keys\n", plain(&input.robot_name))))
+}
+
+fn describe(robot: &Robot, now: Timestamp) -> String {
+    facts([
+        ("robot", Some(robot.robot_name.clone())),
+        ("pulls", listed(&robot.repositories).or_else(|| Some("all".to_owned()))),
+        ("pushes", listed(&robot.push_repositories)),
+        ("ends", ends(robot, now)),
+    ])
 }
 
 pub(super) async fn create(new: NewRobot, write: Option<&Path>, session: &Session) -> Result<Report, CliError> {
@@ -47,12 +125,7 @@ pub(super) async fn create(new: NewRobot, write: Option<&Path>, session: &Sessio
     let shown = output_secret(&mut made.access_key, file)?;
     let robot = &made.robot;
     let mut report = session.report(&made, || {
-        let described = facts([
-            ("robot", Some(robot.robot_name.clone())),
-            ("pulls", listed(&robot.repositories).or_else(|| Some("all".to_owned()))),
-            ("pushes", listed(&robot.push_repositories)),
-            ("ends", ends(robot, session.now)),
-        ]);
+        let described = describe(robot, session.now);
         described + &shown + &if new.push { docker_login(&made.access_key, session) } else { String::new() }
     });
     if new.push && robot.push_repositories.is_empty() {
@@ -65,8 +138,7 @@ pub(super) async fn create(new: NewRobot, write: Option<&Path>, session: &Sessio
 
 /// Returns the line with the key's `docker login` command, unless its secret went into a file.
 pub(super) fn docker_login(key: &NewAccessKey, session: &Session) -> String {
-    let is_local = matches!(session.keys, CredentialsSource::Socket(_));
-    let host = if is_local { "HOST" } else { session.client.endpoint().authority() };
+    let host = session.example_host();
     if key.secret_access_key.is_empty() { String::new() } else { format!("  {}\n", plain(&key.docker_login(host))) }
 }
 

@@ -23,6 +23,7 @@ use crate::{
     error::CliError,
     output::{age, duration, facts, plain, plain_lines, table},
     session::{Paged, Report, Session},
+    time_arg,
 };
 
 #[derive(Subcommand, Clone, Debug)]
@@ -53,9 +54,9 @@ pub enum RoleCommand {
         /// Description of the role
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
-        /// Maximum duration of a session in seconds, from 3600 to 43200; default: 8 hours for groups, otherwise 1
-        #[arg(long, value_name = "SECONDS")]
-        max_session: Option<i64>,
+        /// Maximum duration of a session, from 1h to 12h; default: 8h for groups, otherwise 1h
+        #[arg(long, value_name = "TIME", value_parser = time_arg::in_seconds)]
+        max_session: Option<u64>,
         /// Tag, as KEY=VALUE (repeatable)
         #[arg(long = "tag", value_name = "KEY=VALUE", value_parser = holder::tag)]
         tags: Vec<Tag>,
@@ -68,7 +69,8 @@ pub enum RoleCommand {
         name: String,
     },
     /// Replace a role's trust policy; running sessions continue
-    Trust {
+    #[command(alias = "trust")]
+    Update {
         /// Name of the role
         name: String,
         /// File with the trust policy (JSON), `-` for standard input
@@ -127,7 +129,9 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
                 path,
                 assume_role_policy_document: trusted.policy(trust.as_deref(), session).await?,
                 description,
-                max_session_duration: max_session.or(trusted.is_for_people().then_some(PERSON_SESSION_SECONDS)),
+                max_session_duration: max_session
+                    .map(u64::cast_signed)
+                    .or(trusted.is_for_people().then_some(PERSON_SESSION_SECONDS)),
                 permissions_boundary: None,
                 tags,
             };
@@ -147,7 +151,7 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
             let details = RoleDetails { role, policy_names, attached_policies };
             Ok(session.report(&details, || show(&details, session)))
         }
-        RoleCommand::Trust { name, file, trusted } => {
+        RoleCommand::Update { name, file, trusted } => {
             let policy_document = trusted.policy(file.as_deref(), session).await?;
             let input = UpdateAssumeRolePolicyInput { role_name: name, policy_document };
             let done = session.call::<UpdateAssumeRolePolicy>(&input).await?;

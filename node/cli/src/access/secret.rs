@@ -38,7 +38,8 @@ pub enum SecretCommand {
         flotilla secret put ecr --aws-access-key-id AKIA… --password-file secret-access-key.txt\n\n\
         Then: flotilla rule add docker-hub --secret hub, or for an existing rule: flotilla rule set-secret docker-hub hub\n\n\
         A new value is used at once. In the AWS API the credential is called ecr-pullthroughcache/NAME.")]
-    Put(PutSecret),
+    #[command(visible_alias = "update")]
+    Create(PutSecret),
     /// List the credentials, without their values
     List,
     /// Show a credential without its value
@@ -49,7 +50,7 @@ pub enum SecretCommand {
     /// Remove a credential after 30 days; the cache rules, migrations and remotes that use it stop at once
     #[command(after_long_help = "Stored images are still served. During the 30 days, \
         `aws secretsmanager restore-secret` cancels the removal.")]
-    Remove {
+    Delete {
         /// Name of the credential
         name: String,
         /// Remove it at once and for good
@@ -72,7 +73,7 @@ paged!(ListSecrets, secret_list);
 
 pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        SecretCommand::Put(PutSecret { name, given }) => {
+        SecretCommand::Create(PutSecret { name, given }) => {
             let (value, note) = given.read()?;
             let mut report = match put(&name, value, session).await? {
                 Stored::Replaced(put) => session.report(&put, || format!("{} has a new value\n", plain(&put.name))),
@@ -99,7 +100,7 @@ pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Rep
             let remotes = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await.unwrap_or_default().remotes;
             Ok(session.report(&secret, || show(&secret, &remotes, session.now)))
         }
-        SecretCommand::Remove { name, now } => {
+        SecretCommand::Delete { name, now } => {
             let deleted = delete(&name, now, session).await?;
             let when = if now { "now" } else { "in 30 days; its rules do not use it any more" };
             Ok(session.report(&deleted, || format!("{} is deleted {when}\n", plain(&deleted.name))))

@@ -85,7 +85,7 @@ pub struct TeamOptions {
     #[arg(long, value_name = "GLOB", requires = "robot")]
     robot_pulls: Vec<String>,
     /// Write the robot's key to a new AWS credentials file that only you can read, instead of printing its secret
-    #[arg(long, value_name = "FILE", requires = "robot")]
+    #[arg(long = "output", short = 'o', value_name = "FILE", requires = "robot")]
     write: Option<PathBuf>,
 }
 

@@ -71,9 +71,9 @@ fn check_item(parameter: &Parameter, text: &str) -> Result<(), String> {
         let allowed: Vec<String> = parameter.allowed_values.iter().map(plain).collect();
         Err(format!("be one of {}", allowed.join(", ")))
     } else if let Some(min) = limit(&parameter.min_length)?.filter(|min| length < *min) {
-        Err(format!("have at least {min} characters"))
+        Err(format!("have a length of at least {min}"))
     } else if let Some(max) = limit(&parameter.max_length)?.filter(|max| length > *max) {
-        Err(format!("have at most {max} characters"))
+        Err(format!("have a length of at most {max}"))
     } else if let Some(min) = limit(&parameter.min_value)?.filter(|min| number.is_some_and(|number| number < *min)) {
         Err(format!("be at least {min}"))
     } else if let Some(max) = limit(&parameter.max_value)?.filter(|max| number.is_some_and(|number| number > *max)) {
@@ -144,8 +144,8 @@ mod tests {
             (json!({"Type": "Number", "MinValue": 2}), "1", "be at least 2"),
             (json!({"Type": "Number", "MaxValue": "2"}), "3", "be at most 2"),
             (json!({"Type": "String", "AllowedValues": ["a", 1]}), "b", "be one of a, 1"),
-            (json!({"Type": "String", "MinLength": 2}), "b", "have at least 2 characters"),
-            (json!({"Type": "String", "MaxLength": "1"}), "bb", "have at most 1 characters"),
+            (json!({"Type": "String", "MinLength": 2}), "b", "have a length of at least 2"),
+            (json!({"Type": "String", "MaxLength": "1"}), "bb", "have a length of at most 1"),
         ] {
             let error = check("P", &parameter(shape), Some(given)).unwrap_err();
             assert_eq!(error.to_string(), format!("the parameter 'P' must {must}"));

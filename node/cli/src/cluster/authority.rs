@@ -8,7 +8,7 @@ use flotilla_aws::flotilla::{
     HttpAuthorityRotationInput, RotateAuthority, RotateAuthorityInput, RotateClusterKey, RotateClusterKeyInput,
     StartHttpAuthorityRotation,
 };
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use crate::{
@@ -164,7 +164,7 @@ pub(crate) async fn rotate_key(session: &Session) -> Result<Report, CliError> {
         let without = &done.nodes_without;
         facts([
             ("key", Some(done.key_id.to_string())),
-            ("resealed", Some(format!("{} values", done.resealed))),
+            ("resealed", Some(count(done.resealed, "value"))),
             ("without it", (!without.is_empty()).then(|| without.join(" "))),
         ])
     });

@@ -1,7 +1,7 @@
 //! Describes the backups and the bucket, for `flotilla status`, `flotilla dr status` and `flotilla doctor`.
 
 use flotilla_aws::flotilla::{BackupStatus, BlobAmount, BucketStatus};
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count};
 
 use crate::output::{age, duration};
 
@@ -43,7 +43,7 @@ fn interval(seconds: u64) -> String {
 }
 
 fn bucket_facts(bucket: &BucketStatus) -> [Fact; 5] {
-    let amount = |amount: &BlobAmount| format!("{} in {} blobs", ByteLen(amount.bytes), amount.blobs);
+    let amount = |amount: &BlobAmount| format!("{} in {}", ByteLen(amount.bytes), count(amount.blobs, "blob"));
     let state = match (bucket.on, bucket.counted) {
         (true, false) => "its blobs are being counted".to_owned(),
         (true, true) => amount(&bucket.stored),
@@ -53,7 +53,12 @@ fn bucket_facts(bucket: &BucketStatus) -> [Fact; 5] {
     let (damaged, lists) = (bucket.damaged_blobs, &bucket.other_keep_lists);
     let held = bucket.held_back.as_ref().filter(|held| held.total.blobs > 0).map(|held| {
         let shares = held.holders.iter().map(|holder| format!("{} for {}", ByteLen(holder.held.bytes), holder.name));
-        format!("{} in {} objects: {}", ByteLen(held.total.bytes), held.total.blobs, Vec::from_iter(shares).join(", "))
+        format!(
+            "{} in {}: {}",
+            ByteLen(held.total.bytes),
+            count(held.total.blobs, "object"),
+            Vec::from_iter(shares).join(", ")
+        )
     });
     [
         ("bucket", Some(format!("{}: {state}", bucket.url))),

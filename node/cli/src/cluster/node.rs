@@ -42,7 +42,7 @@ pub enum NodeCommand {
     /// again
     Drain(DrainOptions),
     /// Remove a node permanently; its certificate is no longer accepted
-    Remove {
+    Delete {
         /// Name or id
         node: String,
         /// Use if the node's disk may have been copied. Replaces the cluster's keys and certificate authority, revokes
@@ -51,12 +51,16 @@ pub enum NodeCommand {
         compromised: bool,
     },
     /// Change the share of its region's blobs that a node stores
-    Weight {
+    Update {
         /// Name or id
         node: String,
         /// Weight from 1 to 16; the node's share depends on its weight relative to the other nodes
+        #[arg(long)]
         weight: u32,
     },
+    /// The earlier spelling of `update --weight`
+    #[command(hide = true)]
+    Weight { node: String, weight: u32 },
     /// List the nodes that are waiting for your approval
     Requests,
     /// Admit a waiting node
@@ -87,13 +91,13 @@ pub(crate) async fn run(command: NodeCommand, session: &Session) -> Result<Repor
             }))
         }
         NodeCommand::Drain(options) => drain::run(&options, session).await,
-        NodeCommand::Remove { node, compromised } => {
+        NodeCommand::Delete { node, compromised } => {
             let done = session.call::<RemoveNode>(&RemoveNodeInput { node, compromised }).await?;
             let mut report = session.report(&done, || removed(&done));
             report.notes.extend(done.warnings);
             Ok(report)
         }
-        NodeCommand::Weight { node, weight } => {
+        NodeCommand::Update { node, weight } | NodeCommand::Weight { node, weight } => {
             let done = session.call::<ReweightNode>(&ReweightNodeInput { node, weight: Some(weight) }).await?;
             let node = &done.node;
             Ok(session.report(&done, || {
@@ -142,7 +146,7 @@ pub(crate) fn nodes_table(nodes: &[ClusterNode], now: Timestamp) -> String {
             known(node.rtt_milliseconds.map(|rtt| format!("{rtt:.1} ms"))),
         ]
     });
-    table(["NODE", "ROLE", "PLACE", "STATE", "SHARE", "DISK", "LAG", "FILLS", "RTT"], rows)
+    table(["NODE", "ROLE", "PLACE", "STATE", "SHARE", "DISK", "LAG", "DOWNLOADS", "RTT"], rows)
 }
 
 fn role(role: NodeRole) -> &'static str {

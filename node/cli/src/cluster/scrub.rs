@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flotilla_aws::flotilla::{NodeIntegrity, StartScrub, StartScrubInput, StartScrubOutput};
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count, count_with};
 
 use crate::{
     cluster::status::StatusPoller,
@@ -84,7 +84,7 @@ fn step(busy: &[&NodeIntegrity]) -> ProgressUpdate {
     let scrubs = busy.iter().filter_map(|node| node.scrub.as_ref());
     match scrubs.max_by_key(|scrub| scrub.bytes_total.saturating_sub(scrub.bytes_read)) {
         Some(slowest) => ProgressUpdate {
-            text: format!("{} nodes are reading their blobs", busy.len()),
+            text: format!("{} blobs", count_with(busy.len() as u64, "node", "is reading its", "are reading their")),
             fraction: Some((slowest.bytes_read, slowest.bytes_total)),
             seconds_left: None,
         },
@@ -95,7 +95,10 @@ fn step(busy: &[&NodeIntegrity]) -> ProgressUpdate {
 fn text(output: &StartScrubOutput, has_waited: bool) -> String {
     if !has_waited {
         let started = output.nodes.iter().filter(|node| node.failure.is_none()).count();
-        return format!("the scrub is running on {started} nodes: `flotilla scrub --wait` shows the progress\n");
+        return format!(
+            "the scrub is running on {}: `flotilla scrub --wait` shows the progress\n",
+            count(started as u64, "node")
+        );
     }
     let row = |node: &NodeIntegrity| {
         let count = |count: u64| if node.failure.is_some() { "?".to_owned() } else { count.to_string() };
@@ -112,16 +115,20 @@ fn problems(nodes: &[NodeIntegrity], has_waited: bool) -> Option<String> {
     let found = [
         (
             sum(|node| node.unrecoverable_blobs),
-            "copies are unrecoverable: push their images again, or restore a backup",
+            ("is", "are"),
+            "unrecoverable: push the images again, or restore a backup",
         ),
         (
             sum(|node| node.unrepaired_blobs),
-            "copies are not repaired yet: `flotilla status` shows whether nodes are away",
+            ("is", "are"),
+            "not repaired yet: `flotilla status` shows whether nodes are away",
         ),
-        (sum(|node| node.skipped_blobs), "copies could not be opened: the logs of the nodes say why"),
+        (sum(|node| node.skipped_blobs), ("could", "could"), "not be opened: the logs of the nodes say why"),
     ];
-    let found =
-        found.into_iter().filter(|(count, _)| has_waited && *count > 0).map(|(count, text)| format!("{count} {text}"));
+    let found = found
+        .into_iter()
+        .filter(|(n, ..)| has_waited && *n > 0)
+        .map(|(n, (one, many), text)| format!("{} {text}", count_with(n, "copy", one, many)));
     let all: Vec<String> = found.chain(absent).collect();
     (!all.is_empty()).then(|| all.join("; "))
 }
@@ -144,7 +151,7 @@ pub(crate) fn scrub_fact(nodes: &[NodeIntegrity], now: Timestamp) -> Option<Stri
     if !scrubs.is_empty() {
         let read = ByteLen(scrubs.iter().map(|scrub| scrub.bytes_read).sum());
         let total = ByteLen(scrubs.iter().map(|scrub| scrub.bytes_total).sum());
-        return Some(format!("{read} of {total} read on {} nodes", scrubs.len()));
+        return Some(format!("{read} of {total} read on {}", count(scrubs.len() as u64, "node")));
     }
     let verified: Option<Vec<f64>> = nodes.iter().map(|node| node.verified_at).collect();
     verified?.into_iter().reduce(f64::min).map(|oldest| format!("all copies verified within {}", age(oldest, now)))
@@ -155,5 +162,5 @@ pub(crate) fn damage_fact(nodes: &[NodeIntegrity]) -> Option<String> {
     let (damaged, unrecoverable) = (sum(|node| node.damaged_blobs), sum(|node| node.unrecoverable_blobs));
     let repaired = sum(|node| node.repaired_blobs);
     (damaged + unrecoverable > 0)
-        .then(|| format!("{damaged} copies damaged, {repaired} repaired, {unrecoverable} unrecoverable"))
+        .then(|| format!("{} damaged, {repaired} repaired, {unrecoverable} unrecoverable", count(damaged, "copy")))
 }

@@ -7,7 +7,7 @@ use flotilla_aws::flotilla::{
     CreateJoinToken, CreateJoinTokenInput, CreateJoinTokenOutput, JoinToken, ListJoinTokens, ListJoinTokensInput,
     RevokeJoinToken, RevokeJoinTokenInput,
 };
-use flotilla_base::Timestamp;
+use flotilla_base::{Timestamp, count};
 
 use crate::{
     error::CliError,
@@ -41,13 +41,13 @@ pub enum TokenCommand {
         #[arg(long)]
         approve: bool,
         /// Write the token to a new file that only you can read, instead of printing it
-        #[arg(long, value_name = "FILE")]
+        #[arg(long = "output", short = 'o', value_name = "FILE")]
         write: Option<PathBuf>,
     },
     /// List the tokens, without their secrets
     List,
     /// Revoke a token; nodes that have joined with it remain
-    Revoke {
+    Delete {
         /// Id of the token, as `flotilla token list` shows it
         id: String,
     },
@@ -82,7 +82,7 @@ pub(crate) async fn run(command: TokenCommand, session: &Session) -> Result<Repo
             let listed = session.call::<ListJoinTokens>(&ListJoinTokensInput {}).await?;
             Ok(session.report(&listed, || list(&listed.join_tokens, session.now)))
         }
-        TokenCommand::Revoke { id } => {
+        TokenCommand::Delete { id } => {
             let done = session.call::<RevokeJoinToken>(&RevokeJoinTokenInput { token_id: id.clone() }).await?;
             Ok(session.report(&done, || format!("revoked {}\n", plain(&id))))
         }
@@ -101,7 +101,7 @@ fn created(made: &CreateJoinTokenOutput, path: Option<&PathBuf>, now: Timestamp)
         ("id", Some(token.token_id.clone())),
         ("node", token.node_name.clone()),
         ("network", token.network.clone()),
-        ("lets in", Some(format!("{} node{}", token.uses_left, if token.uses_left == 1 { "" } else { "s" }))),
+        ("lets in", Some(count(token.uses_left.into(), "node"))),
         ("ends", Some(format!("in {ends}"))),
     ]);
     text += &plain(&format!("on the new node: flotilla serve --config CONFIG{join} --token-file {from}"));

@@ -1,12 +1,13 @@
 use flotilla_aws::flotilla::{
     BlockImage, BlockImageInput, BlockedImage, ListBlockedImages, ListBlockedImagesInput, UnblockImage,
-    UnblockImageInput,
+    UnblockImageInput, UnblockImageOutput,
 };
 use flotilla_base::Timestamp;
 
 use super::name::ImageName;
 use crate::{
     error::CliError,
+    names::{self, Purpose},
     output::{age, plain, table},
     session::{Report, Session, WARNING, paged},
 };
@@ -14,7 +15,7 @@ use crate::{
 paged!(ListBlockedImages, blocked_images);
 
 pub(super) async fn block(image: &str, reason: String, session: &Session) -> Result<Report, CliError> {
-    let (repository_name, image_tag, image_digest) = parts(image, session)?;
+    let (repository_name, image_tag, image_digest) = parts(names::image_for(Purpose::Cover, image, session).await?);
     let input = BlockImageInput { repository_name, image_tag, image_digest, reason };
     let blocked = session.call::<BlockImage>(&input).await?;
     let mut report = session.report(&blocked, || format!("blocked {}\n", plain(&blocked.blocked_image.image)));
@@ -23,10 +24,23 @@ pub(super) async fn block(image: &str, reason: String, session: &Session) -> Res
 }
 
 pub(super) async fn unblock(image: &str, session: &Session) -> Result<Report, CliError> {
-    let (repository_name, image_tag, image_digest) = parts(image, session)?;
-    let input = UnblockImageInput { repository_name, image_tag, image_digest };
-    let output = session.call::<UnblockImage>(&input).await?;
+    // A block keeps its name, although that name may have gained another meaning since.
+    let exact = match ImageName::read(image) {
+        Some(name) => {
+            Some(lift(name, session).await).filter(|lifted| !lifted.as_ref().is_err_and(CliError::is_not_found))
+        }
+        None => None,
+    };
+    let output = match exact {
+        Some(lifted) => lifted?,
+        None => lift(names::image_for(Purpose::Cover, image, session).await?, session).await?,
+    };
     Ok(session.report(&output, || "the block is lifted\n".to_owned()))
+}
+
+async fn lift(image: ImageName, session: &Session) -> Result<UnblockImageOutput, CliError> {
+    let (repository_name, image_tag, image_digest) = parts(image);
+    session.call::<UnblockImage>(&UnblockImageInput { repository_name, image_tag, image_digest }).await
 }
 
 pub(super) async fn list(session: &Session) -> Result<Report, CliError> {
@@ -38,13 +52,12 @@ type Parts = (String, Option<String>, Option<String>);
 
 /// Splits an image name into repository, tag and digest. If both a tag and a digest are given, only the digest is kept,
 /// because a tag can move.
-fn parts(image: &str, session: &Session) -> Result<Parts, CliError> {
-    let ImageName { repository, tag, digest } = ImageName::parse(image, session.client.endpoint().authority())?;
-    Ok((repository, tag.filter(|_| digest.is_none()), digest.map(|digest| digest.to_string())))
+fn parts(ImageName { repository, tag, digest }: ImageName) -> Parts {
+    (repository, tag.filter(|_| digest.is_none()), digest.map(|digest| digest.to_string()))
 }
 
 fn text(blocked: &[BlockedImage], now: Timestamp) -> String {
-    // Digests are shown in full, because `unblock` needs them.
+    // Digests are shown in full, because `unblock` cannot complete that of an image that is not stored.
     let row = |blocked: &BlockedImage| {
         let by = blocked.blocked_by.rsplit(':').next().unwrap_or_default().to_owned();
         [blocked.image.clone(), by, age(blocked.blocked_at, now), blocked.reason.clone()]

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use flotilla_aws::ecr::{BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, ImageIdentifier};
 use serde::Serialize;
 
-use super::{leftovers::Relations, name::ImageName};
+use super::leftovers::Relations;
 use crate::{
     error::CliError,
     in_use,
+    names::{self, Purpose},
     output::plain,
     session::{Report, Session},
 };
@@ -34,7 +35,7 @@ struct Deletion {
 pub(super) async fn run(images: &[String], session: &Session) -> Result<Report, CliError> {
     let mut by_repository: BTreeMap<String, Vec<ImageIdentifier>> = BTreeMap::new();
     for image in images {
-        let name = ImageName::parse(image, session.client.endpoint().authority())?;
+        let name = names::image_for(Purpose::Change, image, session).await?;
         // A pull would take `latest`, but a deletion must not guess.
         if name.tag.is_none() && name.digest.is_none() {
             let how = format!("`flotilla image list {}` shows them", name.repository);

@@ -3,9 +3,9 @@ use flotilla_aws::flotilla::{
 };
 use flotilla_base::{ByteLen, Timestamp};
 
-use super::name::ImageName;
 use crate::{
     error::CliError,
+    names::{self, Purpose},
     output::{age, duration, plain, table},
     session::{Report, Session, paged},
 };
@@ -13,13 +13,14 @@ use crate::{
 paged!(ListDeletedImages, deleted_images);
 
 pub(super) async fn list(repository: String, session: &Session) -> Result<Report, CliError> {
+    let repository = names::repository_for(Purpose::Read, &repository, session).await?;
     let input = ListDeletedImagesInput { repository_name: repository, ..ListDeletedImagesInput::default() };
     let output = session.call_all::<ListDeletedImages>(input).await?;
     Ok(session.report(&output, || text(&output.deleted_images, session.now)))
 }
 
 pub(super) async fn restore(image: &str, tag: Option<String>, session: &Session) -> Result<Report, CliError> {
-    let name = ImageName::parse(image, session.client.endpoint().authority())?;
+    let name = names::image_for(Purpose::Restore, image, session).await?;
     let Some(digest) = name.digest else {
         let how = format!("`flotilla image deleted {}` shows the digests", name.repository);
         return Err(CliError::Usage(format!("'{image}' is not REPOSITORY@DIGEST: {how}")));
@@ -46,7 +47,6 @@ fn restored_text(repository: &str, restored: &RestoreImageOutput) -> String {
 }
 
 fn text(deleted: &[DeletedImage], now: Timestamp) -> String {
-    // Digests are shown in full, because `restore` needs them.
     let row = |deleted: &DeletedImage| {
         let tags = if deleted.image_tags.is_empty() { "-".to_owned() } else { deleted.image_tags.join(",") };
         // The cast turns a negative remaining time into zero.

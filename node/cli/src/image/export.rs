@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 use flotilla_oci::{Digest, MediaType, Platform, SIGNATURE_ENDING, ShortDigest, Tag, Walk};
 use serde::Serialize;
 use serde_json::json;
@@ -29,6 +29,7 @@ use super::{
 use crate::{
     error::CliError,
     files::output_file::OutputFile,
+    names::{self, Purpose},
     output::{
         plain,
         progress::{ByteProgress, Progress, ProgressUpdate},
@@ -74,8 +75,10 @@ pub(super) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     let authority = session.client.endpoint().authority();
-    let names = options.images.iter().map(|text| ImageName::parse(text, authority));
-    let names = names.collect::<Result<Vec<_>, _>>()?;
+    let mut names = Vec::new();
+    for text in &options.images {
+        names.push(names::image_for(Purpose::Fetch, text, session).await?);
+    }
     let registry = RegistryClient::sign_in(session).await?;
     let output = OutputFile::create(&environment.path(&options.output))?.for_binary_data()?;
     let is_stdout = output.is_stdout();
@@ -102,7 +105,12 @@ impl Exported {
             .iter()
             .filter_map(|image| Some((image.annotation(REF_NAME).or(image.annotation(IMAGE_NAME))?, image)));
         let lines: String = named.map(|(name, image)| format!("{}  {}\n", plain(name), plain(&image.digest))).collect();
-        format!("{lines}{}: {} in {} blobs\n", self.file.display(), ByteLen(self.size_in_bytes), self.blobs)
+        format!(
+            "{lines}{}: {} in {}\n",
+            self.file.display(),
+            ByteLen(self.size_in_bytes),
+            count(self.blobs as u64, "blob")
+        )
     }
 }
 

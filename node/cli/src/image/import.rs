@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 use flotilla_oci::{Algorithm, Digest, Manifest, SIGNATURE_ENDING, Tag, Walk};
 use serde::Serialize;
 
@@ -97,7 +97,7 @@ impl Imported {
             format!("{}{tag}  {}\n", image.repository_name, image.image_digest)
         };
         let lines: String = self.images.iter().map(line).collect();
-        format!("{}{} blobs sent, {} already present\n", lines, self.blobs_sent, self.blobs_held)
+        format!("{lines}{} sent, {} already present\n", count(self.blobs_sent, "blob"), self.blobs_held)
     }
 }
 

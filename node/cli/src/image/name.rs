@@ -1,3 +1,5 @@
+use std::fmt;
+
 use flotilla_oci::Digest;
 
 use crate::error::CliError;
@@ -19,7 +21,7 @@ impl ImageName {
     }
 
     /// Parses a name without a host. Returns `None` if it is invalid.
-    pub(super) fn read(name: &str) -> Option<Self> {
+    pub(crate) fn read(name: &str) -> Option<Self> {
         let (name, digest) = match name.split_once('@') {
             Some((name, digest)) => (name, Some(digest.parse().ok()?)),
             None => (name, None),
@@ -49,6 +51,14 @@ impl ImageName {
             (None, Some(digest)) => format!("{}@{digest}", self.repository),
             (tag, _) => format!("{}:{}", self.repository, tag.as_deref().unwrap_or("latest")),
         }
+    }
+}
+
+impl fmt::Display for ImageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.repository)?;
+        self.tag.iter().try_for_each(|tag| write!(f, ":{tag}"))?;
+        self.digest.iter().try_for_each(|digest| write!(f, "@{digest}"))
     }
 }
 

@@ -22,7 +22,8 @@ const MAX_NAMED: usize = 4;
 pub enum VexCommand {
     /// Add or replace a document, and apply it to all scanned images
     #[command(after_help = "Example:\n  flotilla image vex add base-images base.openvex.json")]
-    Add {
+    #[command(visible_alias = "update")]
+    Create {
         /// Name under which the document is kept
         name: String,
         /// The OpenVEX document, or - for standard input
@@ -39,7 +40,7 @@ pub enum VexCommand {
 
 pub(super) async fn run(command: VexCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        VexCommand::Add { name, file } => {
+        VexCommand::Create { name, file } => {
             let document = input::read(&file, input::DOCUMENT_LIMIT)?;
             let added = session.call::<PutVexDocument>(&PutVexDocumentInput { name, document }).await?;
             let mut report = session.report(&added, || list(std::slice::from_ref(&added)));

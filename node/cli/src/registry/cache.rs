@@ -28,7 +28,7 @@ const MAX_EVICT_CALLS: usize = 10_000;
 #[derive(Subcommand, Clone, Debug)]
 pub enum CacheCommand {
     /// Show what is on each node's disk, and why
-    Stats {
+    Show {
         /// Also show how much space the cached blobs of each rule use, and the rule's budget
         #[arg(long)]
         rules: bool,
@@ -111,7 +111,7 @@ struct EvictedNodes {
 
 pub(crate) async fn run(command: CacheCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        CacheCommand::Stats { rules: by_rule } => {
+        CacheCommand::Show { rules: by_rule } => {
             let described = session.call::<DescribeCache>(&DescribeCacheInput { by_rule }).await?;
             Ok(session.report(&described, || match by_rule {
                 true => format!("{}\n{}", stats(&described.nodes), rule_stats(&described.nodes)),

@@ -26,7 +26,8 @@ use crate::{
 #[derive(Subcommand, Clone, Debug)]
 pub enum EventsCommand {
     /// Show what happened to images: the latest events, or new ones as they happen
-    Tail(TailOptions),
+    #[command(alias = "tail")]
+    List(TailOptions),
     /// Webhooks that receive events
     #[command(subcommand)]
     Rule(EventRuleCommand),
@@ -40,11 +41,12 @@ pub enum EventRuleCommand {
         flotilla events rule add prod --url https://ci.example.com/x --type 'ECR Image Action' --repositories prod/\n\n\
         Deliveries are signed with a secret that is shown only once; docs/events.md shows how a receiver verifies \
         them.")]
-    Add(AddEventRule),
+    #[command(visible_alias = "update")]
+    Create(AddEventRule),
     /// List the webhooks, and how many events are waiting for each
     List,
     /// Stop sending events to a webhook
-    Remove {
+    Delete {
         /// Name of the rule
         name: String,
     },
@@ -65,8 +67,8 @@ pub struct AddEventRule {
     /// Only events of these types, such as 'ECR Image Action'; default: all
     #[arg(long = "type", value_name = "TYPE", num_args = 1..)]
     types: Vec<String>,
-    /// Only events of repositories whose names begin like this; default: all
-    #[arg(long, value_name = "PREFIX", num_args = 1..)]
+    /// Only events of repositories whose names begin like this, such as shop/ or shop/*; default: all
+    #[arg(long, value_name = "TEXT", num_args = 1..)]
     repositories: Vec<String>,
     /// Only image scan events with findings of these severities, such as HIGH
     #[arg(long, value_name = "SEVERITY", num_args = 1..)]
@@ -81,13 +83,13 @@ pub struct AddEventRule {
 
 pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        EventsCommand::Tail(options) => tail::latest(&options, session).await,
-        EventsCommand::Rule(EventRuleCommand::Add(add)) => put(add, session).await,
+        EventsCommand::List(options) => tail::latest(&options, session).await,
+        EventsCommand::Rule(EventRuleCommand::Create(add)) => put(add, session).await,
         EventsCommand::Rule(EventRuleCommand::List) => {
             let listed = session.call::<ListEventRules>(&ListEventRulesInput {}).await?;
             Ok(session.report(&listed, || list(&listed, session.now)))
         }
-        EventsCommand::Rule(EventRuleCommand::Remove { name }) => {
+        EventsCommand::Rule(EventRuleCommand::Delete { name }) => {
             let input = DeleteEventRuleInput { rule_name: name.clone() };
             let done = session.call::<DeleteEventRule>(&input).await?;
             Ok(session.report(&done, || format!("removed {}\n", plain(&name))))
@@ -114,7 +116,7 @@ async fn put(add: AddEventRule, session: &Session) -> Result<Report, CliError> {
         rule_name: add.name,
         url: add.url,
         detail_types: add.types,
-        repository_prefixes: add.repositories,
+        repository_prefixes: add.repositories.iter().map(|text| text.trim_end_matches('*').to_owned()).collect(),
         severities: add.severities,
         signing_secret: secret.map(Sensitive),
         enabled: add.disabled.then_some(false),

@@ -1,8 +1,8 @@
-//! `flotilla repository gate`: shows or changes the gates that refuse pulls of vulnerable or unsigned images.
+//! `flotilla gate`: shows or changes the gates that refuse pulls of vulnerable or unsigned images.
 
 mod signers;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use flotilla_aws::{
     ErrorCode,
     flotilla::{
@@ -15,28 +15,58 @@ use flotilla_base::Timestamp;
 use self::signers::SignerChanges;
 use crate::{
     error::CliError,
+    names::{self, Purpose},
     output::{facts, plain, table, yes_no},
     session::{Report, Session, paged},
     time_arg,
 };
 
+#[derive(Subcommand, Clone, Debug)]
+pub enum GateCommand {
+    /// Create a gate, or change one; whatever the options do not name stays as it is
+    #[command(visible_alias = "update")]
+    #[command(after_long_help = "Examples:\n  \
+        flotilla gate create docker-hub/ --severity high    # also covers repositories that do not exist yet\n  \
+        flotilla gate create team/app --severity critical --refuse-unchecked --ignore-unfixed\n  \
+        flotilla gate create team/ --signed-by-profile release --signed-by-key cosign.pub\n  \
+        flotilla gate update team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
+        flotilla gate update docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
+        flotilla gate update team/ --remove-signer release\n\n\
+        A gate with a severity scans the images that it covers. An image must pass every gate that covers it.")]
+    Create(GateSettings),
+    /// List the gates
+    List,
+    /// Show a gate with its warnings
+    Show(GateScope),
+    /// Delete a gate, with its accepted vulnerabilities and its signers
+    Delete(GateScope),
+}
+
 #[derive(Args, Clone, Debug)]
-#[command(after_long_help = "Examples:\n  \
-    flotilla repository gate docker-hub/ --severity high    # also covers repositories that do not exist yet\n  \
-    flotilla repository gate team/app --severity critical --refuse-unchecked --ignore-unfixed\n  \
-    flotilla repository gate team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
-    flotilla repository gate docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
-    flotilla repository gate team/ --signed-by-profile release --signed-by-key cosign.pub\n  \
-    flotilla repository gate team/ --remove-signer release\n  \
-    flotilla repository gate                                # list all gates\n\n\
-    A gate with a severity scans the images that it covers. An image must pass every gate that covers it.")]
+pub struct GateScope {
+    /// A repository, a prefix such as shop/, or ROOT for all repositories
+    #[arg(value_name = "SCOPE")]
+    name: String,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct GateSettings {
+    #[command(flatten)]
+    scope: GateScope,
+    #[command(flatten)]
+    changes: Option<GateChanges>,
+    #[command(flatten)]
+    signers: Box<SignerChanges>,
+}
+
+#[derive(Args, Clone, Debug, Default)]
 pub struct GateOptions {
     /// A repository, a prefix that ends in /, or ROOT for all repositories
     name: Option<String>,
     #[command(flatten)]
     changes: Option<GateChanges>,
     /// Remove the gate, with its accepted vulnerabilities and its signers
-    #[arg(long, requires = "name", conflicts_with = "GateChanges")]
+    #[arg(long, requires = "name", conflicts_with_all = ["GateChanges", "SignerChanges"])]
     off: bool,
     #[command(flatten)]
     signers: Box<SignerChanges>,
@@ -91,7 +121,27 @@ impl Severity {
     }
 }
 
-pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Report, CliError> {
+pub(crate) async fn run(command: GateCommand, session: &Session) -> Result<Report, CliError> {
+    let (scope, mut options) = match command {
+        GateCommand::List => return list(session).await,
+        GateCommand::Show(scope) => (scope, GateOptions::default()),
+        GateCommand::Delete(scope) => (scope, GateOptions { off: true, ..GateOptions::default() }),
+        GateCommand::Create(GateSettings { changes: None, signers, .. }) if signers.is_empty() => {
+            return Err(CliError::Usage("nothing to set: give an option such as --severity or --signed-by-key".into()));
+        }
+        GateCommand::Create(GateSettings { scope, changes, signers }) => {
+            (scope, GateOptions { changes, signers, ..GateOptions::default() })
+        }
+    };
+    if let Some(name) = options.changes.as_mut().and_then(|changes| changes.only_in.as_mut()) {
+        *name = names::repository_for(Purpose::Change, name, session).await?;
+    }
+    options.name = Some(names::scope(&scope.name, session).await?);
+    run_options(options, session).await
+}
+
+/// Lists, shows, changes or deletes gates, depending on which options are given.
+pub(super) async fn run_options(options: GateOptions, session: &Session) -> Result<Report, CliError> {
     let GateOptions { name: Some(name), changes, off, signers } = options else { return list(session).await };
     let stored = match off {
         true => session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await,
@@ -100,6 +150,9 @@ pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Repor
     let mut gate = match stored {
         Ok(gate) => Some(gate).filter(|_| !off),
         Err(error) if error.service_code() == Some(ErrorCode::RESOURCE_NOT_FOUND.0) => None,
+        Err(error) if error.is_not_found() && name == "list" && !off && changes.is_none() && signers.is_empty() => {
+            return list(session).await;
+        }
         Err(error) => return Err(error),
     };
     if changes.is_some() || !signers.is_empty() {
@@ -125,7 +178,7 @@ pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Repor
         gate = Some(stored);
     }
     let mut report = session.report(&gate, || match &gate {
-        None => "no gate of its own; `flotilla repository gate` lists the others\n".to_owned(),
+        None => "no gate of its own; `flotilla gate list` lists the others\n".to_owned(),
         Some(gate) => describe(gate, session.now),
     });
     report.notes.extend(gate.iter().flat_map(|gate| gate.warnings.iter().flatten()).map(|warning| plain(warning)));
@@ -160,7 +213,9 @@ impl GateChanges {
         if severity == ScanGate::NO_SEVERITY && demand.is_none_or(|demand| demand.signers.is_empty()) {
             return Err(CliError::Usage(match stored {
                 None => format!("'{name}' has no gate yet: give --severity, or a signer such as --signed-by-key"),
-                Some(_) => format!("the gate of '{name}' would have no condition left: --off removes it"),
+                Some(_) => {
+                    format!("the gate of '{name}' would have no condition left: `flotilla gate delete` removes it")
+                }
             }));
         }
         let stored = stored.filter(|_| severity != ScanGate::NO_SEVERITY);

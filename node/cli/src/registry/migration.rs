@@ -91,11 +91,11 @@ pub enum MigrationCommand {
         /// Id of the migration, as `flotilla migration list` shows it
         id: String,
         /// Wait until the run has ended; exit with 1 if something failed or differs
-        #[arg(long)]
+        #[arg(long = "wait")]
         watch: bool,
     },
     /// Stop a migration and forget it; the images that it has brought stay
-    Remove {
+    Delete {
         /// Id of the migration, as `flotilla migration list` shows it
         id: String,
     },
@@ -157,7 +157,7 @@ pub(crate) async fn run(command: MigrationCommand, session: &Session) -> Result<
         }
         MigrationCommand::Show { id, watch: true } => follow(describe(&id, session).await?, session).await,
         MigrationCommand::Show { id, watch: false } => with_notes(describe(&id, session).await?, session).await,
-        MigrationCommand::Remove { id } => {
+        MigrationCommand::Delete { id } => {
             let deleted = session.call::<DeleteMigration>(&DeleteMigrationInput { migration_id: id }).await?;
             let id = plain(&deleted.migration.migration_id);
             Ok(session.report(&deleted, || format!("migration {id} is removed; its images stay\n")))

@@ -30,7 +30,7 @@ pub enum QuotaCommand {
         flotilla quota set --prefix team/ bytes 10GiB\n\n\
         The limit `bytes` applies to the pushed images below a prefix, and counts a shared layer once. It refuses \
         pushes, never pulls.")]
-    Set {
+    Update {
         /// Name of the limit, as `flotilla quota list` shows it, or `bytes`
         name: String,
         /// The new limit; without it, the default is restored, and `bytes` has no limit
@@ -56,7 +56,7 @@ paged!(DescribeUsage, prefixes);
 pub(crate) async fn run(command: QuotaCommand, session: &Session) -> Result<Report, CliError> {
     match command {
         QuotaCommand::List { prefix } => list(prefix, session).await,
-        QuotaCommand::Set { name, value, prefix } => {
+        QuotaCommand::Update { name, value, prefix } => {
             // An older node would ignore the prefix, and set the limit for the whole registry.
             if prefix.is_some() && name != BYTES_QUOTA {
                 return Err(InvalidParameter::new("prefix", "applies only to the quota 'bytes'").into());
@@ -72,7 +72,7 @@ pub(crate) async fn run(command: QuotaCommand, session: &Session) -> Result<Repo
 }
 
 fn read_value(text: &str) -> Result<u64, &'static str> {
-    text.parse().map(|size: ByteLen| size.0).map_err(|_| "write a number, or a size with KiB, MiB, GiB or TiB")
+    text.parse().map(|size: ByteLen| size.0).map_err(|_| "write a number, or a size such as 10GB or 10Gi")
 }
 
 async fn list(prefix: Option<String>, session: &Session) -> Result<Report, CliError> {
@@ -153,7 +153,7 @@ mod tests {
         let node = FakeNode::start(&[(200, set), (400, r#"{"__type": "AccessDeniedException"}"#), (200, usage)]).await;
         let set = execute_line(&node, &["quota", "set", "--prefix", "team/", "bytes", "10GiB"]).await.unwrap().text;
         assert_eq!(set, "the limit of team/ is 10 GiB\n");
-        assert_eq!(calls(&node)[0].1, r#"{"name":"bytes","value":10737418240,"prefix":"team/"}"#);
+        assert_eq!(calls(&node)[0].1, r#"{"name":"bytes","value":10737418240,"prefix":"team"}"#);
         let listed = execute_line(&node, &["quota", "list"]).await.unwrap().text;
         assert_eq!(listed, "PREFIX  SIZE   PUSHED  LIMIT  USED\nteam/   2 KiB  1 KiB   4 KiB  25%\n");
     }

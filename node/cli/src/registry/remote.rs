@@ -33,7 +33,8 @@ pub enum RemoteCommand {
         flotilla remote add harbor harbor.example.com --account 333333333333 --prefix backup --secret harbor-push\n  \
         flotilla remote add aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --secret aws-keys\n\n\
         Exits with 1 if the sign-in fails. The remote is stored all the same.")]
-    Add(Box<AddRemote>),
+    #[command(visible_alias = "update")]
+    Create(Box<AddRemote>),
     /// List the remotes
     List,
     /// Sign in to a remote; exits with 1 if that fails
@@ -47,7 +48,7 @@ pub enum RemoteCommand {
         name: String,
     },
     /// Remove a remote and its queue; the images that it has received stay there
-    Remove {
+    Delete {
         /// Name of the remote
         name: String,
     },
@@ -79,10 +80,10 @@ pub(crate) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     // The `--region` of `add` is the remote's, although clap also passes it to the global option of that name.
-    let region = options.region.clone().filter(|_| !matches!(command, RemoteCommand::Add(_)));
+    let region = options.region.clone().filter(|_| !matches!(command, RemoteCommand::Create(_)));
     let session = &Session::new(&ClientOptions { region, ..options.clone() }, environment)?;
     match command {
-        RemoteCommand::Add(options) => add(*options, session).await,
+        RemoteCommand::Create(options) => add(*options, session).await,
         RemoteCommand::List => {
             let listed = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await?;
             Ok(session.report(&listed, || list(&listed.remotes)))
@@ -93,7 +94,7 @@ pub(crate) async fn run(
             Ok(Report { outcome: outcome(&checked), ..session.report(&checked, text) })
         }
         RemoteCommand::Compare { name } => compare(&RemoteNameInput { name }, session).await,
-        RemoteCommand::Remove { name } => {
+        RemoteCommand::Delete { name } => {
             let removed = session.call::<DeleteRemote>(&RemoteNameInput { name }).await?;
             let mut report =
                 session.report(&removed, || format!("remote {} is removed\n", plain(&removed.remote.name)));

@@ -25,8 +25,10 @@ use self::options::{RuleListing, RuleView};
 use crate::{
     access::{policy, secret},
     error::CliError,
+    names,
     output::{age, facts, plain, short_digest, table, yes_no},
     session::{Report, Session, paged},
+    time_arg,
 };
 
 /// Well-known rule prefixes and the upstream that each implies.
@@ -56,7 +58,7 @@ pub enum RuleCommand {
         flotilla rule add private ghcr.io --secret ghcr   # after `flotilla secret put ghcr`\n  \
         flotilla rule add ROOT registry-1.docker.io       # every name no other rule covers\n\n\
         Well-known prefixes: chainguard, docker-hub, ecr-public, gcr, ghcr, gitlab, k8s, lscr, mcr, nvcr, quay, redhat.")]
-    Add {
+    Create {
         /// Prefix of the repository names that the rule covers, or ROOT for all names that no other rule covers
         prefix: String,
         /// Host of the upstream registry; may be left out for a well-known prefix
@@ -92,7 +94,7 @@ pub enum RuleCommand {
         ns: Option<String>,
     },
     /// Remove a rule; images that were cached through it are still served
-    Remove {
+    Delete {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
     },
@@ -107,18 +109,21 @@ pub enum RuleCommand {
     },
     /// Change how a rule works
     #[command(after_long_help = "Examples:\n  \
-        flotilla rule set docker-hub --revalidate-after 3600\n  \
+        flotilla rule set docker-hub --revalidate-after 1h\n  \
         flotilla rule set docker-hub --mirror=false\n  \
         flotilla rule set quay --allow 'our-org/*' --allow 'prometheus/*'\n  \
         flotilla rule set quay --no-allow                   # allow everything again")]
-    Set {
+    Update {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
         #[command(flatten)]
         options: RuleOptions,
-        /// Age at which a stored tag is checked upstream again
-        #[arg(long, value_name = "SECONDS")]
+        /// Age at which a stored tag is checked upstream again, such as 1h
+        #[arg(long, value_name = "TIME", value_parser = time_arg::in_seconds)]
         revalidate_after: Option<u64>,
+        /// Credential for signing in to the upstream, stored with `flotilla secret create`
+        #[arg(long, value_name = "NAME")]
+        secret: Option<String>,
     },
     /// Take all rules offline or online; without an argument, show the current state
     #[command(
@@ -131,14 +136,9 @@ pub enum RuleCommand {
         #[arg(value_parser = ["on", "off"])]
         state: Option<String>,
     },
-    /// Set or replace the credential of a rule
-    #[command(after_long_help = "Example:\n  flotilla rule set-secret docker-hub hub")]
-    SetSecret {
-        /// Prefix of the rule, as `flotilla rule list` shows it
-        prefix: String,
-        /// Name of the credential, stored with `flotilla secret put`
-        secret: String,
-    },
+    /// The earlier spelling of `update --secret`
+    #[command(hide = true)]
+    SetSecret { prefix: String, secret: String },
     /// Contact a rule's upstream and sign in there
     Validate {
         /// Prefix of the rule, as `flotilla rule list` shows it
@@ -150,11 +150,8 @@ paged!(DescribePullThroughCacheRules, pull_through_cache_rules);
 
 pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        RuleCommand::Add { prefix, upstream, upstream_prefix, secret, credential_arn, options } => {
-            let credential_arn = match secret {
-                Some(name) => Some(secret::arn(&name, session).await?),
-                None => credential_arn,
-            };
+        RuleCommand::Create { prefix, upstream, upstream_prefix, secret, credential_arn, options } => {
+            let credential_arn = arn_of(secret, session).await?.or(credential_arn);
             let is_unfiltered = credential_arn.is_some() && options.allow.is_empty();
             let input = CreatePullThroughCacheRuleInput {
                 upstream_registry_url: upstream_of(&prefix, upstream.as_deref())?,
@@ -177,7 +174,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
                 format!(
                     "added {prefix}, cached from {}\ntry: docker pull {}/{pull}\n",
                     plain(&rule.upstream_registry_url),
-                    session.client.endpoint().authority(),
+                    session.example_host(),
                 )
             });
             if is_unfiltered {
@@ -205,10 +202,11 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             Ok(session.report(&view, || view.text(session.now)))
         }
         RuleCommand::Check { name, ns } => {
+            let name = if ns.is_none() { names::pulled(&name, session).await? } else { name };
             let found = session.call::<CheckImageReference>(&CheckImageReferenceInput { name, ns }).await?;
             Ok(session.report(&found, || explain(&found)))
         }
-        RuleCommand::Remove { prefix } => {
+        RuleCommand::Delete { prefix } => {
             let input = DeletePullThroughCacheRuleInput { ecr_repository_prefix: prefix, registry_id: None };
             let rule = session.call::<DeletePullThroughCacheRule>(&input).await?;
             Ok(session.report(&rule, || {
@@ -219,7 +217,13 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             }))
         }
         RuleCommand::Refresh { reference } => {
-            let input = refresh_input(&reference, session.client.endpoint().authority())?;
+            if reference.contains('@') {
+                return Err(CliError::Usage(
+                    "a digest always names the same bytes: refresh a tag or a repository".into(),
+                ));
+            }
+            let image = names::image(&reference, session).await?;
+            let input = RefreshImageInput { repository_name: image.repository, image_tag: image.tag };
             let refreshed = session.call::<RefreshImage>(&input).await?;
             let mut report = session.report(&refreshed, || refreshes(&refreshed));
             let failed = |outcome| matches!(outcome, RefreshOutcome::UpstreamFailed);
@@ -228,13 +232,23 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             }
             Ok(report)
         }
-        RuleCommand::Set { prefix, options, revalidate_after } => {
-            let Some(options) = options.to_set(revalidate_after) else {
-                return Err(CliError::Usage("nothing to set: see `flotilla rule set --help`".into()));
-            };
-            let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix, options };
-            let set = session.call::<PutCacheRuleOptions>(&input).await?;
-            Ok(session.report(&set, || options::text(&set)))
+        RuleCommand::Update { prefix, options, revalidate_after, secret } => {
+            let credential_arn = arn_of(secret, session).await?;
+            let mut report = None;
+            // The options come first, so that a new credential is never used without its filters.
+            if let Some(options) = options.to_set(revalidate_after) {
+                let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix.clone(), options };
+                let set = session.call::<PutCacheRuleOptions>(&input).await?;
+                report = Some(session.report(&set, || options::text(&set)));
+            }
+            match (report, credential_arn) {
+                (None, None) => Err(CliError::Usage("nothing to set: see `flotilla rule update --help`".into())),
+                (None, Some(arn)) => set_credential(prefix, arn, session).await,
+                (Some(report), None) => Ok(report),
+                (Some(report), Some(arn)) => {
+                    Ok(Report { outcome: set_credential(prefix, arn, session).await.map(drop), ..report })
+                }
+            }
         }
         RuleCommand::Offline { state } => {
             let name = setting::PULL_THROUGH_OFFLINE.to_owned();
@@ -254,13 +268,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             }))
         }
         RuleCommand::SetSecret { prefix, secret } => {
-            let input = UpdatePullThroughCacheRuleInput {
-                ecr_repository_prefix: prefix,
-                credential_arn: Some(secret::arn(&secret, session).await?),
-                ..Default::default()
-            };
-            let rule = session.call::<UpdatePullThroughCacheRule>(&input).await?;
-            Ok(session.report(&rule, || format!("changed the credential of {}\n", plain(&rule.ecr_repository_prefix))))
+            set_credential(prefix, secret::arn(&secret, session).await?, session).await
         }
         RuleCommand::Validate { prefix } => {
             let input = ValidatePullThroughCacheRuleInput { ecr_repository_prefix: prefix, registry_id: None };
@@ -277,6 +285,21 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             Ok(report)
         }
     }
+}
+
+async fn arn_of(secret: Option<String>, session: &Session) -> Result<Option<String>, CliError> {
+    let Some(name) = secret else { return Ok(None) };
+    secret::arn(&name, session).await.map(Some)
+}
+
+async fn set_credential(prefix: String, arn: String, session: &Session) -> Result<Report, CliError> {
+    let input = UpdatePullThroughCacheRuleInput {
+        ecr_repository_prefix: prefix,
+        credential_arn: Some(arn),
+        ..Default::default()
+    };
+    let rule = session.call::<UpdatePullThroughCacheRule>(&input).await?;
+    Ok(session.report(&rule, || format!("changed the credential of {}\n", plain(&rule.ecr_repository_prefix))))
 }
 
 fn unfiltered_warning(prefix: &str, upstream: &str) -> String {
@@ -302,19 +325,6 @@ fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
             known.join(", ")
         ))
     })
-}
-
-/// Parses `REPOSITORY[:TAG]`, optionally preceded by the node's own address as in `docker pull`.
-fn refresh_input(reference: &str, authority: &str) -> Result<RefreshImageInput, CliError> {
-    if reference.contains('@') {
-        return Err(CliError::Usage("a digest always names the same bytes: refresh a tag or a repository".into()));
-    }
-    let name = reference.strip_prefix(authority).and_then(|rest| rest.strip_prefix('/')).unwrap_or(reference);
-    let (repository_name, image_tag) = match name.rsplit_once(':') {
-        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag.to_owned())),
-        _ => (name, None),
-    };
-    Ok(RefreshImageInput { repository_name: repository_name.to_owned(), image_tag })
 }
 
 fn list(rules: &RuleListing, now: Timestamp) -> String {

@@ -27,7 +27,7 @@ pub enum TemplateCommand {
         flotilla template add ROOT --tag team=platform      # every name no other template covers\n  \
         flotilla template add team --applied-for create-on-push   # `docker push …/team/app` creates its repository\n  \
         flotilla template add team --applied-for create-repository --kms-key alias/team   # made by hand")]
-    Add {
+    Create {
         /// Prefix of the repository names that the template covers, or ROOT for all names that no other template covers
         prefix: String,
         #[command(flatten)]
@@ -36,7 +36,7 @@ pub enum TemplateCommand {
     /// List the templates
     List,
     /// Remove a template; repositories made from it stay as they are
-    Remove {
+    Delete {
         /// Prefix of the template, as `flotilla template list` shows it
         prefix: String,
     },
@@ -51,7 +51,7 @@ pub enum TemplateCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct TemplateFields {
-    /// When to use the template (repeatable); for `add` the default is pull-through-cache
+    /// When to use the template (repeatable); for `create` the default is pull-through-cache
     #[arg(long, value_name = "SCENARIO")]
     pub applied_for: Vec<Scenario>,
     /// Description of at most 256 characters; an empty text clears it
@@ -95,7 +95,7 @@ pub(crate) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     match command {
-        TemplateCommand::Add { prefix, fields } => {
+        TemplateCommand::Create { prefix, fields } => {
             let fields = Fields::of(fields, environment)?;
             let applied_for = fields.applied_for.or_else(|| Some(vec![Scenario::PullThroughCache.name()]));
             let input = CreateRepositoryCreationTemplateInput {
@@ -120,7 +120,7 @@ pub(crate) async fn run(
             let output = session.call_all::<DescribeRepositoryCreationTemplates>(input).await?;
             Ok(session.report(&output, || list(&output.repository_creation_templates, session.now)))
         }
-        TemplateCommand::Remove { prefix } => {
+        TemplateCommand::Delete { prefix } => {
             let input = DeleteRepositoryCreationTemplateInput { prefix };
             let output = session.call::<DeleteRepositoryCreationTemplate>(&input).await?;
             Ok(session.report(&output, || confirmation("removed", &output.repository_creation_template)))

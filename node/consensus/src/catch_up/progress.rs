@@ -2,7 +2,7 @@
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 use flotilla_runtime::File;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,9 @@ impl fmt::Display for CatchUpProgress {
         let (verb, done, len) = match *self {
             Self::Receiving { done, len } => ("receiving", done, len),
             Self::Installing { done, len } => ("installing", done, len),
-            Self::Replaying { entries_left } => return write!(f, "replaying the log, {entries_left} entries left"),
+            Self::Replaying { entries_left } => {
+                return write!(f, "replaying the log, {} left", count(entries_left, "entry"));
+            }
         };
         // An install reads the file a second time to copy it, which is brief.
         write!(f, "{verb} the state, {} % of {}", (done.saturating_mul(100) / len.max(1)).min(99), ByteLen(len))

@@ -2,7 +2,14 @@
 
 use std::io::IsTerminal;
 
-use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt};
+use tracing::{Level, Metadata};
+use tracing_subscriber::{
+    EnvFilter, Registry,
+    fmt::{self, writer::MakeWriterExt},
+    layer::SubscriberExt,
+    reload,
+    util::SubscriberInitExt,
+};
 
 use super::{
     log_fields::{EscapedFields, PlainFields},
@@ -73,12 +80,14 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let given = std::env::var(LEVEL_VARIABLE).ok();
     let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);
     let registry = tracing_subscriber::registry().with(layer);
+    let is_shown = |event: &Metadata<'_>| *event.level() <= Level::WARN || !flotilla_dev::is_quiet();
+    let shown = |output: LogOutput| output.with_filter(is_shown);
     let _already = match config.format {
         LogFormat::Text if std::io::stderr().is_terminal() => registry
-            .with(fmt::layer().with_ansi(true).fmt_fields(EscapedFields).with_writer(LogOutput::coloured()))
+            .with(fmt::layer().with_ansi(true).fmt_fields(EscapedFields).with_writer(shown(LogOutput::coloured())))
             .try_init(),
         LogFormat::Text => registry
-            .with(fmt::layer().with_ansi(false).fmt_fields(PlainFields).with_writer(LogOutput::new()))
+            .with(fmt::layer().with_ansi(false).fmt_fields(PlainFields).with_writer(shown(LogOutput::new())))
             .try_init(),
         LogFormat::Json => {
             let layer = fmt::layer().json().flatten_event(true).with_current_span(false).with_span_list(false);

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use flotilla_base::Timestamp;
+use flotilla_base::{Timestamp, count};
 
 /// This node's progress in fetching the blobs that the hash ring assigns to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,15 +96,15 @@ impl RepairProgress {
             RepairPhase::Verifying => format!("is verifying its copies ({} so far)", self.verified_blobs),
             RepairPhase::Counting => "is counting the blobs that it lacks".to_owned(),
             RepairPhase::DiskFull => "has no room for blobs that it must keep".to_owned(),
-            RepairPhase::Copying if left > 0 => format!("is copying {left} blobs"),
+            RepairPhase::Copying if left > 0 => format!("is copying {}", count(left, "blob")),
             RepairPhase::Copying => "is checking for recently pushed blobs".to_owned(),
             RepairPhase::Idle if self.unreachable_blobs > 0 => {
-                format!("needs {} blobs from nodes that do not answer", self.unreachable_blobs)
+                format!("needs {} from nodes that do not answer", count(self.unreachable_blobs, "blob"))
             }
             RepairPhase::Idle if self.failed_blobs > 0 => {
-                format!("could not copy or read {} blobs, and will retry", self.failed_blobs)
+                format!("could not copy or read {}, and will retry", count(self.failed_blobs, "blob"))
             }
-            RepairPhase::Idle if left > 0 => format!("is waiting for {left} blobs from another region"),
+            RepairPhase::Idle if left > 0 => format!("is waiting for {} from another region", count(left, "blob")),
             RepairPhase::Idle => "has not confirmed its copies yet".to_owned(),
         }
     }

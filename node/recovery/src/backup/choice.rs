@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fs};
 
+use flotilla_base::count;
 use futures_util::TryStreamExt;
 
 use super::{
@@ -101,7 +102,7 @@ async fn describe(set: &BackupSet, at: Option<EntryName>) -> Result<String, Back
     let entry = set.find(at)?;
     let holdings = Holdings { copies: &Copies::default(), objects: None };
     let images = match set.state(entry).await.and_then(|state| state.summarize(holdings)) {
-        Ok(summary) => format!("{} images", summary.images),
+        Ok(summary) => count(summary.images, "image"),
         Err(_) => "unreadable".to_owned(),
     };
     let (name, time) = (EntryName::of(entry, set.backups()), entry.taken_at_ms.to_rfc3339());

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 use flotilla_cli::{Progress, ProgressUpdate};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
@@ -64,7 +64,7 @@ pub(super) async fn copy(
 ) -> Result<BlobCounts, BackupError> {
     let (store, storage, all) = (open(host, data).await?, &backup.set.storage, &contents.blobs);
     let total_bytes = all.held_in_bytes.saturating_sub(all.in_bucket_in_bytes);
-    let text = format!("{} blobs, {}", all.held - all.in_bucket, ByteLen(total_bytes));
+    let text = format!("{}, {}", count(all.held - all.in_bucket, "blob"), ByteLen(total_bytes));
     let (counts, done, progress) = (RefCell::new(all.clone()), Cell::new(0u64), RefCell::new(progress));
     let refused = Cell::new(0);
     let to_copy = |blob: StateBlob| match backup.holdings().find(&blob)? {

@@ -16,7 +16,7 @@ use flotilla_aws::{
     flotilla::{CreateBackup, CreateBackupInput, CreateBackupOutput, FinishBackup, FinishBackupInput},
     secretsmanager::Sensitive,
 };
-use flotilla_base::{ByteLen, Secret, Timestamp};
+use flotilla_base::{ByteLen, Secret, Timestamp, count, count_with};
 use flotilla_cli::{ByteProgress, CliError, Client, Progress, ProgressUpdate, facts};
 use flotilla_storage::Passphrase;
 use futures_util::stream;
@@ -158,12 +158,14 @@ impl Report for BackupReport {
                 self.removal_error.as_ref().map(|why| format!("the backup was made, but older ones remain: {why}"))
             }
             (0, locked) => Some(format!(
-                "{locked} blobs are encrypted with keys that this backup lacks, and cannot be restored: give \
-                 --passphrase-file"
+                "{} encrypted with keys that this backup lacks, and cannot be restored: give \
+                 --passphrase-file",
+                count_with(locked, "blob", "is", "are")
             )),
-            (missing, _) => {
-                Some(format!("{missing} blobs are not in the backup: no reachable node has an intact copy"))
-            }
+            (missing, _) => Some(format!(
+                "{} not in the backup: no reachable node has an intact copy",
+                count_with(missing, "blob", "is", "are")
+            )),
         }
     }
 }
@@ -339,7 +341,7 @@ async fn blobs(
             None => (wanted, total_bytes) = (wanted + 1, total_bytes.saturating_add(blob.len())),
         }
     }
-    let text = format!("{wanted} blobs, {}", ByteLen(total_bytes));
+    let text = format!("{}, {}", count(wanted, "blob"), ByteLen(total_bytes));
     let shown = RefCell::new(ByteProgress { total: total_bytes, ..ByteProgress::default() });
     let (report, progress, number) = (RefCell::new(report), RefCell::new(progress), Cell::new(0u64));
     let copy = async |blob: StateBlob| {

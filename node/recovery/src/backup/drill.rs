@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count, count_with};
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, ProgressUpdate, Puller, connect, facts};
 use flotilla_runtime::{Host, Tasks};
 use flotilla_storage::{Passphrase, data_folder::DataFolder};
@@ -94,8 +94,14 @@ impl Report for DrillReport {
             None => format!("{last} s, and no image was served"),
         };
         let withheld = (images.withheld > 0).then(|| format!("{} are archived, blocked or denied", images.withheld));
-        let partial = || format!("{} cached images lack blobs, and have no upstream", images.without_upstream);
-        let in_bucket = || format!("{} blobs read there, {} damaged", self.blobs_in_bucket, self.damaged_in_bucket);
+        let partial = || {
+            format!(
+                "{} no upstream",
+                count_with(images.without_upstream, "cached image", "lacks blobs, and has", "lack blobs, and have")
+            )
+        };
+        let in_bucket =
+            || format!("{} read there, {} damaged", count(self.blobs_in_bucket, "blob"), self.damaged_in_bucket);
         let facts = facts([
             ("RPO", Some(format!("{} s, the age of the backup (entry {})", self.rpo_seconds, self.log_index))),
             ("RTO", Some(format!("{served}, with {} of blobs", ByteLen(self.blobs_in_bytes)))),
@@ -118,8 +124,10 @@ impl Report for DrillReport {
     fn problem(&self) -> Option<String> {
         match (self.images.incomplete, self.damaged_in_bucket) {
             (0, 0) => self.restore_problem.clone(),
-            (0, damaged) => Some(format!("{damaged} blobs in the bucket are damaged")),
-            (incomplete, _) => Some(format!("{incomplete} images could not be served")),
+            (0, damaged) => {
+                Some(format!("{} damaged", count_with(damaged, "blob", "in the bucket is", "in the bucket are")))
+            }
+            (incomplete, _) => Some(format!("{} could not be served", count(incomplete, "image"))),
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp};
+use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp, count, count_with};
 use flotilla_cli::{Progress, ProgressUpdate, facts};
 use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts, RefoundError, SnapshotError, refound};
 use flotilla_registry::{
@@ -155,10 +155,10 @@ impl Report for RestoreReport {
             (
                 "state",
                 Some(format!(
-                    "of {} (entry {}), {} images",
+                    "of {} (entry {}), {}",
                     self.taken_at_ms.to_rfc3339(),
                     self.log_index,
-                    self.images
+                    count(self.images, "image")
                 )),
             ),
             ("blobs", Some(format!("{}, {}; {from_upstream}", blobs.held, ByteLen(blobs.held_in_bytes)))),
@@ -180,7 +180,9 @@ impl Report for RestoreReport {
 
     fn problem(&self) -> Option<String> {
         let missing = self.blobs.missing;
-        let lack = (missing > 0).then(|| format!("{missing} needed blobs were not in the backup, or lack their keys"));
+        let lack = (missing > 0).then(|| {
+            format!("{} missing from the backup, or without a key", count_with(missing, "needed blob", "was", "were"))
+        });
         lack.or_else(|| self.warning.clone()).map(|problem| format!("restored, but {problem}"))
     }
 }

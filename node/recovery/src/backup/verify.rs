@@ -6,7 +6,7 @@ use std::{
     future::ready,
 };
 
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count, count_with};
 use flotilla_cli::{ByteProgress, Progress, ProgressUpdate, age, table};
 use flotilla_oci::Digest;
 use flotilla_runtime::ListedObject;
@@ -84,7 +84,7 @@ impl Report for VerifyReport {
         };
         let header = ["ENTRY", "AGE", "STATE", "KEYS", "IMAGES", "BLOBS", "UPSTREAM", "MISSING"];
         let mut text = table(header, self.backups.iter().map(row));
-        text += &format!("{} blobs hashed, {}, in {}\n", self.blobs, ByteLen(self.blobs_in_bytes), self.from);
+        text += &format!("{} hashed, {}, in {}\n", count(self.blobs, "blob"), ByteLen(self.blobs_in_bytes), self.from);
         for backup in &self.backups {
             text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
@@ -99,14 +99,15 @@ impl Report for VerifyReport {
         let newest = self.backups.iter().rfind(|backup| backup.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
             (0, _) if !self.unreadable_blobs.is_empty() => {
-                Some(format!("the bucket does not deliver {} files", self.unreadable_blobs.len()))
+                Some(format!("the bucket does not deliver {}", count(self.unreadable_blobs.len() as u64, "file")))
             }
-            (0, 0) => newest
-                .map(|newest| newest.blobs_without_keys)
-                .filter(|locked| *locked > 0)
-                .map(|locked| format!("{locked} blobs are encrypted with keys that the newest backup lacks")),
-            (0, missing) => Some(format!("{missing} needed blobs are not in the newest backup")),
-            (damaged, _) => Some(format!("{damaged} files are damaged")),
+            (0, 0) => newest.map(|newest| newest.blobs_without_keys).filter(|locked| *locked > 0).map(|locked| {
+                format!("{} encrypted with keys that the newest backup lacks", count_with(locked, "blob", "is", "are"))
+            }),
+            (0, missing) => {
+                Some(format!("{} not in the newest backup", count_with(missing, "needed blob", "is", "are")))
+            }
+            (damaged, _) => Some(format!("{} damaged", count_with(damaged as u64, "file", "is", "are"))),
         }
     }
 }

@@ -1,6 +1,6 @@
 use std::{io, process::ExitCode};
 
-use flotilla_base::causes;
+use flotilla_base::{causes, count_with};
 use flotilla_cli::CliError;
 use flotilla_consensus::FormerLogError;
 use flotilla_oci::Digest;
@@ -28,8 +28,9 @@ pub(super) enum DivergenceError {
     #[error("the log has no manifest of {0}: push the image again from where it was built")]
     NoManifest(Digest),
     #[error(
-        "{count} layers are on no reachable node, including {first}: also start the nodes that were left \
-         behind, or push the image again from where it was built"
+        "{} on no reachable node, including {first}: also start the nodes that were left \
+         behind, or push the image again from where it was built",
+        count_with(*.count as u64, "layer", "is", "are")
     )]
     NoLayers { count: usize, first: Digest },
     #[error(

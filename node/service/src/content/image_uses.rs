@@ -223,10 +223,11 @@ fn uses(
 fn problem(reporter: &Reporter) -> Option<String> {
     let cluster = &reporter.cluster;
     if reporter.silence > OUTDATED_AFTER {
-        let days = MAX_REPORTER_SILENCE.saturating_sub(reporter.silence).as_secs() / (24 * 3600);
+        let days =
+            flotilla_base::count(MAX_REPORTER_SILENCE.saturating_sub(reporter.silence).as_secs() / 86_400, "day");
         return Some(format!(
             "Cluster {cluster} has stopped reporting its images. Retention does not spare its new ones, and releases \
-             the others in {days} days. If the cluster is gone, run `flotilla in-use forget {cluster}`."
+             the others in {days}. If the cluster is gone, run `flotilla in-use forget {cluster}`."
         ));
     }
     (reporter.reported_at.since(reporter.complete_at) > OUTDATED_AFTER).then(|| {

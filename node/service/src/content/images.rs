@@ -1,5 +1,7 @@
 //! Lists, describes, deletes, restores and archives the images of a repository.
 
+mod names;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

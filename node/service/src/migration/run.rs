@@ -162,7 +162,7 @@ impl<'a> Run<'a> {
         let selected = listed.into_iter().filter(|name| self.settings.selects(name));
         let cut: BTreeSet<_> = selected.map(|name| name[..name.floor_char_boundary(MAX_NAME_BYTES)].into()).collect();
         if cut.is_empty() && count > 0 {
-            return Err(Trouble::Run(format!("none of the source's {count} repositories passes the filters")));
+            return Err(Trouble::Run(format!("no repository passes the filters; the source has {count}")));
         }
         Ok(cut.into_iter().collect())
     }

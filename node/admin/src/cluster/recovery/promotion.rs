@@ -209,7 +209,11 @@ fn promotion_error(view: &View, error: &PromotionError) -> ServiceError {
             name(to)
         ),
         PromotionError::Behind { node, entries } => {
-            format!("'{}' has {entries} changes that this node lacks: promote that node instead", name(node))
+            format!(
+                "'{}' has {} that this node lacks: promote that node instead",
+                name(node),
+                flotilla_base::count(*entries, "change")
+            )
         }
         PromotionError::TooFew { promised, of } => format!(
             "{promised} of {of} nodes agree, and more than half must. If the others are off, use --force; if they are \

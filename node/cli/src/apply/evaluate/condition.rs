@@ -1,5 +1,6 @@
 //! The condition functions, which the `Conditions` and `Rules` of a template use.
 
+use flotilla_base::count;
 use serde_json::Value;
 
 use super::{Scope, TemplateError};
@@ -72,7 +73,7 @@ impl Scope<'_> {
                 Ok(self.texts(list, "Fn::EachMemberIn")?.iter().all(|member| allowed.binary_search(member).is_ok()))
             }
             ("Fn::Not" | "Fn::And" | "Fn::Or" | "Fn::Equals" | "Fn::Contains", _) => {
-                Err(TemplateError::Function(format!("{function} with {} arguments", list.len())))
+                Err(TemplateError::Function(format!("{function} with {}", count(list.len() as u64, "argument"))))
             }
             _ => Err(TemplateError::Function(format!("{function} in a condition"))),
         }

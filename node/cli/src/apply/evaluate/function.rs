@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use flotilla_base::count;
 use serde_json::{Map, Value};
 
 use super::{Evaluated, NODE_BYTES, PLACEHOLDER, Scope, TemplateError, is_known, scalar_text};
@@ -60,7 +61,7 @@ impl Scope<'_> {
                 value.ok_or(takes("Fn::ToJsonString", "a map or a list"))?.to_string().into()
             }
             ("Fn::Join" | "Fn::Split" | "Fn::Select" | "Fn::If" | "Fn::FindInMap", _) => {
-                return Err(TemplateError::Function(format!("{name} with {} arguments", list.len())));
+                return Err(TemplateError::Function(format!("{name} with {}", count(list.len() as u64, "argument"))));
             }
             _ => return Err(TemplateError::Function(name.to_owned())),
         }))

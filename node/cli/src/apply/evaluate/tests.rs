@@ -126,7 +126,7 @@ fn invalid_expressions_get_specific_errors() {
         ("!FindInMap [Typo, x, y, {DefaultValue: z}]", "Typo.x.y"),
         ("!FindInMap [Regions, !Ref Secret, y, {DefaultValue: z}]", "does not exist yet"),
         ("!GetAZs ''", "Fn::GetAZs is not supported"),
-        ("!Join [a]", "Fn::Join with 1 arguments"),
+        ("!Join [a]", "Fn::Join with 1 argument"),
         ("!Select [9, [a]]", "an index within the list"),
         ("!If [Nothing, a, b]", "no condition 'Nothing'"),
         ("!If [Round, a, b]", "depends on itself"),

@@ -43,7 +43,7 @@ async fn what_cloudformation_refuses_is_refused() {
         ("Parameters: {P: {Type: CommaDelimitedList, Default: a}}", "!Sub '${P}'", "Fn::Sub takes strings"),
         ("Mappings: {M: {a: {b: !Ref AWS::Region}}}", "!FindInMap [M, a, b]", "mappings"),
         ("Conditions: {C: 'true'}", "a", "one function"),
-        ("Conditions: {C: !And [true]}", "a", "Fn::And with 1 arguments"),
+        ("Conditions: {C: !And [true]}", "a", "Fn::And with 1 argument"),
         ("Conditions: {C: !Or [true, !Condition Typo]}", "a", "no condition 'Typo'"),
         ("Conditions: {C: !Equals [!Ref S, a]}", "a", "the resource 'S' in a condition"),
         ("Conditions: {C: !Equals [!If [C, a, b], a]}", "a", "depends on itself"),

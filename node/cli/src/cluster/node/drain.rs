@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flotilla_aws::flotilla::{DrainNode, DrainNodeInput, GetStatusOutput, MoveProgress, NodeState};
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 
 use crate::{
     cluster::status::StatusPoller,
@@ -87,7 +87,7 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<ProgressUpdate>, Cl
     let step = if bytes_left > 0 {
         let blobs_left = sum(|moving| moving.blobs_left);
         ProgressUpdate {
-            text: format!("{name}: {} in {blobs_left} blobs to move{waits_for}", ByteLen(bytes_left)),
+            text: format!("{name}: {} in {} to move{waits_for}", ByteLen(bytes_left), count(blobs_left, "blob")),
             fraction: Some((bytes_moved, bytes_moved.saturating_add(bytes_left))),
             seconds_left: moving().filter_map(|moving| moving.seconds_left).max(),
         }
@@ -172,7 +172,7 @@ mod tests {
             r#"{"voters": ["02"], "ringWaitsFor": ["n1 is verifying its copies (3 so far)", "n3 copies 2 blobs"]}"#;
         assert_eq!(text(draining, waiting), "n2: n1 is verifying its copies (3 so far); n3 copies 2 blobs");
         let moving = r#"{"rebalance": {"blobsLeft": 1, "bytesLeft": 1024}}"#;
-        assert_eq!(text(draining, moving), "n2: 1 KiB in 1 blobs to move");
+        assert_eq!(text(draining, moving), "n2: 1 KiB in 1 blob to move");
         let both =
             r#"{"repair": {"blobsLeft": 2, "bytesLeft": 2048}, "rebalance": {"blobsLeft": 1, "bytesLeft": 1024}}"#;
         assert_eq!(text(draining, both), "n2: 3 KiB in 3 blobs to move");

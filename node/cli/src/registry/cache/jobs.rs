@@ -7,7 +7,7 @@ use flotilla_aws::flotilla::{
     CancelWarming, CancelWarmingInput, DescribeWarmings, DescribeWarmingsInput, DescribeWarmingsOutput, StartWarming,
     StartWarmingInput, WARMING_IMAGES_MAX, Warming, WarmingStatus,
 };
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, count};
 
 use crate::{
     error::CliError,
@@ -29,9 +29,9 @@ pub struct JobsOptions {
     #[arg(value_name = "ID")]
     id: Option<String>,
     /// Wait until the jobs have ended; exit with 1 if an image failed
-    #[arg(long)]
+    #[arg(long = "wait")]
     watch: bool,
-    /// Milliseconds between polls of --watch
+    /// Milliseconds between polls of --wait
     #[arg(long, value_name = "N", default_value_t = 2000, hide = true)]
     every_ms: u64,
 }
@@ -54,7 +54,10 @@ pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Resul
     let started = DescribeWarmingsOutput { warmings };
     let line = |warming: &Warming| {
         let id = plain(&warming.warming_id);
-        format!("job {id} is fetching {} images: `flotilla cache jobs {id}` shows its progress\n", warming.image_count)
+        format!(
+            "job {id} is fetching {}: `flotilla cache jobs {id}` shows its progress\n",
+            count(warming.image_count, "image")
+        )
     };
     let report = session.report(&started, || started.warmings.iter().map(line).collect());
     Ok(Report { outcome, ..report })
@@ -73,7 +76,8 @@ pub(super) async fn show(options: JobsOptions, session: &Session) -> Result<Repo
     });
     let failed: usize = described.warmings.iter().map(|warming| warming.failed_images.len()).sum();
     if options.watch && failed > 0 {
-        report.outcome = Err(CliError::Outcome(format!("{failed} images could not be fetched completely")));
+        report.outcome =
+            Err(CliError::Outcome(format!("{} could not be fetched completely", count(failed as u64, "image"))));
     }
     Ok(report)
 }
@@ -115,7 +119,7 @@ fn step(warmings: &[Warming]) -> Option<ProgressUpdate> {
     let done = sum(|warming| warming.held_image_count.saturating_add(warming.failed_images.len() as u64));
     let bytes = ByteLen(sum(|warming| warming.held_bytes));
     Some(ProgressUpdate {
-        text: format!("{done} of {all} images, {bytes}"),
+        text: format!("{done} of {}, {bytes}", count(all, "image")),
         fraction: Some((done, all)),
         seconds_left: None,
     })
@@ -199,7 +203,7 @@ mod tests {
              FAILED IMAGE  WHY\n\
              hub/b:1       it is gone\n"
         );
-        assert_eq!(report.outcome.unwrap_err().to_string(), "1 images could not be fetched completely");
+        assert_eq!(report.outcome.unwrap_err().to_string(), "1 image could not be fetched completely");
         assert_eq!(calls(&node), vec![("DescribeWarmings".to_owned(), r#"{"warmingId":"1f"}"#.to_owned()); 3]);
     }
 

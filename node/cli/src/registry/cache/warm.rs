@@ -14,6 +14,7 @@ use super::jobs;
 use crate::{
     error::CliError,
     files::input,
+    names,
     output::{
         progress::{ByteProgress, Progress, ProgressUpdate},
         short_digest, table,
@@ -133,7 +134,11 @@ impl Bar {
         // An image's size is known only once its turn has come. Until then, assume the average of the others.
         let unknown_bytes = (known_bytes / known.max(1)).saturating_mul(count - known);
         ByteProgress {
-            label: format!("{} of {count} images", self.sum(|image| (image.units == UNITS_PER_IMAGE).into())),
+            label: format!(
+                "{} of {}",
+                self.sum(|image| (image.units == UNITS_PER_IMAGE).into()),
+                flotilla_base::count(count, "image")
+            ),
             done: self.sum(|image| image.stored_bytes),
             skipped: self.sum(|image| image.skipped_bytes),
             total: known_bytes.saturating_add(unknown_bytes),
@@ -159,6 +164,9 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
     if images.is_empty() {
         return Err(CliError::Usage("the list contains no images".into()));
     }
+    for image in &mut images {
+        *image = names::pulled(image, session).await?;
+    }
     if options.background {
         let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
         return jobs::start(&StartWarmingInput { images, platforms, all_nodes }, session).await;
@@ -174,8 +182,8 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
     let warmed = WarmedImages { images: warmed };
     let mut report = session.report(&warmed, || text(&warmed.images));
     if failures > 0 {
-        let all = warmed.images.len();
-        report.outcome = Err(CliError::Outcome(format!("{failures} of {all} images could not be fetched completely")));
+        let all = flotilla_base::count(warmed.images.len() as u64, "image");
+        report.outcome = Err(CliError::Outcome(format!("{failures} of {all} could not be fetched completely")));
     }
     Ok(report)
 }
@@ -213,7 +221,7 @@ async fn warm(
                 why_not_done(&last)
             }
             Err(error) if error.is_transient() => error.chain(),
-            Err(error) => break Some(error.chain()),
+            Err(error) => break Some(crate::wording::without_members(error)),
         };
         if last_progress.elapsed() >= timeout {
             break Some(stuck);

@@ -5,6 +5,7 @@ use std::{
 
 use clap::Args;
 use flotilla_aws::flotilla::{ListEvents, ListEventsInput, ListEventsOutput, NumberedEvent};
+use flotilla_base::count_with;
 use serde_json::Value;
 
 use crate::{
@@ -26,7 +27,8 @@ pub struct TailOptions {
     #[arg(long, short)]
     pub follow: bool,
     /// How many of the latest events to begin with
-    #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(i64).range(1..=1000))]
+    #[arg(long = "limit", alias = "lines", value_name = "COUNT", default_value_t = 20)]
+    #[arg( value_parser = clap::value_parser!(i64).range(1..=1000))]
     pub lines: i64,
 }
 
@@ -68,7 +70,10 @@ pub(crate) async fn follow(
         };
         is_unreachable = false;
         if listed.missed > 0 {
-            note(&format!("{} events were discarded before they could be shown", listed.missed));
+            note(&format!(
+                "{} could be shown",
+                count_with(listed.missed, "event", "was discarded before it", "were discarded before they")
+            ));
         }
         match out.write_all(text(&listed, session.json).as_bytes()).and_then(|()| out.flush()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),

@@ -1,4 +1,4 @@
-//! The options of `flotilla repository gate` that change the signers whom a gate trusts.
+//! The options of `flotilla gate` that change the signers whom a gate trusts.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[derive(Args, Clone, Debug, Default, PartialEq)]
-#[group(requires = "name", conflicts_with = "off")]
+#[group(requires = "name")]
 #[command(next_help_heading = "Signatures")]
 pub(super) struct SignerChanges {
     /// Trust a signing profile; an image then needs a signature by one of the gate's signers

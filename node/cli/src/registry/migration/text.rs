@@ -3,7 +3,7 @@
 use flotilla_aws::flotilla::{
     MigrationCounts, MigrationDescription, MigrationMode, MigrationNote, MigrationNoteKind, MigrationStatus,
 };
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count};
 
 use crate::output::{age, duration, facts, plain, progress::ProgressUpdate, table};
 
@@ -27,7 +27,7 @@ pub(super) fn list(migrations: &[MigrationDescription], now: Timestamp) -> Strin
 
 pub(super) fn progress(migration: &MigrationDescription) -> ProgressUpdate {
     let MigrationCounts { repositories: all, finished_repositories, images, copied_bytes, .. } = migration.counts;
-    let done = format!("{} repositories, {}", repositories(&migration.counts), counted(images, "image"));
+    let done = format!("{finished_repositories} of {}, {}", count(all, "repository"), count(images, "image"));
     let mut text = match (all, migration.mode) {
         (0, _) => format!("listing the repositories of {}", migration.host),
         (_, MigrationMode::Compare) => done,
@@ -61,10 +61,10 @@ pub(super) fn notes(migration: &MigrationDescription, notes: &[MigrationNote]) -
 pub(super) fn summary(migration: &MigrationDescription) -> String {
     let counts = &migration.counts;
     let unless_zero = |count: u64| (count > 0).then(|| count.to_string());
-    let (images, blobs) = (counted(counts.copied_images, "image"), counted(counts.copied_blobs, "blob"));
+    let (images, blobs) = (count(counts.copied_images, "image"), count(counts.copied_blobs, "blob"));
     let mut copied = format!("{images}, {blobs}, {}", ByteLen(counts.copied_bytes));
     if counts.copied_settings > 0 {
-        copied += &format!(", {}", counted(counts.copied_settings, "setting"));
+        copied += &format!(", {}", count(counts.copied_settings, "setting"));
     }
     let in_mode = |mode| migration.mode == mode;
     let is_compared = in_mode(MigrationMode::Compare) && migration.status == MigrationStatus::Complete;
@@ -97,14 +97,10 @@ pub(super) fn shortfall(migration: &MigrationDescription) -> Option<String> {
         }
         MigrationStatus::Incomplete => {
             let found = [(failures, "failure"), (differences, "difference")].into_iter().filter(|it| it.0 > 0);
-            let found: Vec<String> = found.map(|(count, noun)| counted(count, noun)).collect();
+            let found: Vec<String> = found.map(|(n, noun)| count(n, noun)).collect();
             Some(format!("the {kind} has ended with {}", found.join(" and ")))
         }
     }
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn repositories(counts: &MigrationCounts) -> String {

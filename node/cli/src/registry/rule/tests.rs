@@ -123,13 +123,13 @@ async fn refresh_shows_each_tag_and_fails_if_the_upstream_does() {
     assert_eq!(calls(&node), [("RefreshImage".to_owned(), body.to_owned())]);
 }
 
-#[test]
-fn references_are_repositories_with_an_optional_tag() {
-    let parsed = |text: &str| {
-        refresh_input(text, "h:5000").map(|input| (input.repository_name, input.image_tag.unwrap_or_default()))
-    };
-    assert_eq!(parsed("a/b").unwrap(), ("a/b".into(), "".into()));
-    assert_eq!(parsed("a/b:v1").unwrap(), ("a/b".into(), "v1".into()));
-    assert_eq!(parsed("h:5000/a/b").unwrap(), ("a/b".into(), "".into()));
-    assert_eq!(parsed("a@sha256:00").unwrap_err().code(), 2);
+#[tokio::test]
+async fn refresh_takes_a_repository_or_a_tag_but_no_digest() {
+    let node = FakeNode::start(&[(200, "{}"), (200, "{}")]).await;
+    for name in ["a/b:v1", &format!("{}/a/b", node.endpoint().authority())] {
+        execute_line(&node, &["rule", "refresh", name]).await.unwrap();
+    }
+    assert_eq!(execute_line(&node, &["rule", "refresh", "a@sha256:00"]).await.unwrap_err().code(), 2);
+    let sent: Vec<String> = node.calls().into_iter().map(|call| call.body).collect();
+    assert_eq!(sent, [r#"{"repositoryName":"a/b","imageTag":"v1"}"#, r#"{"repositoryName":"a/b"}"#]);
 }

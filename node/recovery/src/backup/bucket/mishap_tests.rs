@@ -295,7 +295,7 @@ async fn a_copy_that_the_bucket_refuses_costs_only_its_blob() {
     memory.deny_reads(copy.as_deref());
     let restored = fixture.restore(&set, "new").await.unwrap();
     assert_eq!((restored.blobs.held, restored.blobs.missing), (1, 1));
-    assert_eq!(fixture.verify(URL).await.1.unwrap(), "the bucket does not deliver 1 files");
+    assert_eq!(fixture.verify(URL).await.1.unwrap(), "the bucket does not deliver 1 file");
 }
 
 #[tokio::test]

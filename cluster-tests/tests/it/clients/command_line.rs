@@ -1,0 +1,85 @@
+//! Tests the names and errors that all commands share, against a real node.
+
+use std::{
+    fs::{self, File},
+    process::Command,
+};
+
+use cluster_tests::{Flotilla, Image, wait_for};
+
+use crate::support::common::{APP, WAIT_TIMEOUT, client, manifest_path, pull, with_image};
+
+#[track_caller]
+fn expect(node: &Flotilla, line: &str, code: i32, text: &str) {
+    let output = node.command(&Vec::from_iter(line.split(' '))).output().unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.code() == Some(code) && said.contains(text), "{line}: {}: {said}", output.status);
+}
+
+#[test]
+fn an_image_is_named_as_it_is_pulled_or_printed() {
+    let image = Image::oci(7100, &[1000]);
+    let (_hub, node) = with_image(&image);
+    let (client, short) = (client(&node), &image.digest()[..19]);
+    pull(&client, APP, "latest", &image);
+    for name in ["app", "docker.io/library/app", "docker-hub/app", &format!("{}/{APP}", node.host())] {
+        expect(&node, &format!("image list {name}"), 0, short);
+        for image in [format!("{name}:latest"), format!("{name}@{short}")] {
+            expect(&node, &format!("image block {image} --reason test"), 0, "blocked");
+            assert_eq!(client.get(&manifest_path(APP, "latest")).status, 403, "{image}");
+            expect(&node, &format!("image unblock {image}"), 0, "lifted");
+            for command in ["explain", "pulls", "in-use list", "cache warm", "rule check", "image show"] {
+                expect(&node, &format!("{command} {image}"), 0, "");
+            }
+        }
+    }
+    expect(&node, "repository delete app --force", 1, "does not exist");
+    expect(&node, &format!("image delete prod.example/{APP}:latest"), 2, "may be another registry");
+    expect(&node, "rule create twin/* registry-1.docker.io", 0, "twin");
+    pull(&client, "twin/library/app", "latest", &image);
+    expect(&node, "image delete app:latest", 2, "ambiguous");
+    expect(&node, &format!("image delete {APP}@{short}"), 0, image.digest());
+    expect(&node, "repository create app", 0, "created");
+    expect(&node, "image delete app:latest", 1, "ImageNotFound");
+    expect(&node, "image list twin/library/app", 0, short);
+}
+
+#[test]
+fn gates_and_robots_have_commands_and_errors_name_flags() {
+    let (_hub, node) = with_image(&Image::oci(7101, &[1000]));
+    let admin = format!("admin --data {}", node.folder().join("n1").display());
+    for (line, code, text) in [
+        ("gate create docker-hub --severity high", 0, "the prefix docker-hub/"),
+        ("gate update docker-hub/* --ignore-unfixed", 0, "HIGH or higher that have a fix"),
+        ("gate list", 0, "docker-hub/"),
+        ("repository gate list", 0, "docker-hub/"),
+        ("gate delete docker-hub/", 0, ""),
+        ("gate show docker-hub", 0, "no gate"),
+        ("gate create mistyped --severity high", 1, "does not exist"),
+        ("robot create ci --push --prefix shop/* --expires 14d", 0, "docker login"),
+        ("robot list", 0, "push shop/*"),
+        ("robot show ci", 0, "enabled"),
+        ("robot delete ci", 0, "removed"),
+        ("robot show ci", 1, "no robot"),
+        ("quota update bytes 10Gi", 1, "--prefix: "),
+        (&format!("{admin} robot create ci --repositories UP"), 2, "--repositories: must be"),
+        (&format!("{admin} image export app -o /dev/null"), 1, "run it without `admin`"),
+        (&format!("{admin} backup"), 2, "flotilla backup --data DIR"),
+    ] {
+        expect(&node, line, code, text);
+    }
+}
+
+#[test]
+fn dev_prints_no_routine_log_line_before_its_banner() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("output");
+    let file = File::create(&path).unwrap();
+    let mut dev = Command::new(crate::FLOTILLA);
+    dev.args(["dev", "--port", "0", "--no-default-rules"]).current_dir(&folder).env_remove("FLOTILLA_LOG");
+    let mut dev = dev.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
+    let output = || fs::read_to_string(&path).unwrap();
+    wait_for("the banner", WAIT_TIMEOUT, || output().contains("\nready ") || dev.try_wait().unwrap().is_some());
+    dev.kill().and_then(|()| dev.wait()).unwrap();
+    assert!(output().split_once("keeps up to").is_some_and(|(before, _)| !before.contains(" INFO ")), "{}", output());
+}
