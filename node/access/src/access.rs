@@ -41,7 +41,7 @@ pub use self::{
     authorizer::Authorizer,
     config::{AccessConfig, Anonymous},
     console::{ConsoleSessions, ConsoleSignInError},
-    decision::CREATE,
+    decision::{CREATE, Denial},
     demand::{Demand, Handover, Need},
     engine::PolicyEngine,
     forms::ConsoleForms,

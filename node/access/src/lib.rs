@@ -15,8 +15,8 @@ mod proposer;
 
 pub use access::{
     ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, Authorizer, CREATE, ConsoleForms, ConsoleSessions,
-    ConsoleSignInError, Credential, Demand, Grant, Handover, IssuedToken, MissingPermission, Need, OwnedPermit, PULL,
-    Permit, PolicyEngine, Reach, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure,
+    ConsoleSignInError, Credential, Demand, Denial, Grant, Handover, IssuedToken, MissingPermission, Need, OwnedPermit,
+    PULL, Permit, PolicyEngine, Reach, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure,
     SignedIn, SimulatedDecision, Simulation, TooManyScopes, UploadClaims, Visibility, Within, foreign_account,
 };
 pub use audit::{

@@ -13,6 +13,7 @@ mod dispatch;
 mod ecr;
 mod error;
 mod events;
+mod failed_pulls;
 mod flotilla;
 mod handle;
 mod iam;
@@ -133,7 +134,8 @@ async fn dispatch(
     let caller = signer.verify(app, context, &head, &body, row);
     let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
     context.log.update(|fields| fields.principal = Some(caller.principal.to_string()));
-    row.run(app, context, &caller, payload).await
+    let reply = row.run(app, context, &caller, payload).await;
+    reply.inspect_err(|error| failed_pulls::record_call(app, &caller, row, &body, error))
 }
 
 /// Records an audit event if `error` means an unknown access key or a wrong signature.
@@ -184,7 +186,8 @@ async fn serve_socket(
         fields.operation = Some(row.action.0);
         fields.principal = Some(caller.principal.to_string());
     });
-    row.run(app, context, &caller, payload).await
+    let reply = row.run(app, context, &caller, payload).await;
+    reply.inspect_err(|error| failed_pulls::record_call(app, &caller, row, &body, error))
 }
 
 pub(crate) fn body_error(error: &CollectError) -> AwsError {

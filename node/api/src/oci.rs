@@ -2,6 +2,7 @@
 //! repository, checks the permission and serves the content, in this order.
 
 mod agents;
+mod attempt;
 mod blobs;
 mod endpoint;
 mod error;
@@ -15,19 +16,16 @@ mod sign_in;
 mod uploads;
 
 use flotilla_oci::ErrorCode;
-use flotilla_registry::{
-    access::{PrincipalArn, Resource},
-    cache_rule::Target,
-    mapping::Namespace,
-};
+use flotilla_registry::{access::Resource, cache_rule::Target, mapping::Namespace};
 use flotilla_service::{Caller, Lookup, Permit, ServiceError, SignedIn};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
+pub(crate) use self::error::OciError;
 use self::{
+    attempt::Attempt,
     blobs::BlobFailure,
     endpoint::{Endpoint, LIST_REPOSITORIES},
-    error::OciError,
     lists::PageParams,
     sign_in::RequestCredentials,
 };
@@ -41,9 +39,15 @@ const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api
 
 pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
     context.log.update(|fields| fields.api = "oci");
-    let mut principal = None;
-    let result = route(app, context, request, &mut principal).await;
-    let mut response = result.unwrap_or_else(|error| error.into_response(context, principal.as_ref()));
+    let (head, body) = request.into_parts();
+    let mut response = match Endpoint::parse(&head.method, head.uri.path()) {
+        Ok(endpoint) => {
+            let mut attempt = Attempt::new(app, context, &head, &endpoint);
+            let result = route(&mut attempt, body).await;
+            attempt.answer(result)
+        }
+        Err(error) => error.into_response(context, None),
+    };
     response.headers_mut().insert(API_VERSION, const { HeaderValue::from_static("registry/2.0") });
     if app.services.pull.is_isolated() {
         response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
@@ -58,32 +62,27 @@ pub(crate) fn refuse_loop(context: &RequestContext) -> Response<Body> {
     OciError::new(StatusCode::LOOP_DETECTED, ErrorCode::Unsupported, text).into_response(context, None)
 }
 
-async fn route(
-    app: &AppState,
-    context: &RequestContext,
-    request: Request<Incoming>,
-    principal: &mut Option<PrincipalArn>,
-) -> Result<Response<Body>, OciError> {
-    let (head, body) = request.into_parts();
-    let endpoint = Endpoint::parse(&head.method, head.uri.path())?;
-    if endpoint == Endpoint::Token {
-        return Box::pin(sign_in::token(app, context, &head, body)).await;
+async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Body>, OciError> {
+    let Attempt { app, context, head, endpoint, .. } = *attempt;
+    if *endpoint == Endpoint::Token {
+        return Box::pin(sign_in::token(app, context, head, body, attempt)).await;
     }
     let credentials = sign_in::drop_foreign_credentials(app, context, RequestCredentials::read(&head.headers)).await?;
+    attempt.presents(&credentials);
     let required = endpoint.required_scope();
     let ask_to_sign_in =
         || OciError::unauthorized("sign in, or ask for an anonymous token", sign_in::challenge(app, context, required));
-    if matches!((&endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
+    if matches!((endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
         return Err(ask_to_sign_in());
     }
-    let identity = match sign_in_with_layer_token(app, &endpoint, &head).await {
+    let identity = match sign_in_with_layer_token(app, endpoint, head).await {
         Some(identity) => identity,
         None => match sign_in::sign_in(app, context, &credentials, required).await {
             Ok(identity) => identity,
             Err(error) => {
                 // A request without credentials only gets the sign-in challenge, which is not counted as a denial.
                 if !matches!(credentials, RequestCredentials::None) {
-                    count_denied(app, &endpoint, &error);
+                    count_denied(app, endpoint, &error);
                 }
                 // Boxed, so that this rare path does not enlarge the future of every pull.
                 Box::pin(discard(body)).await;
@@ -92,18 +91,19 @@ async fn route(
         },
     };
     let session_policy = identity.session_policy();
-    let resume_token = agents::resume_token(app, &endpoint, &head.headers, &identity);
+    let resume_token = agents::resume_token(app, endpoint, &head.headers, &identity);
     let SignedIn { principal: identity, scope, .. } = identity;
-    let identity = principal.insert(identity).clone();
+    let identity = attempt.principal.insert(identity).clone();
     context.log.update(|fields| {
         fields.principal = Some(identity.to_string());
         fields.reference = endpoint.reference();
     });
     if !scope.covers(required) {
         let error = sign_in::insufficient_scope(context, required);
-        count_denied(app, &endpoint, &error);
+        count_denied(app, endpoint, &error);
         return Err(error);
     }
+    attempt.lookup = lookup::intention(&scope, endpoint, head);
     let caller = Caller { session_policy, ..context.caller(identity) };
     let sender = match replicas::sender(app, &caller, &head.headers) {
         Ok(sender) => sender,
@@ -113,7 +113,7 @@ async fn route(
         }
     };
     let namespace = namespace(app, context)?;
-    match &endpoint {
+    match endpoint {
         Endpoint::Ping if sender.is_some() => Ok(replicas::ping(app)),
         Endpoint::Ping | Endpoint::Token => Ok(json(&serde_json::json!({}))),
         endpoint if endpoint.is_write() => {
@@ -121,7 +121,7 @@ async fn route(
                 let text = "a mirror accepts no pushes: push under a name of this registry";
                 return Err(OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, text));
             }
-            let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head: &head, sender };
+            let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head, sender };
             Box::pin(push.serve(endpoint, body)).await
         }
         Endpoint::Catalog if namespace != Namespace::Own => {
@@ -131,7 +131,7 @@ async fn route(
         Endpoint::Catalog => {
             let page = PageParams::read(&head.uri)?;
             let allowed = app.services.access.allow(&caller, LIST_REPOSITORIES, &Resource::Registry).await;
-            let permit = allowed.map_err(|error| authorization_error(app, context, &caller, &endpoint, error))?;
+            let permit = allowed.map_err(|error| authorization_error(app, context, &caller, endpoint, error))?;
             Box::pin(lists::catalog(app, permit, &caller, &page)).await
         }
         Endpoint::Tags { name }
@@ -158,19 +158,22 @@ async fn route(
                 let allowed =
                     app.services.access.allow_pull(&caller, actions, target, endpoint.requested_content()).await;
                 let (permit, allowed_target) = allowed
-                    .map_err(|error| authorization_error(app, context, &caller, &endpoint, error))
-                    .inspect_err(|error| count_denied(app, &endpoint, error))?;
+                    .map_err(|error| authorization_error(app, context, &caller, endpoint, error))
+                    .inspect_err(|error| count_denied(app, endpoint, error))?;
                 target = allowed_target;
                 let is_own = namespace == Namespace::Own;
-                let lookup =
-                    is_own.then(|| lookup::classify(app, &caller, &scope, &endpoint, &target, &head)).flatten();
+                let lookup = is_own.then(|| lookup::classify(app, &caller, &scope, endpoint, &target, head)).flatten();
+                attempt.lookup = lookup;
                 // Ask a possible pusher to sign in wherever a lookup could get another answer than a pull.
-                let may_sign_in = is_own && lookup::may_sign_in(&head);
+                let may_sign_in = is_own && lookup::may_sign_in(head);
                 if may_sign_in && target.rule().is_some() && app.services.push.rule_allows(&target.repository) {
                     return Err(ask_to_sign_in());
                 }
-                let error = match serve_content(app, context, permit, &target, &endpoint, &head, lookup).await {
-                    Ok(served) => return Ok(agents::with_resume_token(served, resume_token)),
+                let error = match serve_content(app, context, permit, &target, endpoint, head, lookup).await {
+                    Ok(served) => {
+                        attempt.watch_layer(target.repository);
+                        return Ok(agents::with_resume_token(served, resume_token));
+                    }
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
                         return Err(ask_to_sign_in());
@@ -178,7 +181,7 @@ async fn route(
                     Err(BlobFailure::Service(ServiceError::Gated(objection)))
                         if is_own
                             && !head.headers.contains_key(header::AUTHORIZATION)
-                            && lookup::may_publish(app, &target, &endpoint, &head) =>
+                            && lookup::may_publish(app, &target, endpoint, head) =>
                     {
                         return Err(OciError::unauthorized(
                             &objection.reason,
@@ -303,7 +306,7 @@ fn authorization_error(
     match error {
         ServiceError::Denied { .. } if caller.principal.is_anonymous() => {
             let challenge = sign_in::challenge(app, context, endpoint.required_scope());
-            OciError::unauthorized("anonymous callers may not do this", challenge)
+            OciError::unauthorized("anonymous callers may not do this", challenge).reason("denied")
         }
         error => OciError::from_service(&error, &app.account_id()),
     }

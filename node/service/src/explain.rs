@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 
 use crate::{
-    Access, Caller, Decision, DescribedSignatures, ExplainedStep, Explanation, MissingPermission, PULL, Permit,
+    Access, Caller, Decision, Denial, DescribedSignatures, ExplainedStep, Explanation, MissingPermission, PULL, Permit,
     Prefetch, Pull, RequestedContent, ServiceError, Step, StepResult, servable::Servable,
 };
 
@@ -44,9 +45,10 @@ impl Explain {
         let target = match self.pull.map(request.namespace, &request.name) {
             Ok(target) => target,
             Err(ServiceError::Unmapped(unmapped)) => {
-                let hint = "`flotilla rule list` shows the mirror rules, and `flotilla rule set PREFIX --mirror` \
+                let hint = "`flotilla rule list` shows the mirror rules, and `flotilla rule update PREFIX --mirror` \
                      adds one";
-                let failed = ExplainedStep::failed(Step::Mapping, unmapped.to_string(), hint);
+                let failed =
+                    ExplainedStep::failed(Step::Mapping, unmapped.to_string(), hint).due_to(Setting::CacheRules, "");
                 return Ok(Explanation { steps: vec![failed], ..Explanation::default() });
             }
             Err(error) => return Err(error),
@@ -67,13 +69,14 @@ impl Explain {
             .check_manifest(&target.repository, reference.tag(), examined.digest.as_ref().or(reference.digest()))
             .await
         {
-            Err(blocked @ ServiceError::Blocked { .. }) => {
+            Err(ref blocked @ ServiceError::Blocked { ref what, .. }) => {
                 ExplainedStep::failed(Step::Decision, blocked.to_string(), "`flotilla image unblock` removes the block")
+                    .due_to(Setting::Block, what)
             }
             _ if allowed.finding != StepResult::Ok => allowed,
             Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
                 let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
-                ExplainedStep::failed(Step::Decision, why, hint)
+                ExplainedStep::failed(Step::Decision, why, hint).due_to(Setting::Encryption, &target.repository)
             }
             Err(error) => return Err(error),
             Ok(()) => self.with_gates(allowed, &request.puller, &target.repository, examined.digest).await?,
@@ -142,12 +145,17 @@ impl Explain {
             (Some(refusal), _) => {
                 let hint = match (refusal.is_about_signatures, refusal.is_temporary()) {
                     (true, true) => "a pull waits for managed signing, and fetches a cached image's signatures",
-                    (true, false) => "sign the image, or add its signer with `flotilla repository gate`",
-                    _ => "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them",
+                    (true, false) => "sign the image, or add its signer with `flotilla gate update`",
+                    _ => "`flotilla image scan` lists the findings, and `flotilla gate update` accepts them",
                 };
-                return Ok(ExplainedStep::failed(Step::Decision, refusal.reason, hint));
+                return Ok(
+                    ExplainedStep::failed(Step::Decision, refusal.reason, hint).due_to(Setting::Gate, refusal.gate)
+                );
             }
-            (None, Some(report)) => allowed.text += &format!(", but {}", report.reason),
+            (None, Some(report)) => {
+                allowed.text += &format!(", but {}", report.reason);
+                return Ok(allowed.due_to(Setting::Gate, report.gate));
+            }
             (None, None) if gates.cover(repository) => {
                 allowed.text += "; a gate may still refuse an image that has no scan yet";
             }
@@ -169,12 +177,30 @@ impl Explain {
             None => ExplainedStep::ok(Step::Decision, format!("{principal} may pull it")),
             Some(MissingPermission::Import(action, denial)) if self.pull.is_stored(target, &request.reference)? => {
                 let text = format!("{principal} may pull stored images, but {}: {denial}", may_not(action));
-                ExplainedStep { hint: Some(denial.hint().to_owned()), ..ExplainedStep::ok(Step::Decision, text) }
+                ExplainedStep { finding: StepResult::Ok, ..denied(text, &denial, &principal.0, target) }
             }
             Some(MissingPermission::Read(action, denial) | MissingPermission::Import(action, denial)) => {
-                ExplainedStep::failed(Step::Decision, format!("{}: {denial}", may_not(action)), denial.hint())
+                denied(format!("{}: {denial}", may_not(action)), &denial, &principal.0, target)
             }
         })
+    }
+}
+
+/// Returns the step of a denial, with the policy, rule or principal in which it can be lifted.
+fn denied(text: String, denial: &Denial, principal: &str, target: &Target) -> ExplainedStep {
+    let step = ExplainedStep::failed(Step::Decision, text, denial.hint());
+    let role = principal.split_once(":assumed-role/").and_then(|(_, rest)| rest.split('/').next());
+    let user = principal.split_once(":user/").and_then(|(_, rest)| rest.rsplit('/').next());
+    match (denial, target.rule(), role, user) {
+        (Denial::Principal, ..) => step.due_to(Setting::Identities, ""),
+        (Denial::Statement(deny), ..) if &*deny.policy == "repository policy" => {
+            step.due_to(Setting::RepositoryPolicy, &target.repository)
+        }
+        (Denial::Statement(deny), ..) if &*deny.policy == "registry policy" => step.due_to(Setting::RegistryPolicy, ""),
+        (Denial::Credential, Some(rule), ..) => step.due_to(Setting::CacheRule, rule),
+        (_, _, Some(role), _) => step.due_to(Setting::Role, role),
+        (.., Some(user)) => step.due_to(Setting::User, user),
+        _ => step,
     }
 }
 

@@ -1,5 +1,6 @@
 //! The result of explaining a pull.
 
+use flotilla_aws::flotilla::{PullSetting, PullSettingKind};
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name};
 
@@ -24,13 +25,14 @@ pub enum StepResult {
     Skipped,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ExplainedStep {
     pub step: Step,
     pub finding: StepResult,
     pub text: String,
     /// Advice on how to fix the problem.
     pub hint: Option<String>,
+    pub setting: Option<PullSetting>,
 }
 
 /// A blob or child manifest of the image, and its availability.
@@ -67,14 +69,19 @@ pub struct Explanation {
 
 impl ExplainedStep {
     pub(crate) fn ok(step: Step, text: impl Into<String>) -> Self {
-        Self { step, finding: StepResult::Ok, text: text.into(), hint: None }
+        Self { step, finding: StepResult::Ok, text: text.into(), hint: None, setting: None }
     }
 
     pub(crate) fn failed(step: Step, text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { step, finding: StepResult::Failed, text: text.into(), hint: Some(hint.into()) }
+        Self { step, finding: StepResult::Failed, text: text.into(), hint: Some(hint.into()), setting: None }
+    }
+
+    /// Names the setting that decides the step's problem.
+    pub(crate) fn due_to(self, kind: PullSettingKind, name: impl ToString) -> Self {
+        Self { setting: Some(PullSetting { kind, name: name.to_string() }), ..self }
     }
 
     pub(crate) fn skipped(step: Step, text: impl Into<String>) -> Self {
-        Self { step, finding: StepResult::Skipped, text: text.into(), hint: None }
+        Self { step, finding: StepResult::Skipped, text: text.into(), hint: None, setting: None }
     }
 }

@@ -235,6 +235,7 @@ impl Gates {
                 if gate.scope != repository.as_str() {
                     objection.reason += &format!(" (gate '{}')", gate.scope);
                 }
+                objection.gate.clone_from(&gate.scope);
                 objection.replace_weaker(strongest);
             }
         }

@@ -75,7 +75,9 @@ pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
 pub use pull::{IsolatedPulls, ListedReferrers, ListedTags, Lookup, Pull, PullConfig};
 pub use pull_counts::PullCounter;
-pub use pull_log::{LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull};
+pub use pull_log::{
+    FailedPull, LIST_PULLS, PullFailure, PullLog, PullLogConfig, PullOutcome, PullPage, PullQuery, ServedPull,
+};
 pub use push::{ManagedSigning, NewManifest, Push, Pushed};
 pub use referrers::{Referrer, ReferrerFilter};
 pub use scan_inputs::ScanInputs;

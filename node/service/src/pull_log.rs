@@ -1,10 +1,11 @@
-//! The pull log. It records who pulled which image, as JSON lines in this node's data folder and outside Raft. Any node
-//! can search the logs of all nodes.
+//! The pull log. It records who pulled which image and whose pull failed, as JSON lines in this node's data folder and
+//! outside Raft. Any node can search the logs of all nodes.
 //!
 //! A pull only updates a [`Buffer`] in memory. A task moves the buffer to the [`Files`] every [`WINDOW`], earlier when
 //! it fills up, and before each search. If the disk is full or too slow, records are dropped, and searches say so.
 
 mod buffer;
+mod failure;
 mod files;
 mod filter;
 mod line;
@@ -26,12 +27,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, Semaphore};
 
 use self::{
-    buffer::{Added, Buffer, Lane},
+    buffer::{Added, Buffer, Lane, Request},
     files::Files,
     metrics::Metrics,
-    search::SearchPullLog,
+    search::{SearchFailedPulls, SearchPullLog},
 };
 pub use self::{
+    failure::{FailedPull, PullFailure},
     filter::{LIST_PULLS, PullQuery},
     search::PullPage,
 };
@@ -56,6 +58,13 @@ impl Default for PullLogConfig {
     fn default() -> Self {
         Self { max_bytes: ByteLen::mib(256) }
     }
+}
+
+/// The two parts of the log. Each has its own files, and a search reads only one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullOutcome {
+    Served,
+    Failed,
 }
 
 /// A request for a manifest that this node has answered.
@@ -120,15 +129,28 @@ impl PullLog {
     }
 
     pub(crate) fn mount(self: &Arc<Self>, router: Router) -> Router {
-        router.mount::<SearchPullLog>(self)
+        router.mount::<SearchPullLog>(self).mount::<SearchFailedPulls>(self)
     }
 
     /// Records a pull. This runs for every manifest request, so it neither waits nor formats anything.
     pub fn record(&self, permit: Permit<'_>, pull: ServedPull<'_>) {
+        self.add(Request {
+            principal: &permit.caller().principal.0,
+            address: permit.caller().source_ip,
+            repository: pull.repository,
+            tag: pull.tag,
+            digest: Some(pull.digest),
+            is_index: pull.is_index,
+            is_download: pull.is_download,
+            failure: None,
+        });
+    }
+
+    fn add(&self, request: Request<'_>) {
         if self.files.is_none() {
             return;
         }
-        match self.buffer.add(permit.caller(), pull) {
+        match self.buffer.add(request) {
             Added::Kept => {}
             Added::FilledBatch => self.wake.notify_one(),
             Added::Dropped => drop(self.metrics.dropped.inc()),

@@ -45,6 +45,16 @@ fn a_member_finds_the_teams_pulls_on_another_node_which_is_named_while_it_is_sto
         assert_eq!(session.get(&format!("/console/pulls?{query}")).status, status, "{query}");
     }
 
+    assert_eq!(push::root(&cluster, 1).get(&manifest_path("team/app", "v9")).status, 404);
+    let page = session.get("/console/pulls?failed=on").text();
+    assert!(page.contains("team/app:v9") && !page.contains("team/app:v1") && !page.contains("/explain"), "{page}");
+    let operator = user(&cluster, "operator", &["ecr:*", "flotilla:*"], "*");
+    let operator = cluster.client(0).with("Cookie", &cookie(&sign_in(&cluster.client(0), &operator)));
+    let links = values_after(&operator.get("/console/pulls").text(), "href=\"");
+    let page = operator.get(links.iter().find(|link| link.starts_with("/console/explain?")).unwrap()).text();
+    assert!(["The failed pull", "no-manifest", "Open repository"].iter().all(|text| page.contains(text)), "{page}");
+    assert!(!page.contains("flotilla image"), "{page}");
+
     // This check is only in memory when the node stops.
     let check = [("If-None-Match", "*")];
     assert_eq!(

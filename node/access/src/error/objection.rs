@@ -6,6 +6,8 @@ pub struct Objection {
     pub kind: ObjectionKind,
     /// The text for the caller.
     pub reason: String,
+    /// The scope of the gate. A condition does not know its gate, and leaves this empty.
+    pub gate: String,
     pub is_about_signatures: bool,
     /// The image, or one of the images of an index.
     pub image: Digest,
@@ -53,6 +55,7 @@ mod tests {
         let objection = |kind, spares_index: bool| Objection {
             kind,
             reason: String::new(),
+            gate: String::new(),
             is_about_signatures: !spares_index,
             image: Digest::Sha256([0; 32]),
             spares_index,

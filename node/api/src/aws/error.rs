@@ -8,11 +8,13 @@ use flotilla_registry::{
     access::Resource,
     document::{DocumentId, Family, SigningProfile},
 };
-use flotilla_service::{Caller, PushError, ServiceError};
+use flotilla_service::{Caller, PullFailure, PushError, ServiceError};
 use flotilla_transfer::TransferError;
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;
+
+use crate::oci::OciError;
 
 pub(super) const TOO_LARGE: ErrorCode = ErrorCode("RequestEntityTooLargeException");
 
@@ -25,6 +27,8 @@ pub(crate) struct AwsError {
     members: BTreeMap<&'static str, Value>,
     retry_after: Option<Duration>,
     cause: Option<String>,
+    /// The same error in the terms of the OCI API, which the pull log uses for both.
+    pull_failure: Option<Box<PullFailure>>,
 }
 
 /// The JSON body of an error response.
@@ -38,7 +42,14 @@ struct ErrorResponse<'a> {
 
 impl AwsError {
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), members: BTreeMap::new(), retry_after: None, cause: None }
+        Self {
+            code,
+            message: message.into(),
+            members: BTreeMap::new(),
+            retry_after: None,
+            cause: None,
+            pull_failure: None,
+        }
     }
 
     pub(super) fn with(mut self, member: &'static str, value: impl Into<Value>) -> Self {
@@ -75,6 +86,12 @@ impl AwsError {
         } else {
             self.code.status()
         }
+    }
+
+    pub(super) fn pull_failure(&self) -> PullFailure {
+        let reason = if self.code == ErrorCode::ACCESS_DENIED { "denied" } else { "request" };
+        let own = || PullFailure { reason, message: self.message.clone(), cause: None };
+        self.pull_failure.as_deref().cloned().unwrap_or_else(own)
     }
 
     /// Formats the error for the access log, with its internal cause if there is one.
@@ -152,7 +169,8 @@ impl AwsError {
                 Self::new(ErrorCode::SERVER, "internal error")
             }
         };
-        Self { cause: Some(causes(error)), ..mapped }
+        let pull_failure = Some(Box::new(OciError::from_service(error, account_id).pull_failure()));
+        Self { cause: Some(causes(error)), pull_failure, ..mapped }
     }
 
     /// Like [`Self::from_service`], but formats a denial as AWS does, naming the principal, the action and the

@@ -31,7 +31,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const CLIENT_GONE: u16 = 499;
 
 /// The fields that handlers contribute to a request's log line.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct LogFields {
     pub(crate) api: &'static str,
     /// Whether this is a health check on an admin listener. Those come every few seconds, so only failures are logged.
@@ -48,7 +48,11 @@ pub(crate) struct LogFields {
     pub(crate) served_bytes: Option<Counter>,
     pub(crate) upstream_status: Option<u16>,
     pub(crate) error: Option<String>,
+    pub(crate) on_cut: Option<OnCut>,
 }
+
+/// Receives the cause if a response's body fails midway.
+type OnCut = Box<dyn FnOnce(String) + Send>;
 
 /// A shared handle on the log fields of one request. The handler fills in the fields, and the request's `Observation`
 /// writes the log line. The fields outlive the handler, so even a cancelled request is logged with them.
@@ -210,6 +214,10 @@ impl ObservedBody {
         let mut text = String::new();
         // Writing to a String does not fail.
         let _ = write!(text, "{}", causes(&error));
+        let on_cut = self.observation.record.fields().on_cut.take();
+        if let Some(on_cut) = on_cut {
+            on_cut(text.clone());
+        }
         self.observation.record.update(|fields| fields.error = Some(text));
         self.failure = Some(BodyFailure {
             error,

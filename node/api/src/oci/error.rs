@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, ErrorCode};
 use flotilla_registry::access::PrincipalArn;
+use flotilla_service::PullFailure;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use hyper::ext::ReasonPhrase;
 use serde_json::json;
@@ -60,6 +61,12 @@ impl OciError {
         self.0.status
     }
 
+    pub(crate) fn pull_failure(&self) -> PullFailure {
+        let ErrorDetails { status, reason, message, cause, .. } = &*self.0;
+        // The cause of a refusal only repeats its message.
+        PullFailure { reason, message: message.clone(), cause: cause.clone().filter(|_| status.is_server_error()) }
+    }
+
     pub(super) fn unauthorized(message: &str, challenge: String) -> Self {
         let mut error = Self::new(StatusCode::UNAUTHORIZED, ErrorCode::Unauthorized, message).reason("sign-in");
         error.0.challenge = Some(challenge);
@@ -84,7 +91,7 @@ impl OciError {
         self
     }
 
-    fn reason(mut self, reason: &'static str) -> Self {
+    pub(super) fn reason(mut self, reason: &'static str) -> Self {
         self.0.reason = reason;
         self
     }

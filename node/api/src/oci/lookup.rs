@@ -66,7 +66,8 @@ pub(super) fn may_publish(app: &AppState, target: &Target, endpoint: &Endpoint, 
     !agent.is_empty() && names_types && !is_engine && app.services.push.rule_allows(&target.repository)
 }
 
-fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Option<Lookup> {
+/// Returns the purpose that a request shows, whatever its caller may do.
+pub(super) fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Parts) -> Option<Lookup> {
     let (is_manifest, name) = match endpoint {
         Endpoint::Manifest { name, .. } => (true, name),
         Endpoint::BlobHead { name, .. } => (false, name),

@@ -11,7 +11,7 @@ use http::{HeaderMap, Method, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 use serde_json::json;
 
-use super::OciError;
+use super::{Attempt, OciError};
 use crate::{
     AppState,
     http::{
@@ -173,6 +173,7 @@ pub(super) async fn token(
     context: &RequestContext,
     head: &request::Parts,
     body: Incoming,
+    attempt: &mut Attempt<'_>,
 ) -> Result<Response<Body>, OciError> {
     let mut credentials = RequestCredentials::read(&head.headers);
     let mut params = TokenRequest::read(head.uri.query().unwrap_or_default().as_bytes());
@@ -200,6 +201,7 @@ pub(super) async fn token(
     let grants = Grant::parse(params.scopes.iter().map(String::as_str))
         .map_err(|error| OciError::new(StatusCode::BAD_REQUEST, ErrorCode::Unsupported, error.to_string()))?;
     let credentials = drop_foreign_credentials(app, context, credentials).await?;
+    attempt.asks_for_token(&params.scopes, &credentials);
     reject_plaintext(app, context, &credentials)?;
     // Use a Basic challenge, which asks for a login. A Bearer challenge would only send the client back to this token
     // endpoint.

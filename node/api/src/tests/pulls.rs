@@ -1,5 +1,7 @@
 //! Tests of the pull log: which requests it records, how they are found, and who may see them.
 
+mod failures;
+
 use flotilla_aws::{
     Service::{Ecr, Flotilla, Iam},
     ecr::{GetAuthorizationToken, GetAuthorizationTokenInput},
@@ -38,7 +40,7 @@ async fn pulls(world: &World, input: Value) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_way_to_pull_is_recorded_and_pushes_and_failures_are_not() {
+async fn every_way_to_pull_is_listed_as_served_and_pushes_and_failures_are_not() {
     let world = World::for_pushes().await;
     let image = push(&world, "own/app", "v1").await;
     let path = "/v2/own/app/manifests/v1";

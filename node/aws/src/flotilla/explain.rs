@@ -61,6 +61,14 @@ shapes! {
         text: String,
         + /// A suggested fix.
         hint: String,
+        + /// The setting that decides this step's problem.
+        setting: PullSetting,
+    }
+
+    PullSetting {
+        kind: PullSettingKind,
+        /// The name, prefix or scope. It is empty for a kind that exists only once.
+        name: String,
     }
 
     ExplainedBlob {
@@ -81,6 +89,32 @@ pub enum BlobState {
     Fetchable,
     /// The blob is not stored and cannot be fetched.
     Missing,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum PullSettingKind {
+    Gate,
+    Block,
+    CacheRule,
+    /// The list of cache rules, in which none fits.
+    CacheRules,
+    Templates,
+    /// The images of a repository.
+    Images,
+    /// The KMS key of a repository.
+    Encryption,
+    RepositoryPolicy,
+    RegistryPolicy,
+    User,
+    Role,
+    Robot,
+    /// The list of principals, which lacks this one.
+    Identities,
+    /// A kind of a later release.
+    #[default]
+    #[serde(other)]
+    Other,
 }
 
 /// The steps of a pull, in their order.

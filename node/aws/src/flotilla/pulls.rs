@@ -11,7 +11,8 @@ use crate::{
 const PAGE_MAX: i64 = 1000;
 
 operation!(
-    /// Lists the pulls that all nodes have served, newest first. A page may be short or empty although more follow.
+    /// Lists the pulls that all nodes have served, or those that failed, newest first. A page may be short or empty
+    /// although more follow.
     Flotilla::ListPulls(ListPullsInput) -> ListPullsOutput, check = check_list
 );
 
@@ -34,10 +35,14 @@ shapes! {
         until: f64,
         + next_token: String,
         + max_results: i64,
+        + /// Whether to list the failed pulls instead of the served ones.
+        failed: bool,
     }
 
     ListPullsOutput {
         pulls: Vec<PullRecord>,
+        + /// The answer to `failed`. A node of an older release leaves it out.
+        failures: Vec<FailedPullRecord>,
         /// The reasons for which this page may lack pulls.
         gaps: Vec<PullGap>,
         + next_token: String,
@@ -61,6 +66,32 @@ shapes! {
         node_name: String,
     }
 
+    FailedPullRecord {
+        /// The time of the first request. The same client's repeats within ten seconds share the record.
+        time: f64,
+        + /// Absent if the client could not sign in.
+        principal: String,
+        + source_ip: String,
+        /// The repository, which need not exist. With `namespace`, the name that the client sent.
+        repository_name: String,
+        + /// The registry that the client of a mirror wanted, if the name maps to no repository.
+        namespace: String,
+        + image_tag: String,
+        + /// The manifest that the client named, or the stored one that its tag meant.
+        image_digest: String,
+        + /// Set if the request was for a layer or another blob.
+        layer_digest: String,
+        + /// The input `image` with which `ExplainImage` follows this request. Absent if it named no manifest.
+        image: String,
+        /// The stable `reason` of the registry's error, such as `blocked`.
+        reason: String,
+        message: String,
+        + /// The error behind a failure of the node or the upstream. Needs `flotilla:ExplainImage`.
+        cause: String,
+        requests: u64,
+        node_name: String,
+    }
+
     PullGap {
         reason: PullGapReason,
         node_names: Vec<String>,
@@ -71,10 +102,26 @@ shapes! {
     }
 }
 
+impl FailedPullRecord {
+    /// Returns whether an explanation has to ask the upstream in order to meet the same failure.
+    pub fn involves_upstream(&self) -> bool {
+        self.reason.starts_with("upstream-") || matches!(self.reason.as_str(), "no-manifest" | "mismatch" | "timeout")
+    }
+
+    /// Returns the repository with the tag or digest that the client named.
+    pub fn requested(&self) -> String {
+        match (&self.image_tag, &self.image_digest) {
+            (Some(tag), _) => format!("{}:{tag}", self.repository_name),
+            (None, Some(digest)) => format!("{}@{digest}", self.repository_name),
+            (None, None) => self.repository_name.clone(),
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum PullGapReason {
-    /// The node runs a release without a pull log.
+    /// The node runs a release that does not record such pulls.
     OlderRelease,
     /// The node's configuration turns the log off.
     Disabled,

@@ -1,13 +1,15 @@
-//! `flotilla pulls`: lists who pulled which image.
+//! `flotilla pulls`: lists who pulled which image, and whose pulls failed.
 
 use clap::Args;
-use flotilla_aws::flotilla::{ListPulls, ListPullsInput, ListPullsOutput, PullRecord};
-use flotilla_base::Timestamp;
+use flotilla_aws::flotilla::{FailedPullRecord, ListPulls, ListPullsInput, ListPullsOutput, PullGap, PullRecord};
+use flotilla_base::{Timestamp, shell_quote};
+use serde::Serialize;
 
 use super::name::ImageName;
 use crate::{
     error::CliError,
-    output::table,
+    names,
+    output::{plain, short_digest, table},
     session::{Report, Session},
     time_arg,
 };
@@ -15,8 +17,11 @@ use crate::{
 /// Maximum number of records that a node returns per call.
 const PAGE_SIZE: u64 = 1000;
 
+const OLDER_NODE: &str = "the node runs an older release, which does not record failed pulls";
+
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
+    flotilla pulls --failed --since 1h\n  \
     flotilla pulls team/app:1.0 --since 7d\n  \
     flotilla pulls --prefix team/ --address 10.1.0.0/16 --json\n\n\
     The newest pulls come first. One line counts a client's repeats within ten seconds. A check asks only for the \
@@ -25,6 +30,9 @@ pub struct PullsOptions {
     /// Show only the pulls of this repository, tag or digest
     #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
     image: Option<String>,
+    /// Show only the pulls that failed
+    #[arg(long)]
+    failed: bool,
     /// Show only repositories below this prefix, such as team/
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<String>,
@@ -43,18 +51,58 @@ pub struct PullsOptions {
     /// Show only pulls before this time, written as for --since
     #[arg(long, value_name = "WHEN")]
     until: Option<String>,
-    /// At most this many lines
+    /// At most this many served pulls, and as many failed ones
     #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
 }
 
+/// The results of the two searches. Each has its own limit, so that failures do not displace served pulls.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Found {
+    #[serde(flatten)]
+    list: ListPullsOutput,
+    failure_gaps: Vec<PullGap>,
+    has_more_failures: bool,
+}
+
 pub(crate) async fn run(options: PullsOptions, session: &Session) -> Result<Report, CliError> {
-    let mut left = options.limit;
-    let mut input = input(options, session)?;
+    let (limit, only_failed) = (options.limit, options.failed);
+    let input = input(options, session).await?;
+    let served = if only_failed { ListPullsOutput::default() } else { search(input.clone(), limit, session).await? };
+    let failed = search(ListPullsInput { failed: Some(true), ..input }, limit, session).await?;
+    let found = Found {
+        list: ListPullsOutput { failures: failed.failures, ..served },
+        failure_gaps: failed.gaps,
+        has_more_failures: failed.next_token.is_some(),
+    };
+    if only_failed && found.list.failures.is_none() {
+        return Err(CliError::Outcome(OLDER_NODE.to_owned()));
+    }
+    let mut report = session.report(&found, || match found.list.failures.as_deref().unwrap_or_default() {
+        failures if only_failed => failures_text(failures),
+        [] => text(&found.list.pulls),
+        failures => format!("{}\nFailed pulls:\n{}", text(&found.list.pulls), failures_text(failures)),
+    });
+    report.notes.extend(found.list.failures.is_none().then(|| OLDER_NODE.to_owned()));
+    report.notes.extend(found.list.gaps.iter().chain(&found.failure_gaps).map(|gap| gap.message.clone()));
+    if found.list.next_token.is_some() || found.has_more_failures {
+        report.notes.push("older pulls may follow: raise --limit".to_owned());
+    }
+    Ok(report)
+}
+
+async fn search(mut input: ListPullsInput, mut left: u64, session: &Session) -> Result<ListPullsOutput, CliError> {
     let mut all = ListPullsOutput::default();
     loop {
         input.max_results = i64::try_from(left.min(PAGE_SIZE)).ok();
         let page = session.call::<ListPulls>(&input).await?;
+        if input.failed.is_some() {
+            // An older node ignores `failed`, and answers with the served pulls.
+            let Some(failures) = page.failures else { return Ok(ListPullsOutput::default()) };
+            left = left.saturating_sub(failures.len() as u64);
+            all.failures.get_or_insert_default().extend(failures);
+        }
         left = left.saturating_sub(page.pulls.len() as u64);
         all.pulls.extend(page.pulls);
         for gap in page.gaps {
@@ -64,25 +112,21 @@ pub(crate) async fn run(options: PullsOptions, session: &Session) -> Result<Repo
         }
         if page.next_token.is_none() || left == 0 {
             all.next_token = page.next_token;
-            break;
+            return Ok(all);
         }
         if page.next_token == input.next_token {
             return Err(CliError::Pages);
         }
         input.next_token = page.next_token;
     }
-    let mut report = session.report(&all, || text(&all.pulls));
-    report.notes.extend(all.gaps.iter().map(|gap| gap.message.clone()));
-    if all.next_token.is_some() {
-        report.notes.push("older pulls may follow: raise --limit".to_owned());
-    }
-    Ok(report)
 }
 
-fn input(options: PullsOptions, session: &Session) -> Result<ListPullsInput, CliError> {
+async fn input(options: PullsOptions, session: &Session) -> Result<ListPullsInput, CliError> {
     let instant = |when: Option<String>| when.map(|when| time_arg::ago(&when, session.now)).transpose();
-    let image =
-        options.image.map(|image| ImageName::parse(&image, session.client.endpoint().authority())).transpose()?;
+    let image = match &options.image {
+        Some(image) => Some(names::image(image, session).await?),
+        None => None,
+    };
     let (repository_name, image_tag, image_digest) = match image {
         // As in a pull, a digest overrides the tag.
         Some(ImageName { repository, digest: Some(digest), .. }) => (Some(repository), None, Some(digest.to_string())),
@@ -110,8 +154,7 @@ fn text(pulls: &[PullRecord]) -> String {
             let digest = pull.image_digest.get(.."sha256:".len() + 12).unwrap_or(&pull.image_digest);
             [
                 Timestamp((pull.time * 1000.0) as u64).to_rfc3339(),
-                // Drop the ARN's prefix, because the account is the same in all records.
-                pull.principal.splitn(6, ':').last().unwrap_or_default().to_owned(),
+                who(&pull.principal).to_owned(),
                 pull.source_ip.clone().unwrap_or_else(|| "-".into()),
                 format!("{}{tag}", pull.repository_name),
                 format!("{digest}{}", if pull.is_index { " (index)" } else { "" }),
@@ -120,6 +163,49 @@ fn text(pulls: &[PullRecord]) -> String {
             ]
         }),
     )
+}
+
+/// Drops the ARN's prefix, because the account is the same in all records.
+fn who(principal: &str) -> &str {
+    principal.splitn(6, ':').last().unwrap_or_default()
+}
+
+/// Returns a table in which each row is followed by its message, and by the command that tells more.
+fn failures_text(failures: &[FailedPullRecord]) -> String {
+    let row = |failure: &FailedPullRecord| {
+        let host = failure.namespace.as_ref().map(|host| format!("{host}/")).unwrap_or_default();
+        let part = match (&failure.image_tag, &failure.image_digest, &failure.layer_digest) {
+            (Some(tag), ..) => format!(":{tag}"),
+            (_, Some(digest), _) => format!("@{}", short_digest(digest)),
+            (.., Some(layer)) => format!(" (layer {})", short_digest(layer)),
+            _ => String::new(),
+        };
+        [
+            Timestamp((failure.time * 1000.0) as u64).to_rfc3339(),
+            failure.principal.as_deref().map_or("-", who).to_owned(),
+            failure.source_ip.clone().unwrap_or_else(|| "-".into()),
+            format!("{host}{}{part}", failure.repository_name),
+            failure.reason.clone(),
+            failure.requests.to_string(),
+        ]
+    };
+    let table = table(["TIME", "WHO", "FROM", "IMAGE", "REASON", "REQUESTS"], failures.iter().map(row));
+    let mut rows = table.split_inclusive('\n');
+    let mut text = rows.next().unwrap_or_default().to_owned();
+    for (row, failure) in rows.zip(failures) {
+        text += row;
+        let details = [Some(failure.message.clone()), failure.cause.clone(), explain_command(failure)];
+        text.extend(details.iter().flatten().map(|line| format!("  {}\n", plain(line))));
+    }
+    text
+}
+
+fn explain_command(failure: &FailedPullRecord) -> Option<String> {
+    let mut words = vec!["flotilla", "explain", failure.image.as_deref()?, "--as", failure.principal.as_deref()?];
+    words.extend(failure.source_ip.iter().flat_map(|address| ["--from", address.as_str()]));
+    words.extend(failure.namespace.iter().flat_map(|host| ["--ns", host.as_str()]));
+    words.extend(failure.involves_upstream().then_some("--live"));
+    Some(words.into_iter().map(shell_quote).collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]
@@ -136,16 +222,33 @@ mod tests {
         "isIndex": true}], "nextToken": "y",
         "gaps": [{"reason": "NO_ANSWER", "nodeNames": ["n3"], "message": "again"}]}"#;
 
+    const FAILED: &str = r#"{"failures": [{"time": 1795373910.5, "principal": "anonymous", "sourceIp": "10.0.0.1",
+        "repositoryName": "a", "imageTag": "1", "image": "r.example/a:1", "reason": "blocked", "message": "a\nleak",
+        "requests": 2}]}"#;
+
+    #[tokio::test]
+    async fn a_failure_comes_with_its_explain_command_and_an_older_node_is_not_taken_for_one_without_failures() {
+        let node = FakeNode::start(&[(200, FAILED), (200, FOUND)]).await;
+        assert_eq!(
+            execute_line(&node, &["pulls", "--failed"]).await.unwrap().text,
+            "TIME                  WHO        FROM      IMAGE  REASON   REQUESTS\n\
+             2026-11-22T18:58:30Z  anonymous  10.0.0.1  a:1    blocked  2\n  a\u{fffd}leak\n  \
+             flotilla explain r.example/a:1 --as anonymous --from 10.0.0.1\n"
+        );
+        let refused = execute_line(&node, &["pulls", "--failed"]).await;
+        assert!(refused.is_err_and(|error| error.to_string().contains("older release")));
+    }
+
     #[tokio::test]
     async fn empty_pages_are_followed_and_everything_that_is_missing_is_noted() {
-        let node = FakeNode::start(&[(200, EMPTY), (200, FOUND)]).await;
+        let node = FakeNode::start(&[(200, EMPTY), (200, FOUND), (200, FOUND)]).await;
         let report = execute_line(&node, &["pulls", "team/app:1", "--limit", "1"]).await.unwrap();
         assert_eq!(
             report.text,
             "TIME                  WHO      FROM      IMAGE       DIGEST                       DOWNLOADS  CHECKS\n\
              2026-11-22T18:58:30Z  user/ci  10.0.0.1  team/app:1  sha256:0123456789ab (index)  0          2\n"
         );
-        let notes = ["n3 is out", "older pulls may follow: raise --limit"].map(String::from);
+        let notes = [super::OLDER_NODE, "n3 is out", "older pulls may follow: raise --limit"].map(String::from);
         assert!(report.notes.ends_with(&notes), "{:?}", report.notes);
         assert_eq!(calls(&node)[1].1, r#"{"repositoryName":"team/app","imageTag":"1","nextToken":"x","maxResults":1}"#);
     }

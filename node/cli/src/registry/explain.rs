@@ -6,6 +6,7 @@ use flotilla_base::ByteLen;
 
 use crate::{
     error::CliError,
+    names,
     output::plain,
     session::{Report, Session},
 };
@@ -14,7 +15,7 @@ use crate::{
 #[command(after_long_help = "Examples:\n  \
     flotilla explain docker-hub/library/nginx:1.27\n  \
     flotilla explain docker-hub/library/nginx --as anonymous --from 10.1.2.3 --live\n  \
-    flotilla explain docker.io/library/nginx     # through the rule that mirrors Docker Hub\n\n\
+    flotilla explain postgres:16     # through the rule that mirrors Docker Hub\n\n\
     Exit codes: 0 if the pull would succeed, otherwise the first step that fails: 10 listener, 11 mapping, \
     12 rule, 13 template, 14 decision, 15 tag, 16 upstream, 17 blobs.")]
 pub struct ExplainCommand {
@@ -42,6 +43,9 @@ const FIRST_EXIT_CODE: u8 = 10;
 
 pub(crate) async fn run(command: ExplainCommand, session: &Session) -> Result<Report, CliError> {
     let ExplainCommand { image, principal, source_ip, ns, mirror, live } = command;
+    // The node maps the name itself, so only a digest may have to be completed.
+    let is_short = image.split_once('@').is_some_and(|(_, digest)| digest.parse::<flotilla_oci::Digest>().is_err());
+    let image = if is_short && ns.is_none() && !mirror { names::pulled(&image, session).await? } else { image };
     let input = ExplainImageInput { image, principal, source_ip, namespace: ns, mirror, live };
     let explained = session.call::<ExplainImage>(&input).await?;
     let mut report = session.report(&explained, || text(&explained));
@@ -122,6 +126,7 @@ mod tests {
             outcome,
             text: "what".into(),
             hint: hint.map(str::to_owned),
+            setting: None,
         };
         let steps = vec![
             step(PullStep::Mapping, StepOutcome::Ok, None),

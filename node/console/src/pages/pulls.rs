@@ -1,5 +1,7 @@
 //! The pull log: of all repositories that the user may see, of one repository, or of one image.
 
+pub(super) mod failures;
+
 use flotilla_base::Timestamp;
 
 use super::{image, prelude::*, repositories};
@@ -7,6 +9,9 @@ use crate::format::principal_name;
 
 const LEGEND: &str = "Newest first. One row counts a client's repeats within ten seconds. A check asks only for the \
                      digest, as a client does that already has the image.";
+
+/// Number of failed pulls that are shown above the served ones.
+const LATEST_FAILURES: i64 = 5;
 
 pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let input = match typed(cx, "repository") {
@@ -54,29 +59,60 @@ async fn search(cx: &Context<'_>, page: Page, mut fields: Vec<Field>, input: Lis
         Field::text("address", "Address or network"),
         Field::text("since", "Since (UTC)").placeholder("YYYY-MM-DD HH:MM"),
         Field::text("until", "Before (UTC)").placeholder("YYYY-MM-DD HH:MM"),
+        Field::new("failed", "", Control::Hidden),
     ]);
-    let page = page.add(filter(cx, fields, "Filter"));
-    let found = match find(cx, input).await {
-        Ok(found) => found,
-        Err(error) => return page.failed(&error),
+    let only_failed = typed(cx, "failed").is_some();
+    let to = |(text, value): (&str, &str)| Link {
+        text: text.to_owned(),
+        href: cx.url_with(&[("failed", value), ("after", "")]),
+        is_current: only_failed != value.is_empty(),
     };
+    let page = page
+        .add(filter(cx, fields, "Filter"))
+        .add(choice("Result", [("All", ""), ("Failed only", "on")].map(to).into()));
+    match results(cx, input, only_failed).await {
+        Ok(parts) => parts.into_iter().fold(page, |page, part| page.add(part)),
+        Err(error) => page.failed(&error),
+    }
+}
+
+async fn results(cx: &Context<'_>, input: ListPullsInput, only_failed: bool) -> Result<Vec<Html>, ApiError> {
+    let served = with_filters(cx, input)?;
+    let failed = ListPullsInput { failed: Some(true), ..served.clone() };
+    let mut parts = Vec::new();
+    if !only_failed && served.next_token.is_none() {
+        let latest =
+            cx.call::<ListPulls>(&ListPullsInput { max_results: Some(LATEST_FAILURES), ..failed.clone() }).await?;
+        parts.extend(gaps(&latest));
+        let rows = latest.failures.unwrap_or_default();
+        if !rows.is_empty() || latest.next_token.is_some() {
+            let more = latest.next_token.map(|_| link("All failed pulls", &cx.url_with(&[("failed", "on")])));
+            parts.push(card("Latest failed pulls", more, failures::list(cx, &rows, "None among the newest records.")));
+        }
+    }
+    let found = cx.call::<ListPulls>(if only_failed { &failed } else { &served }).await?;
     let none = match (&found.next_token, found.gaps.is_empty()) {
         (Some(_), _) => "No pull matches so far. The next page searches older records.",
         (None, false) => "No pull matches among the records that could be searched.",
         (None, true) => "No recorded pull matches.",
     };
     let headings = ["Time (UTC)", "Principal", "From", "Image", "Digest", "Requests"];
-    found
-        .gaps
-        .iter()
-        .fold(page, |page, gap| page.add(notice(Tone::Warning, sentence(&gap.message))))
-        .add(card("", None, table(headings, found.pulls.iter().map(row), none)))
-        .add((!found.pulls.is_empty()).then(|| paragraph(LEGEND)))
-        .add(pager(cx, found.next_token.as_deref()))
+    parts.extend(gaps(&found));
+    parts.push(match &found.failures {
+        Some(rows) => card("Failed pulls", None, failures::list(cx, rows, none)),
+        None => card("Served pulls", None, table(headings, found.pulls.iter().map(row), none)),
+    });
+    parts.extend((!found.pulls.is_empty()).then(|| paragraph(LEGEND)));
+    parts.extend(pager(cx, found.next_token.as_deref()));
+    Ok(parts)
 }
 
-async fn find(cx: &Context<'_>, input: ListPullsInput) -> Result<ListPullsOutput, ApiError> {
-    let input = ListPullsInput {
+fn gaps(found: &ListPullsOutput) -> impl Iterator<Item = Html> {
+    found.gaps.iter().map(|gap| notice(Tone::Warning, sentence(&gap.message)))
+}
+
+fn with_filters(cx: &Context<'_>, input: ListPullsInput) -> Result<ListPullsInput, ApiError> {
+    Ok(ListPullsInput {
         principal: typed(cx, "principal"),
         source_ip: typed(cx, "address"),
         since: typed(cx, "since").as_deref().map(seconds).transpose()?,
@@ -84,8 +120,7 @@ async fn find(cx: &Context<'_>, input: ListPullsInput) -> Result<ListPullsOutput
         next_token: cx.query.optional("after"),
         max_results: Some(PAGE_SIZE),
         ..input
-    };
-    cx.call::<ListPulls>(&input).await
+    })
 }
 
 /// Reads a time as the table shows it, of which the seconds or the whole time of day may be left out.

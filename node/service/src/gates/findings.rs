@@ -143,6 +143,7 @@ impl FindingsCheck {
                 let needs_scan_in = needs_scan.then(|| image.repository.clone());
                 let spares_index = kind != ObjectionKind::Vulnerable;
                 objections.push(Objection {
+                    gate: String::new(),
                     kind,
                     reason,
                     is_about_signatures: false,

@@ -116,6 +116,7 @@ impl SignatureCheck {
             return Ok(Answer::Exempt);
         }
         let objection = |kind, why: &str| Objection {
+            gate: String::new(),
             kind,
             reason: format!("images without a signature by {}: {why}", name_signers(condition)),
             is_about_signatures: true,

@@ -1,5 +1,6 @@
 //! Evaluates the individual steps of a pull for `explain`, without side effects.
 
+use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_base::causes;
 use flotilla_oci::{Manifest, Reference};
 use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
@@ -39,13 +40,18 @@ impl Pull {
     ) -> Result<Explanation, ServiceError> {
         let view = self.context.view.load();
         let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
+        let exists = view.tables().repository(&target.repository)?.is_some();
+        let of_rule = |step: ExplainedStep| match target.rule().filter(|_| step.hint.is_some()) {
+            Some(rule) => step.due_to(Setting::CacheRule, rule),
+            None => step,
+        };
         let mut steps = vec![
-            self.examine_rule(&view, target, cached.manifest().is_some()),
-            examine_template(&view, target)?,
-            examine_tag(target, reference, &cached),
+            of_rule(self.examine_rule(&view, target, cached.manifest().is_some())),
+            examine_template(&view, target, exists),
+            examine_tag(target, reference, &cached, exists),
         ];
         drop(view);
-        steps.push(self.examine_upstream(target, reference, &cached, live).await);
+        steps.push(of_rule(self.examine_upstream(target, reference, &cached, live).await));
         let mut blobs = Vec::new();
         steps.push(match cached.manifest() {
             Some(manifest) => {
@@ -86,7 +92,7 @@ impl Pull {
     fn examine_rule(&self, view: &View, target: &Target, is_stored: bool) -> ExplainedStep {
         if let Some(rule) = target.filtered_by.as_ref().filter(|rule| view.is_offline(rule)) {
             let text = format!("rule '{rule}' is offline: only stored images are served");
-            let hint = format!("`flotilla rule set {rule} --offline=false`, or `flotilla rule offline off` for all");
+            let hint = format!("`flotilla rule update {rule} --offline=false`, or `flotilla rule offline off` for all");
             return match is_stored {
                 true => ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text) },
                 false => ExplainedStep::failed(Step::Rule, text, hint),
@@ -94,7 +100,7 @@ impl Pull {
         }
         if let Some(rule) = &target.filtered_by {
             let text = format!("the filters of rule '{rule}' exclude this name");
-            let hint = format!("`flotilla rule set {rule} --allow … --deny …` changes its filters");
+            let hint = format!("`flotilla rule update {rule} --allow … --deny …` changes its filters");
             return match is_stored {
                 true => {
                     ExplainedStep { hint: Some(hint), ..ExplainedStep::ok(Step::Rule, text + "; the image is stored") }
@@ -196,30 +202,34 @@ fn absent(target: &Target) -> BlobState {
     if target.origin.is_some() { BlobState::Fetchable } else { BlobState::Missing }
 }
 
-fn examine_template(view: &View, target: &Target) -> Result<ExplainedStep, ServiceError> {
-    if view.tables().repository(&target.repository)?.is_some() {
-        return Ok(ExplainedStep::ok(Step::Template, "the repository exists, so its own settings apply"));
+fn examine_template(view: &View, target: &Target, exists: bool) -> ExplainedStep {
+    if exists {
+        return ExplainedStep::ok(Step::Template, "the repository exists, so its own settings apply");
+    }
+    if target.filtered_by.is_some() {
+        return ExplainedStep::skipped(Step::Template, "the rule fetches nothing, so no repository is created");
     }
     if target.origin.is_none() {
         let text = format!("repository '{}' does not exist, and no rule would create it", target.repository);
-        let hint = "create a rule with `flotilla rule add PREFIX HOST`, or a repository with `aws ecr \
-            create-repository`";
-        return Ok(ExplainedStep::failed(Step::Template, text, hint));
+        let hint = "name another registry's image with its host, such as docker.io/; or create a rule with `flotilla \
+            rule create PREFIX HOST`, or a repository with `aws ecr create-repository`";
+        return ExplainedStep::failed(Step::Template, text, hint).due_to(Setting::CacheRules, "");
     }
-    Ok(match view.templates.covering(&target.repository, Scenario::PullThroughCache) {
+    match view.templates.covering(&target.repository, Scenario::PullThroughCache) {
         Some(template) => {
             ExplainedStep::ok(Step::Template, format!("would be created from template '{}'", template.prefix))
         }
         None if view.settings.repository_creation == RepositoryCreation::TemplateRequired => ExplainedStep::failed(
             Step::Template,
             "no creation template covers it, and one is required",
-            "`flotilla template add`, or account setting PULL_THROUGH_REPOSITORY_CREATION = DEFAULTS",
-        ),
+            "`flotilla template create`, or account setting PULL_THROUGH_REPOSITORY_CREATION = DEFAULTS",
+        )
+        .due_to(Setting::Templates, ""),
         None => ExplainedStep::ok(Step::Template, "would be created with the defaults: no template covers it"),
-    })
+    }
 }
 
-fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState) -> ExplainedStep {
+fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState, exists: bool) -> ExplainedStep {
     match cached {
         CacheState::Fresh(manifest) => ExplainedStep::ok(Step::Tag, format!("stored and fresh, {}", manifest.digest)),
         CacheState::Due(manifest) => {
@@ -228,9 +238,11 @@ fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState) -> E
         CacheState::NotCached if target.origin.is_some() => {
             ExplainedStep::ok(Step::Tag, "not stored: upstream would be asked")
         }
+        CacheState::NotCached if !exists => ExplainedStep::skipped(Step::Tag, "the repository does not exist"),
         CacheState::NotCached => {
             let text = format!("'{reference}' is not in '{}'", target.repository);
             ExplainedStep::failed(Step::Tag, text, "`flotilla image list` shows what is there")
+                .due_to(Setting::Images, &target.repository)
         }
     }
 }
@@ -269,6 +281,7 @@ fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
             Step::Blobs,
             format!("{text}; {missing} are lost, and no rule can fetch them again"),
             "recreate the cache rule that fetched them",
-        ),
+        )
+        .due_to(Setting::CacheRules, ""),
     }
 }

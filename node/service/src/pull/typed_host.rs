@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use flotilla_oci::Name;
-use flotilla_registry::{Prefix, document::Block, upstream};
+use flotilla_registry::{Prefix, document::Block, mapping::Namespace, upstream};
 
 use super::Pull;
 use crate::{ServiceError, blocks::coverage};
@@ -32,6 +32,25 @@ impl Pull {
         }
         let has_prefix = view.rules.rule_of(name).is_some_and(|rule| rule.prefix != Prefix::Root);
         Ok(!is_loopback(host) && !has_prefix && view.tables().repository(name)?.is_none())
+    }
+
+    /// Returns whether a name without a host means an image of Docker Hub, as `postgres` does.
+    ///
+    /// The names of this cluster come first. A name such as `team/app` may be a mistyped one of those, so it means
+    /// Docker Hub's only if that is cached.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn is_of_docker_hub(&self, name: &Name) -> Result<bool, ServiceError> {
+        let view = self.context.view.load();
+        if view.rules.rule_of(name).is_some() || view.tables().repository(name)?.is_some() {
+            return Ok(false);
+        }
+        if upstream::full_name(upstream::DOCKER_HUB, name.as_str()).starts_with("library/") {
+            return Ok(view.rules.iter().any(|rule| rule.upstream_host == upstream::DOCKER_HUB));
+        }
+        let Ok(cached) = view.rules.map(Namespace::Other(upstream::DOCKER_HUB), name) else { return Ok(false) };
+        Ok(view.tables().repository(&cached.repository)?.is_some())
     }
 
     /// Describes a way in which the image of a block can still be pulled.

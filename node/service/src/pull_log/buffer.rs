@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHasher};
 use serde::{Deserialize, Serialize};
 
-use super::ServedPull;
-use crate::{Caller, client_network};
+use super::{PullOutcome, failure::Details};
+use crate::client_network;
 
 /// Number of records in a lane at which it is written without waiting for the window's end.
 pub(super) const BATCH_RECORDS: usize = 4_096;
@@ -21,23 +21,51 @@ pub(super) const BATCH_RECORDS: usize = 4_096;
 /// Maximum number of records that wait in one lane, about 8 MiB. Further ones are dropped.
 pub(super) const MAX_RECORDS: usize = 32_768;
 
+/// The same for failed pulls, whose records are larger.
+const MAX_FAILURES: usize = 2 * BATCH_RECORDS;
+
 /// Number of records per hour after which a client counts as busy.
 pub(super) const USUAL_RECORDS: u16 = 2_000;
+/// The same for failed pulls, which are counted apart.
+const USUAL_FAILURES: u16 = 200;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Number of counters for the clients. Clients that share one by chance only count as busy sooner.
 const CLIENT_COUNTERS: usize = 1 << 16;
 
-/// A part of the log with its own buffer and files. Busy clients have their own, so that they push out only each
-/// other's records.
+/// A part of the log with its own buffer and files. Busy clients and failed pulls have their own, so that they
+/// push out only each other's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Usual,
     Busy,
+    Failed,
+    FailedBusy,
 }
 
 impl Lane {
-    pub(super) const ALL: [Self; 2] = [Self::Usual, Self::Busy];
+    pub(super) const ALL: [Self; 4] = [Self::Usual, Self::Busy, Self::Failed, Self::FailedBusy];
+
+    /// Returns the lane of the usual clients, and that of the busy ones.
+    pub(super) fn of(outcome: PullOutcome) -> [Self; 2] {
+        match outcome {
+            PullOutcome::Served => [Self::Usual, Self::Busy],
+            PullOutcome::Failed => [Self::Failed, Self::FailedBusy],
+        }
+    }
+}
+
+/// One request of a pull.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub principal: &'a str,
+    pub address: Option<IpAddr>,
+    pub repository: &'a Name,
+    pub tag: Option<&'a Tag>,
+    pub digest: Option<&'a Digest>,
+    pub is_index: bool,
+    pub is_download: bool,
+    pub failure: Option<&'a Details>,
 }
 
 /// One pull with its repeats.
@@ -51,10 +79,12 @@ pub(super) struct Record {
     pub address: Option<IpAddr>,
     pub repository: Name,
     pub tag: Option<Tag>,
-    pub digest: Digest,
+    pub digest: Option<Digest>,
     pub is_index: bool,
     pub downloads: u64,
+    /// The requests that returned no manifest, which includes all failed ones.
     pub checks: u64,
+    pub failure: Option<Box<Details>>,
 }
 
 /// The period in which records were dropped.
@@ -87,9 +117,9 @@ pub(super) struct Buffer {
 
 #[derive(Default)]
 struct Waiting {
-    lanes: [Records; 2],
-    /// The number of records of each client in the hour `hour`, by the client's hash.
-    clients: Vec<u16>,
+    lanes: [Records; 4],
+    /// The number of records of each client in the hour `hour`, by the client's hash and the outcome.
+    clients: Vec<[u16; 2]>,
     hour: u64,
     next_number: u64,
     drops: Option<Drops>,
@@ -105,7 +135,7 @@ struct Records {
 impl Buffer {
     pub(super) fn new(clock: Clock) -> Self {
         let waiting =
-            Waiting { clients: vec![0; CLIENT_COUNTERS], hour: clock.now().0 / HOUR_MS, ..Waiting::default() };
+            Waiting { clients: vec![[0; 2]; CLIENT_COUNTERS], hour: clock.now().0 / HOUR_MS, ..Waiting::default() };
         Self { clock, waiting: Mutex::new(waiting) }
     }
 
@@ -113,18 +143,25 @@ impl Buffer {
     ///
     /// Most clients resolve a tag and then download by digest. So a request without a tag joins the record that
     /// began with the client's check of a tag for that digest.
-    pub(super) fn add(&self, caller: &Caller, pull: ServedPull<'_>) -> Added {
-        let address = caller.source_ip.map(|address| address.to_canonical());
-        let [client, untagged, exact] = hashes(&caller.principal.0, address, &pull);
+    pub(super) fn add(&self, pull: Request<'_>) -> Added {
+        let address = pull.address.map(|address| address.to_canonical());
+        let [client, untagged, exact] = hashes(pull.principal, address, &pull);
         let client = client as usize % CLIENT_COUNTERS;
         let (downloads, checks) = (u64::from(pull.is_download), u64::from(!pull.is_download));
+        let (outcome, usual_records, max_records) = match pull.failure {
+            None => (PullOutcome::Served, USUAL_RECORDS, MAX_RECORDS),
+            Some(_) => (PullOutcome::Failed, USUAL_FAILURES, MAX_FAILURES),
+        };
+        let [usual, busy] = Lane::of(outcome);
 
         let waiting = &mut *self.waiting.lock();
-        let lane = if waiting.clients[client] < USUAL_RECORDS { Lane::Usual } else { Lane::Busy };
+        let this_hour = &mut waiting.clients[client][outcome as usize];
+        let lane = if *this_hour < usual_records { usual } else { busy };
         let Records { records, by_hash } = &mut waiting.lanes[lane as usize];
         if let Some(record) = by_hash.get(&exact).and_then(|at| records.get_mut(*at))
-            && (&record.principal, record.address) == (&caller.principal.0, address)
-            && (&record.repository, &record.digest) == (pull.repository, pull.digest)
+            && (record.principal.as_str(), record.address) == (pull.principal, address)
+            && (&record.repository, record.digest.as_ref()) == (pull.repository, pull.digest)
+            && record.failure.as_deref() == pull.failure
             && (pull.tag.is_none() || record.tag.as_ref() == pull.tag)
         {
             record.downloads += downloads;
@@ -133,7 +170,7 @@ impl Buffer {
         }
         // The clock is read under the lock, so that the records are in the order of their times.
         let time = self.clock.now();
-        if records.len() >= MAX_RECORDS {
+        if records.len() >= max_records {
             Drops::add(&mut waiting.drops, time, time);
             return Added::Dropped;
         }
@@ -144,17 +181,18 @@ impl Buffer {
         records.push(Record {
             time,
             number: waiting.next_number,
-            principal: caller.principal.0.clone(),
+            principal: pull.principal.to_owned(),
             address,
             repository: pull.repository.clone(),
             tag: pull.tag.cloned(),
-            digest: *pull.digest,
+            digest: pull.digest.copied(),
             is_index: pull.is_index,
             downloads,
             checks,
+            failure: pull.failure.cloned().map(Box::new),
         });
         waiting.next_number += 1;
-        waiting.clients[client] = waiting.clients[client].saturating_add(1);
+        *this_hour = this_hour.saturating_add(1);
         if records.len() == BATCH_RECORDS { Added::FilledBatch } else { Added::Kept }
     }
 
@@ -163,7 +201,7 @@ impl Buffer {
         let hour = self.clock.now().0 / HOUR_MS;
         let waiting = &mut *self.waiting.lock();
         if std::mem::replace(&mut waiting.hour, hour) != hour {
-            waiting.clients.fill(0);
+            waiting.clients.fill([0; 2]);
         }
         let Records { records, by_hash } = &mut waiting.lanes[lane as usize];
         if records.len() < at_least {
@@ -183,13 +221,13 @@ impl Buffer {
 
 /// Returns the hashes of the client, of its pull without the tag, and of its pull. A client is a user or a role in
 /// one network, because the name of a session and the end of an IPv6 address are free to choose.
-fn hashes(principal: &str, address: Option<IpAddr>, pull: &ServedPull<'_>) -> [u64; 3] {
+fn hashes(principal: &str, address: Option<IpAddr>, pull: &Request<'_>) -> [u64; 3] {
     let session = principal.strip_prefix("arn:aws:sts:").and_then(|rest| rest.rsplit_once('/'));
     let (holder, session) = session.unwrap_or((principal, ""));
     let mut hasher = FxHasher::default();
     (holder, address.map(client_network)).hash(&mut hasher);
     let client = hasher.finish();
-    (session, address, pull.repository, pull.digest).hash(&mut hasher);
+    (session, address, pull.repository, pull.digest, pull.failure).hash(&mut hasher);
     let untagged = hasher.finish();
     let Some(tag) = pull.tag else { return [client, untagged, untagged] };
     tag.hash(&mut hasher);

@@ -8,6 +8,7 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_runtime::{Disk, RotatingLog, RotatingLogSnapshot, RotationLimits};
 
 use super::{
+    PullOutcome,
     buffer::{Drops, Lane, Record},
     line::{Encoder, Line},
     metrics::Metrics,
@@ -15,6 +16,8 @@ use super::{
 
 /// Number of files that a lane's size limit is divided into. Rotation deletes one whole file at a time.
 const FILES_PER_LANE: u64 = 16;
+
+const MIN_FILE: ByteLen = ByteLen::kib(16);
 
 /// Maximum size of one file. A search can stop only between files.
 const MAX_FILE: ByteLen = ByteLen::mib(16);
@@ -25,7 +28,7 @@ const WRITE_BYTES: usize = 12 << 10;
 /// The limits of the file that lists the periods in which records were dropped.
 const DROPS_LIMITS: RotationLimits = RotationLimits { file: ByteLen::kib(16), total: ByteLen::kib(64) };
 
-/// The files of both lanes. The methods do blocking I/O, so call them on the blocking pool.
+/// The files of all lanes. The methods do blocking I/O, so call them on the blocking pool.
 pub(super) struct Files {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -40,7 +43,7 @@ pub(super) struct Files {
 
 struct OpenFiles {
     /// Each lane's log, with the time of its last line.
-    lanes: [(RotatingLog, Timestamp); 2],
+    lanes: [(RotatingLog, Timestamp); 4],
     drops: RotatingLog,
 }
 
@@ -106,10 +109,10 @@ impl Files {
         }
     }
 
-    pub(super) fn snapshot(&mut self) -> io::Result<Snapshot> {
+    pub(super) fn snapshot(&mut self, outcome: PullOutcome) -> io::Result<Snapshot> {
         let unwritten_drops = self.drops;
         let open = self.open()?;
-        let lanes = open.lanes.each_ref().map(|(log, _)| log.snapshot());
+        let lanes = Lane::of(outcome).map(|lane| open.lanes[lane as usize].0.snapshot());
         Ok(Snapshot { lanes, drops: open.drops.snapshot(), unwritten_drops })
     }
 
@@ -117,16 +120,22 @@ impl Files {
         let open = match self.open.take() {
             Some(open) => open,
             None => OpenFiles {
-                lanes: [self.open_lane("pulls.jsonl", 3)?, self.open_lane("busy.jsonl", 1)?],
+                // Older releases read only the first two, so they never take a failed pull for a served one.
+                lanes: [
+                    self.open_lane("pulls.jsonl", 12)?,
+                    self.open_lane("busy.jsonl", 2)?,
+                    self.open_lane("failed.jsonl", 1)?,
+                    self.open_lane("failed-busy.jsonl", 1)?,
+                ],
                 drops: RotatingLog::open(self.disk.clone(), &self.dir.join("dropped.jsonl"), DROPS_LIMITS)?,
             },
         };
         Ok(self.open.insert(open))
     }
 
-    fn open_lane(&self, name: &str, quarters: u64) -> io::Result<(RotatingLog, Timestamp)> {
-        let total = ByteLen(self.max.0.saturating_sub(DROPS_LIMITS.total.0) / 4 * quarters);
-        let limits = RotationLimits { file: ByteLen(total.0 / FILES_PER_LANE).min(MAX_FILE), total };
+    fn open_lane(&self, name: &str, sixteenths: u64) -> io::Result<(RotatingLog, Timestamp)> {
+        let total = ByteLen(self.max.0.saturating_sub(DROPS_LIMITS.total.0) / 16 * sixteenths);
+        let limits = RotationLimits { file: ByteLen(total.0 / FILES_PER_LANE).clamp(MIN_FILE, MAX_FILE), total };
         let log = RotatingLog::open(self.disk.clone(), &self.dir.join(name), limits)?;
         // After a damaged line, the order is unknown, so a new file must begin.
         let time_of = |line: Vec<u8>| Line::time_of(&String::from_utf8_lossy(&line)).unwrap_or(Timestamp(u64::MAX));

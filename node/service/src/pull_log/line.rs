@@ -3,11 +3,11 @@
 
 use std::{borrow::Cow, io::Write, net::IpAddr};
 
-use flotilla_aws::flotilla::PullRecord;
+use flotilla_aws::flotilla::{FailedPullRecord, PullRecord};
 use flotilla_base::Timestamp;
 use serde::Deserialize;
 
-use super::buffer::Record;
+use super::{buffer::Record, failure::Details};
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Line<'a> {
@@ -20,11 +20,14 @@ pub(super) struct Line<'a> {
     pub repository: &'a str,
     #[serde(borrow)]
     pub tag: Option<&'a str>,
+    /// Empty for a failed pull of no known manifest.
+    #[serde(default)]
     pub digest: &'a str,
     #[serde(default)]
     pub index: bool,
     pub downloads: u64,
     pub checks: u64,
+    pub failure: Option<Details>,
 }
 
 impl<'a> Line<'a> {
@@ -36,6 +39,27 @@ impl<'a> Line<'a> {
     pub(super) fn time_of(line: &str) -> Option<Timestamp> {
         let rest = line.strip_prefix(r#"{"time":"#)?;
         rest[..rest.bytes().position(|byte| byte == b',')?].parse().ok().map(Timestamp)
+    }
+
+    pub(super) fn into_failure_shape(self, node: &str) -> Option<FailedPullRecord> {
+        let Details { reason, message, cause, namespace, layer } = self.failure?;
+        let known = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        Some(FailedPullRecord {
+            time: self.time.seconds(),
+            principal: known(&self.principal),
+            source_ip: self.address.map(|address| address.to_string()),
+            repository_name: self.repository.to_owned(),
+            namespace,
+            image_tag: self.tag.map(str::to_owned),
+            image_digest: known(self.digest),
+            layer_digest: layer,
+            image: None,
+            reason,
+            message,
+            cause,
+            requests: self.checks,
+            node_name: node.to_owned(),
+        })
     }
 
     pub(super) fn into_shape(self, node: &str) -> PullRecord {
@@ -80,6 +104,10 @@ impl<'a> Encoder<'a> {
         serde_json::to_writer(&mut *text, &record.downloads)?;
         text.extend_from_slice(br#","checks":"#);
         serde_json::to_writer(&mut *text, &record.checks)?;
+        if let Some(failure) = &record.failure {
+            text.extend_from_slice(br#","failure":"#);
+            serde_json::to_writer(&mut *text, failure)?;
+        }
         text.extend_from_slice(b"}\n");
         Ok(())
     }
@@ -96,7 +124,10 @@ impl<'a> Encoder<'a> {
             text.extend_from_slice(br#"","tag":""#);
             text.extend_from_slice(tag.as_str().as_bytes());
         }
-        write!(text, r#"","digest":"{}""#, record.digest)?;
+        text.push(b'"');
+        if let Some(digest) = &record.digest {
+            write!(text, r#","digest":"{digest}""#)?;
+        }
         if record.is_index {
             text.extend_from_slice(br#","index":true"#);
         }

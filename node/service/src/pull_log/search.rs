@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_aws::flotilla::{PullGap, PullGapReason, PullRecord};
+use flotilla_aws::flotilla::{FailedPullRecord, PullGap, PullGapReason, PullRecord};
 use flotilla_base::Timestamp;
 use flotilla_oci::Name;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    LIST_PULLS, PullLog, PullQuery,
+    LIST_PULLS, PullLog, PullOutcome, PullQuery,
     filter::{Filter, Reader},
     line::Line,
     scan::{Coverage, scan},
@@ -30,6 +30,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct PullPage {
     /// The matching records, newest first.
     pub pulls: Vec<PullRecord>,
+    pub failures: Vec<FailedPullRecord>,
     pub gaps: Vec<PullGap>,
     /// The position from which the search continues, if more may follow.
     pub next: Option<LogPosition>,
@@ -47,6 +48,17 @@ impl Protocol for SearchPullLog {
     type Response = Coverage;
 }
 
+/// The same request for the failed pulls.
+pub(super) struct SearchFailedPulls;
+
+impl Protocol for SearchFailedPulls {
+    const KIND: Kind = Kind(0x0348);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = SearchPullLog::DEADLINE;
+    type Request = Search;
+    type Response = Coverage;
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Search {
     query: PullQuery,
@@ -55,7 +67,14 @@ pub(super) struct Search {
 
 impl Serve<SearchPullLog> for PullLog {
     async fn serve(self: Arc<Self>, _: Peer, search: Search, _: ByteStream) -> Result<Answer<Coverage>, Fault> {
-        let (head, lines) = self.search(search).await.map_err(|error| Fault::failed(&error))?;
+        let (head, lines) = self.search(PullOutcome::Served, search).await.map_err(|error| Fault::failed(&error))?;
+        Ok(Answer { head, body: lines.into() })
+    }
+}
+
+impl Serve<SearchFailedPulls> for PullLog {
+    async fn serve(self: Arc<Self>, _: Peer, search: Search, _: ByteStream) -> Result<Answer<Coverage>, Fault> {
+        let (head, lines) = self.search(PullOutcome::Failed, search).await.map_err(|error| Fault::failed(&error))?;
         Ok(Answer { head, body: lines.into() })
     }
 }
@@ -63,7 +82,7 @@ impl Serve<SearchPullLog> for PullLog {
 impl PullLog {
     /// Returns at most `query.limit` matching records from all nodes. Leaves out the repositories whose pulls the
     /// caller may not list.
-    pub async fn list(&self, permit: Permit<'_>, query: PullQuery) -> PullPage {
+    pub async fn list(&self, permit: Permit<'_>, outcome: PullOutcome, query: PullQuery) -> PullPage {
         let search = Search { query, reader: Reader::of(permit.caller()) };
         let others: Vec<_> = {
             let view = self.view.load();
@@ -71,20 +90,29 @@ impl PullLog {
             others.map(|node| (node.id(), node.record.name.clone())).collect()
         };
         let health = self.health.load();
-        let asked = ask_nodes::<SearchPullLog>(&self.peers, &health, others, &search);
-        let (own, mut answers) = tokio::join!(self.search(search.clone()), asked);
+        let asked = async {
+            match outcome {
+                PullOutcome::Served => ask_nodes::<SearchPullLog>(&self.peers, &health, others, &search).await,
+                PullOutcome::Failed => ask_nodes::<SearchFailedPulls>(&self.peers, &health, others, &search).await,
+            }
+        };
+        let (own, mut answers) = tokio::join!(self.search(outcome, search.clone()), asked);
         answers.push((self.name.clone(), own.map_err(|_| Unanswered::Failed)));
-        merge(&answers, &search.query)
+        merge(&answers, outcome, &search.query)
     }
 
     /// Searches this node's log, including the records that were still in memory.
-    async fn search(&self, search: Search) -> io::Result<(Coverage, Bytes)> {
-        let found = timeout(NODE_TIMEOUT, self.search_in_turn(search)).await;
+    async fn search(&self, outcome: PullOutcome, search: Search) -> io::Result<(Coverage, Bytes)> {
+        let found = timeout(NODE_TIMEOUT, self.search_in_turn(outcome, search)).await;
         let found = found.unwrap_or_else(|elapsed| Err(elapsed.into()));
         found.inspect_err(|error| tracing::warn!(%error, "failed to search the pull log"))
     }
 
-    async fn search_in_turn(&self, Search { query, reader }: Search) -> io::Result<(Coverage, Bytes)> {
+    async fn search_in_turn(
+        &self,
+        outcome: PullOutcome,
+        Search { query, reader }: Search,
+    ) -> io::Result<(Coverage, Bytes)> {
         let turn = self.searches.clone().acquire_owned().await.map_err(io::Error::other)?;
         let Some(mut files) = self.flush(0).await else {
             return Ok((Coverage { is_disabled: true, ..Coverage::default() }, Bytes::new()));
@@ -93,7 +121,7 @@ impl PullLog {
         let deadline = Instant::now() + TIME_PER_CALL;
         let search = move || {
             // The turn ends with the work, even if the caller has given up before.
-            let (_turn, snapshot, caller) = (turn, files.snapshot()?, reader.into_caller());
+            let (_turn, snapshot, caller) = (turn, files.snapshot(outcome)?, reader.into_caller());
             drop(files);
             let visible = access.visibility(access.allow_unchecked(&caller, LIST_PULLS)).map_err(io::Error::other)?;
             let may_see = |name: &Name| {
@@ -108,7 +136,7 @@ impl PullLog {
 }
 
 /// Makes one page of the nodes' answers.
-pub(super) fn merge(answers: &[(String, Answered<Coverage>)], query: &PullQuery) -> PullPage {
+pub(super) fn merge(answers: &[(String, Answered<Coverage>)], outcome: PullOutcome, query: &PullQuery) -> PullPage {
     let answered = || answers.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().ok()?)));
     // The page must end where the slowest node has stopped reading. The empty name sorts before that of every node.
     let unread_until = answered().filter_map(|(_, (coverage, _))| coverage.unread_until).max();
@@ -125,12 +153,18 @@ pub(super) fn merge(answers: &[(String, Answered<Coverage>)], query: &PullQuery)
         }
     }
     let page_start = next.as_ref().map_or(query.period().0, |next| next.time);
-    let pulls = found.into_iter().rev().map(|(position, line)| line.into_shape(&position.node)).collect();
-    PullPage { pulls, gaps: gaps(answers, page_start), next }
+    let mut page = PullPage { gaps: gaps(answers, outcome, page_start), next, ..PullPage::default() };
+    for (position, line) in found.into_iter().rev() {
+        match outcome {
+            PullOutcome::Served => page.pulls.push(line.into_shape(&position.node)),
+            PullOutcome::Failed => page.failures.extend(line.into_failure_shape(&position.node)),
+        }
+    }
+    page
 }
 
 /// Returns the gaps in the time from `page_start` on, with the nodes that share a reason in one entry.
-fn gaps(answers: &[(String, Answered<Coverage>)], page_start: Timestamp) -> Vec<PullGap> {
+fn gaps(answers: &[(String, Answered<Coverage>)], outcome: PullOutcome, page_start: Timestamp) -> Vec<PullGap> {
     let mut gaps: BTreeMap<PullGapReason, (Vec<String>, Option<Timestamp>)> = BTreeMap::new();
     for (node, answer) in answers {
         let mut add = |reason, until: Option<Timestamp>| {
@@ -150,22 +184,24 @@ fn gaps(answers: &[(String, Answered<Coverage>)], page_start: Timestamp) -> Vec<
             }
         }
     }
-    gaps.into_iter().map(|(reason, (nodes, until))| gap(reason, nodes, until)).collect()
+    gaps.into_iter().map(|(reason, (nodes, until))| gap(outcome, reason, nodes, until)).collect()
 }
 
-fn gap(reason: PullGapReason, mut node_names: Vec<String>, until: Option<Timestamp>) -> PullGap {
+fn gap(outcome: PullOutcome, reason: PullGapReason, mut node_names: Vec<String>, until: Option<Timestamp>) -> PullGap {
     node_names.sort_unstable();
     let cause = match reason {
         PullGapReason::NoAnswer => "no answer",
+        PullGapReason::OlderRelease if outcome == PullOutcome::Failed => "an older release does not record them",
         PullGapReason::OlderRelease => "an older release keeps no pull log",
         PullGapReason::Disabled => "pull_log.max_bytes is 0",
         PullGapReason::Dropped => "the disk was full or too slow",
         PullGapReason::Deleted => "the oldest records were deleted to make room",
     };
     let nodes = node_names.join(", ");
+    let pulls = if outcome == PullOutcome::Failed { "failed pulls" } else { "pulls" };
     let message = match until {
-        Some(until) => format!("pulls through {nodes} up to {} may be missing: {cause}", until.to_rfc3339()),
-        None => format!("the pulls through {nodes} are missing: {cause}"),
+        Some(until) => format!("{pulls} through {nodes} up to {} may be missing: {cause}", until.to_rfc3339()),
+        None => format!("the {pulls} through {nodes} are missing: {cause}"),
     };
     PullGap { reason, node_names, until: until.map(Timestamp::seconds), message }
 }

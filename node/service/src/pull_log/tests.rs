@@ -18,11 +18,11 @@ use flotilla_state::Op;
 use prometheus_client::registry::Registry;
 
 use super::{
-    LIST_PULLS, PullLog, PullLogConfig, PullPage, PullQuery, ServedPull,
+    FailedPull, LIST_PULLS, PullFailure, PullLog, PullLogConfig, PullOutcome, PullPage, PullQuery, ServedPull,
     buffer::{MAX_RECORDS, USUAL_RECORDS},
     filter::Filter,
     scan::scan,
-    search::merge,
+    search::{SearchPullLog, merge},
 };
 use crate::{
     Access, AccessConfig, Caller, KeyUses, Parts, Permit, Proposer,
@@ -83,7 +83,24 @@ impl Node {
 
     async fn list(&self, query: PullQuery) -> PullPage {
         let root = caller(PrincipalArn::root(ACCOUNT));
-        self.log.list(Permit::for_test(&root, LIST_PULLS), query).await
+        self.log.list(Permit::for_test(&root, LIST_PULLS), PullOutcome::Served, query).await
+    }
+
+    fn fail(&self, principal: &str, tag: impl ToString, message: &str) {
+        let pull = FailedPull {
+            principal: Some(PrincipalArn(principal.into())),
+            address: "10.0.0.1".parse().ok(),
+            repository: "team/app".parse().unwrap(),
+            namespace: None,
+            manifest: tag.to_string().parse().ok(),
+            layer: None,
+        };
+        self.log.record_failure(pull, PullFailure { reason: "blocked", message: message.into(), cause: None });
+    }
+
+    async fn failures(&self, query: PullQuery) -> PullPage {
+        let root = caller(PrincipalArn::root(ACCOUNT));
+        self.log.list(Permit::for_test(&root, LIST_PULLS), PullOutcome::Failed, query).await
     }
 }
 
@@ -213,13 +230,13 @@ async fn pages_list_each_record_of_all_nodes_once_and_in_order_although_a_clock_
 #[tokio::test]
 async fn a_search_that_runs_out_of_time_continues_without_losing_or_repeating_a_record() {
     let node = Node::alone().await;
-    (0..2_500).for_each(|n| node.pull("user", n, n / 3));
-    let snapshot = node.log.flush(0).await.unwrap().snapshot().unwrap();
+    (0..2_300).for_each(|n| node.pull("user", n, n / 3));
+    let snapshot = node.log.flush(0).await.unwrap().snapshot(PullOutcome::Served).unwrap();
     let (view, mut query, mut pages) = (node.machine.parts.view.load(), first(1000), Vec::new());
     loop {
         let mut filter = Filter::new(&query, &view, &|_| true);
         let (coverage, lines) = scan(&snapshot, "n1", &query, &mut filter, &|| true).unwrap();
-        let page = merge(&[("n1".into(), Ok((coverage, lines.into())))], &query);
+        let page = merge(&[("n1".into(), Ok((coverage, lines.into())))], PullOutcome::Served, &query);
         pages.push(tags(&page));
         assert_ne!(page.next, query.after, "each page must make progress");
         query.after = page.next;
@@ -228,7 +245,7 @@ async fn a_search_that_runs_out_of_time_continues_without_losing_or_repeating_a_
         }
     }
     assert!(pages.len() > 10, "each page must stop after a file");
-    assert_eq!(pages.concat(), (0..2_500).rev().map(|n| n.to_string()).collect::<Vec<_>>());
+    assert_eq!(pages.concat(), (0..2_300).rev().map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
 #[tokio::test]
@@ -246,4 +263,34 @@ async fn every_node_whose_pulls_are_missing_is_named_with_the_reason() {
         [(PullGapReason::OlderRelease, "n3"), (PullGapReason::Disabled, "n2"), (PullGapReason::NoAnswer, "n4 n5")];
     assert_eq!((tags(&page), gaps(&page)), (vec!["v1".into()], expected.map(|(it, nodes)| (it, nodes.into())).into()));
     assert!(off.disk.list(Path::new("/pulls")).unwrap_or_default().is_empty());
+}
+
+#[tokio::test]
+async fn a_flood_of_failures_pushes_out_neither_served_pulls_nor_the_failures_of_others() {
+    let node = Node::alone().await;
+    node.pull("flood", "before", 0);
+    (0..3).for_each(|_| node.fail("quiet", "v1", &"é\"\n".repeat(9_000)));
+    (0..8_000).for_each(|n| node.fail("flood", n, "no"));
+    node.pull("flood", "after", 1);
+    let served = node.list(first(9)).await;
+    assert_eq!((tags(&served), gaps(&served)), (vec!["after".into(), "before".into()], vec![]));
+    let page = node.failures(by("quiet")).await;
+    assert_eq!(gaps(&page), [(PullGapReason::Deleted, "n1".into())]);
+    assert_eq!((page.failures.len(), page.failures[0].requests), (1, 3));
+    assert_eq!(page.failures[0].message, "é\" ".repeat(200) + "…");
+    let files = node.disk.list(Path::new("/pulls")).unwrap();
+    assert!(files.iter().map(|file| node.disk.stat(file).unwrap().len_bytes).sum::<u64>() < 128 << 10);
+}
+
+#[tokio::test]
+async fn failures_come_from_all_nodes_and_a_release_that_records_only_served_pulls_is_named() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = (Node::start(&hub, 1, ByteLen::mib(1)).await, Node::start(&hub, 2, ByteLen::mib(1)).await);
+    let older = NetworkedMachine::start(&hub, NodeId(3), None).await;
+    older.parts.peers.serve(Arc::new(Router::new(older.parts.view.clone()).mount::<SearchPullLog>(&two.log)));
+    tokio::join!(one.meet(&[2, 3]), two.meet(&[1, 3]));
+    two.fail("user", "v1", "no");
+    let page = one.failures(first(9)).await;
+    assert_eq!(gaps(&page), [(PullGapReason::OlderRelease, "n3".into())]);
+    assert_eq!(Vec::from_iter(page.failures.iter().map(|it| it.node_name.as_str())), ["n2"]);
 }

@@ -3,12 +3,12 @@
 use std::{net::IpAddr, str::FromStr};
 
 use flotilla_aws::{
-    flotilla::{ListPulls, ListPullsInput, ListPullsOutput},
+    flotilla::{ExplainImage, ListPulls, ListPullsInput, ListPullsOutput},
     validate::InvalidParameter,
 };
 use flotilla_base::Timestamp;
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::{LIST_PULLS, PullQuery};
+use flotilla_service::{LIST_PULLS, PullOutcome, PullQuery};
 use ipnet::IpNet;
 
 use crate::aws::{
@@ -42,10 +42,26 @@ impl Handle for ListPulls {
             after: page.after.as_deref().map(str::parse).transpose().map_err(|_| invalid_token())?,
             limit: u16::try_from(page.limit()).unwrap_or(u16::MAX),
         };
-        let found = call.services().pull_log.list(call.permit, query).await;
+        let outcome = if input.failed == Some(true) { PullOutcome::Failed } else { PullOutcome::Served };
+        let mut found = call.services().pull_log.list(call.permit, outcome, query).await;
+        let sees_causes =
+            call.services().access.would_allow(call.permit.caller(), ExplainImage::ACTION, &Resource::Cluster);
+        for failure in &mut found.failures {
+            failure.cause.take_if(|_| !sees_causes);
+            // With this host, the name cannot be mistaken for one of Docker Hub.
+            let names_manifest = failure.image_tag.is_some() || failure.image_digest.is_some();
+            failure.image = names_manifest.then(|| format!("{}/{}", own_host(call), failure.requested()));
+        }
+        let failures = (outcome == PullOutcome::Failed).then_some(found.failures);
         let next_token = found.next.map(|next| token::<Self>(call, &next.to_string())).transpose()?;
-        Ok(ListPullsOutput { pulls: found.pulls, gaps: found.gaps, next_token })
+        Ok(ListPullsOutput { pulls: found.pulls, failures, gaps: found.gaps, next_token })
     }
+}
+
+/// Returns a name of this node that counts as a host at the start of an image's name.
+fn own_host(call: Call<'_>) -> &str {
+    let host: &str = &call.context.public_url.authority;
+    if host.contains(['.', ':']) { host } else { "localhost" }
 }
 
 fn parse<T: FromStr>(

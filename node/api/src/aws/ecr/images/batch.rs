@@ -14,7 +14,7 @@ use flotilla_state::ImageDeletion;
 use flotilla_transfer::TransferError;
 use flotilla_upstream::UpstreamError;
 
-use crate::aws::{Call, Failure, calls, repository, shapes::distinct};
+use crate::aws::{AwsError, Call, Failure, calls, failed_pulls, repository, shapes::distinct};
 
 /// The failure code and the message reported for one image.
 type FailureReason = (&'static str, &'static str);
@@ -76,12 +76,16 @@ async fn batch_get_image(call: Call<'_>, input: BatchGetImageInput) -> Result<Ba
         let (permit, target) = allowed.await?;
         let found = match call.services().images.get(permit, &target, &id).await {
             Ok(found) => found,
-            Err(ServiceError::KeyUnusable(failure_reason) | ServiceError::KeyUnreachable(failure_reason)) => {
-                output.failures.push(ImageFailure { failure_reason, ..failed(requested, (failure::KMS_ERROR, "")) });
-                continue;
-            }
             Err(error) => {
-                output.failures.push(failed(requested, classify_error(&id, error)?));
+                let recorded = AwsError::from_service(&error, &registry_id);
+                let failure = match error {
+                    ServiceError::KeyUnusable(failure_reason) | ServiceError::KeyUnreachable(failure_reason) => {
+                        ImageFailure { failure_reason, ..failed(requested, (failure::KMS_ERROR, "")) }
+                    }
+                    error => failed(requested, classify_error(&id, error)?),
+                };
+                failed_pulls::record_image(call.app, permit.caller(), name.as_str(), &failure.image_id, &recorded);
+                output.failures.push(failure);
                 continue;
             }
         };

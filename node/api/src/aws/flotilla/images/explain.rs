@@ -2,8 +2,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use flotilla_aws::{
     flotilla::{
-        BlobState, ExplainImage, ExplainImageInput, ExplainImageOutput, ExplainedBlob, ExplainedStep, PullStep,
-        StepOutcome,
+        BlobState, ExplainImage, ExplainImageInput, ExplainImageOutput, ExplainedBlob, ExplainedStep, PullSettingKind,
+        PullStep, StepOutcome,
     },
     validate::InvalidParameter,
 };
@@ -32,9 +32,13 @@ impl Handle for ExplainImage {
         let caller = call.permit.caller();
         let host = input.namespace.as_deref().map(|host| upstream::canonical_host(host).to_owned());
         let image = ImageName::parse(call, "image", &input.image)?;
+        let is_bare = input.image.split([':', '@']).next() == Some(image.name.as_str());
         let namespace = match &host {
             Some(host) => Namespace::Other(host),
             None if input.mirror => Namespace::Other(&call.app.mirror_upstream),
+            None if is_bare && call.services().pull.is_of_docker_hub(&image.name)? => {
+                Namespace::Other(upstream::DOCKER_HUB)
+            }
             None => image.namespace(),
         };
         let reference = reference(&input.image)?;
@@ -50,7 +54,7 @@ impl Handle for ExplainImage {
         let question = ExplainRequest { namespace, name, reference: reference.clone(), puller, live: input.live };
         let explained = call.services().explain.explain(call.permit, &question).await?;
         let mut steps = vec![listener_step(&call, namespace, input.mirror)];
-        steps.extend(explained.steps.into_iter().map(step_shape));
+        steps.extend(explained.steps.into_iter().map(|step| step_shape(call, step)));
         let failed = steps.iter().find(|step| step.outcome == StepOutcome::Failed).map(|step| step.step);
         let signatures: Vec<_> = explained.signatures.signatures.into_iter().map(signature_shape).collect();
         Ok(ExplainImageOutput {
@@ -71,7 +75,7 @@ fn listener_step(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> Exp
     if mirror && !call.app.has_mirror_listener && !call.context.has_mirror_hosts {
         let text = "this node has no mirror address or mirror host name".to_owned();
         let hint = Some("set mirror.listen or mirror.hosts; `flotilla dev` takes --mirror-port".to_owned());
-        return ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Failed, text, hint };
+        return ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Failed, text, hint, setting: None };
     }
     let text = match namespace {
         Namespace::Other(host) if mirror => {
@@ -83,7 +87,7 @@ fn listener_step(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> Exp
         Namespace::Other(host) => format!("{}, for a client that names {host}", call.context.public_url),
         Namespace::Own => format!("{}, where names refer to local repositories", call.context.public_url),
     };
-    ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Ok, text, hint: None }
+    ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Ok, text, hint: None, setting: None }
 }
 
 pub(in crate::aws) fn parse_source_ip(address: Option<&str>) -> Result<IpAddr, InvalidParameter> {
@@ -105,6 +109,11 @@ pub(in crate::aws) fn resolve_principal(call: Call<'_>, named: Option<&str>) -> 
             PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{name}/simulated"))
         }
         Some(arn) if arn.starts_with("arn:") => PrincipalArn(arn.to_owned()),
+        // The logs show a principal without the beginning of its ARN.
+        Some(session) if session.starts_with("assumed-role/") => {
+            PrincipalArn(format!("arn:aws:sts::{account_id}:{session}"))
+        }
+        Some(user) if user.starts_with("user/") => PrincipalArn(format!("arn:aws:iam::{account_id}:{user}")),
         Some(name) => {
             let user = call.services().principals.get_local::<User>(name);
             user.map_or_else(|| PrincipalArn::user(account_id, name), |user| PrincipalArn(user.arn(account_id)))
@@ -112,7 +121,7 @@ pub(in crate::aws) fn resolve_principal(call: Call<'_>, named: Option<&str>) -> 
     }
 }
 
-fn step_shape(step: flotilla_service::ExplainedStep) -> ExplainedStep {
+fn step_shape(call: Call<'_>, mut step: flotilla_service::ExplainedStep) -> ExplainedStep {
     let name = match step.step {
         Step::Mapping => PullStep::Mapping,
         Step::Rule => PullStep::Rule,
@@ -127,7 +136,14 @@ fn step_shape(step: flotilla_service::ExplainedStep) -> ExplainedStep {
         StepResult::Failed => StepOutcome::Failed,
         StepResult::Skipped => StepOutcome::Skipped,
     };
-    ExplainedStep { step: name, outcome, text: step.text, hint: step.hint }
+    // A robot has the ARN of a user.
+    if let Some(setting) = &mut step.setting
+        && setting.kind == PullSettingKind::User
+        && call.services().principals.get_local::<User>(&setting.name).is_none()
+    {
+        setting.kind = PullSettingKind::Robot;
+    }
+    ExplainedStep { step: name, outcome, text: step.text, hint: step.hint, setting: step.setting }
 }
 
 fn blob_shape(blob: flotilla_service::ExplainedBlob) -> ExplainedBlob {
