@@ -243,6 +243,7 @@ impl Fill {
                     .filter(|(waiting, _)| *waiting > 0)
                     .for_each(|(_, outbox)| outbox.flush());
                 agent.intake.lock().bytes += len;
+                agent.reports.count_source(blob.digest, len, from.is_some());
                 let (total, counter) = match from {
                     Some(_) => (&mut state.received.agents, &agent.metrics.from_agents),
                     None => (&mut state.received.nodes, &agent.metrics.from_nodes),

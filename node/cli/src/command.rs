@@ -50,6 +50,10 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Cache(CacheCommand),
 
+    /// Rollouts: watch images spread over nodes and agents
+    #[command(subcommand)]
+    Rollout(crate::registry::rollout::RolloutCommand),
+
     /// Lifecycle policies: set, show, preview and apply them
     #[command(subcommand)]
     Lifecycle(LifecycleCommand),

@@ -12,6 +12,7 @@ pub(crate) mod remote;
 pub(crate) mod replication;
 pub(crate) mod repository;
 mod repository_list;
+pub(crate) mod rollout;
 pub(crate) mod rule;
 mod setting_options;
 pub(crate) mod signing;

@@ -141,6 +141,7 @@ pub(crate) async fn execute(
         ClientCommand::Dr(command) => Box::pin(dr::run(command, options, environment)).await,
         ClientCommand::Events(command) => events::run(command, &session()?).await,
         ClientCommand::Audit(options) => audit::run(options, &session()?).await,
+        ClientCommand::Rollout(command) => crate::registry::rollout::run(command, &session()?).await,
         ClientCommand::Pulls(options) => image::pulls::run(options, &session()?).await,
         ClientCommand::Doctor(command) => doctor::run(&command, options, environment).await,
         // `env` needs no session, because its purpose is to give a shell the endpoint and keys.

@@ -197,6 +197,7 @@ fn confirmation(done: &str) -> Option<Html> {
         "blocked" => notice(Tone::Good, "Blocked. No node serves this any more."),
         "unblocked" => notice(Tone::Good, "The block is lifted."),
         "scanning" => notice(Tone::Good, "The scan has been requested."),
+        "warming" => notice(Tone::Good, "The warming job has started."),
         "signed-out" => notice(Tone::Good, "You are signed out."),
         "cookie-deleted" => notice(
             Tone::Warning,
@@ -244,6 +245,7 @@ fn menu(cx: &Context<'_>) -> Vec<(&'static str, Vec<(&'static str, Link)>)> {
     ];
     let operations = vec![
         item("nodes", "Cluster", "/cluster", sees_status),
+        item("spread", "Rollouts", "/rollouts", cx.allows::<flotilla::ListRollouts>(cluster)),
         item("pulse", "Events", "/events", cx.allows::<flotilla::ListEvents>(cluster)),
         item("list", "Audit log", "/audit", cx.allows::<flotilla::ListAuditRecords>(cluster)),
         item("route", "Explain a pull", "/explain", cx.allows::<flotilla::ExplainImage>(cluster)),

@@ -29,6 +29,7 @@ mod repository_fields;
 pub(crate) mod repository_list;
 pub(crate) mod repository_scanning;
 pub(crate) mod robots;
+pub(crate) mod rollouts;
 pub(crate) mod scanning;
 pub(crate) mod secrets;
 pub(crate) mod signing;

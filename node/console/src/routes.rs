@@ -161,6 +161,8 @@ async fn answer(
         "/identities/keys" => keys::list(cx).boxed(),
         "/identities/keys/create" => keys::create(cx).boxed(),
         "/identities/keys/enable" | "/identities/keys/disable" | "/identities/keys/delete" => keys::change(cx).boxed(),
+        "/rollouts" => rollouts::list(cx).boxed(),
+        "/rollouts/warm" => rollouts::warm(cx).boxed(),
         "/cluster" => cluster::show(cx).boxed(),
         "/cluster/recovery" => cluster::recovery(cx).boxed(),
         "/events" => events::list(cx).boxed(),

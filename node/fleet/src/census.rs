@@ -6,11 +6,12 @@ use std::{
     time::Duration,
 };
 
+use flotilla_oci::Name;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{Received, metrics::Metrics, tracker::Machine};
+use crate::{Progress, Received, metrics::Metrics, tracker::Machine};
 
 /// How long a machine is counted after its last pull.
 const COUNTED_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -64,7 +65,7 @@ fn count(counts: &mut BTreeMap<String, u64>, label: &str, agents: u64) {
     }
 }
 
-/// One pull that an agent has finished.
+/// What an agent has done since its last report.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub machine: Machine,
@@ -72,6 +73,7 @@ pub(crate) struct Report {
     pub version: String,
     pub received: Received,
     pub obstacle: Option<String>,
+    pub downloads: Option<(Name, Vec<Progress>)>,
 }
 
 pub(crate) struct Census {

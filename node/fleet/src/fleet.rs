@@ -6,7 +6,10 @@ mod protocol;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteRange, NodeId};
-use flotilla_oci::range::{self, RangeRequest};
+use flotilla_oci::{
+    Name,
+    range::{self, RangeRequest},
+};
 use flotilla_peer::{Health, Peers};
 use flotilla_placement::{MAX_OWNERS, RingKey};
 use flotilla_runtime::{ByteStream, Host, Published};
@@ -20,8 +23,10 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use self::protocol::{AvoidMachine, CountAgent, PlaceAgent, TakeCensus};
 use crate::{
-    Answer, Ask, Blocks, Contact, FleetOverview, Key, MAX_UNSHARED, Place, Received, Selection,
+    AgentDownloads, Answer, Ask, Blocks, Contact, FleetOverview, Key, MAX_UNSHARED, Place, Progress, Received,
+    Selection,
     census::{Census, Report},
+    downloads::Downloads,
     messages::MAX_HASHES,
     metrics::Metrics,
     tracker::{Machine, PlaceRequest, Tracker},
@@ -68,6 +73,7 @@ pub struct Fleet {
     parts: FleetParts,
     tracker: Mutex<Tracker>,
     census: Census,
+    downloads: Mutex<Downloads>,
     optional_feeds: Arc<Semaphore>,
     /// Each stream of hashes holds a clone.
     followers: Arc<()>,
@@ -83,6 +89,7 @@ impl Fleet {
             parts,
             tracker: Mutex::default(),
             census,
+            downloads: Mutex::default(),
             optional_feeds,
             followers: Arc::default(),
             fed_bytes,
@@ -202,16 +209,37 @@ impl Fleet {
         place
     }
 
-    /// Counts a pull that an agent at the address `client` has finished. Cancel safe.
-    pub async fn count(&self, contact: Contact, client: IpAddr, received: Received, obstacle: Option<String>) {
+    /// Counts the report of an agent at the address `client`. Cancel safe.
+    pub async fn count(
+        &self,
+        contact: Contact,
+        client: IpAddr,
+        received: Received,
+        obstacle: Option<String>,
+        downloads: Option<(Name, Vec<Progress>)>,
+    ) {
         let machine = Machine { seen: client, advertised: contact.address };
         let (node, report) = (
             self.counter_of(&machine),
-            Report { machine, zone: contact.zone, version: contact.version, received, obstacle },
+            Report { machine, zone: contact.zone, version: contact.version, received, obstacle, downloads },
         );
         if node == self.parts.node || self.parts.peers.call::<CountAgent>(node, &report).await.is_err() {
-            self.census.record(report);
+            self.record(report);
         }
+    }
+
+    fn record(&self, mut report: Report) {
+        if let Some((repository, downloads)) = report.downloads.take() {
+            self.downloads.lock().record(report.machine, &report.zone, &repository, &downloads);
+        }
+        self.census.record(report);
+    }
+
+    /// Returns the downloads of the machines that this node counts, and whether some are missing for lack of room.
+    pub fn downloads(&self) -> (Vec<Arc<AgentDownloads>>, bool) {
+        let (machines, is_cut) = self.downloads.lock().list();
+        let own = machines.into_iter().filter(|(machine, _)| self.counter_of(machine) == self.parts.node);
+        (own.map(|(_, agent)| agent).collect(), is_cut)
     }
 
     /// Returns this node's part of the overview, and updates its gauges.

@@ -7,7 +7,7 @@ use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use flotilla_base::{ByteLen, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use crate::{Member, Selection, Ticket};
+use crate::{Member, Progress, Selection, Ticket};
 
 /// The header that adds an [`Ask`] to a request for a blob. A node that does not understand it sends the blob.
 pub const ASK_HEADER: &str = "flotilla-agent";
@@ -24,6 +24,8 @@ pub const FEED_TYPE: &str = "application/vnd.flotilla.units.v1";
 pub const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
 /// Maximum number of agents that one ask names as skipped.
 pub const MAX_SKIPPED: usize = 32;
+/// Maximum number of downloads in one ask. Proxies allow a header about 8 KiB.
+pub const MAX_REPORTED_DOWNLOADS: usize = 10;
 /// Maximum length of an agent's zone, version or obstacle.
 pub const MAX_LABEL_BYTES: usize = 64;
 /// Maximum number of piece hashes in one answer.
@@ -52,7 +54,14 @@ pub enum Ask {
     /// Asks for the blob as any client gets it, after a `Join` that has already counted the request.
     Pass {},
     /// Reports where the bytes of the last pulls came from, and why the agent cannot share, if it cannot.
-    Done { contact: Contact, received: Received, obstacle: Option<String> },
+    Done {
+        contact: Contact,
+        received: Received,
+        obstacle: Option<String>,
+        /// The progress of the agent's downloads from this request's repository.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        downloads: Vec<Progress>,
+    },
 }
 
 impl Ask {
@@ -62,8 +71,10 @@ impl Ask {
         serde_json::from_slice(header).ok().filter(|ask| match ask {
             Self::Join { contact, .. } => contact.as_ref().is_none_or(is_short),
             Self::Partners { contact, skipped, .. } => is_short(contact) && skipped.len() <= MAX_SKIPPED,
-            Self::Done { contact, obstacle, .. } => {
-                is_short(contact) && obstacle.as_ref().is_none_or(|text| text.len() <= MAX_LABEL_BYTES)
+            Self::Done { contact, obstacle, downloads, .. } => {
+                is_short(contact)
+                    && obstacle.as_ref().is_none_or(|text| text.len() <= MAX_LABEL_BYTES)
+                    && downloads.len() <= MAX_REPORTED_DOWNLOADS
             }
             Self::Follow { .. } | Self::Hashes { .. } | Self::Blocks { .. } | Self::Feed { .. } | Self::Pass {} => true,
         })

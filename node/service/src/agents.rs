@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 use crate::{DataKeys, Parts, Permit, Pull, ServedBlob, ServiceError, servable::Servable};
 
 pub struct Agents {
-    fleet: Arc<Fleet>,
+    pub(crate) fleet: Arc<Fleet>,
     pull: Arc<Pull>,
     servable: Arc<Servable>,
     transfer: Arc<Transfer>,
@@ -47,8 +47,9 @@ impl Agents {
         let is_proven = self.servable.link(&target.repository, digest)?.is_some()
             || target.origin.as_ref().is_none_or(|origin| self.transfer.is_trusted(origin, digest));
         let served = match ask {
-            Ask::Done { contact, received, obstacle } => {
-                self.fleet.count(contact, client, received, obstacle).await;
+            Ask::Done { contact, received, obstacle, downloads } => {
+                let downloads = (!downloads.is_empty()).then(|| (target.repository.clone(), downloads));
+                self.fleet.count(contact, client, received, obstacle, downloads).await;
                 return Ok((Reply::Empty, None));
             }
             Ask::Join { .. } => {

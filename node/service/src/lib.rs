@@ -30,6 +30,7 @@ mod pull_counts;
 mod pull_log;
 mod push;
 mod referrers;
+mod rollouts;
 mod scan_inputs;
 mod scans;
 mod servable;
@@ -80,6 +81,7 @@ pub use pull_log::{
 };
 pub use push::{ManagedSigning, NewManifest, Push, Pushed};
 pub use referrers::{Referrer, ReferrerFilter};
+pub use rollouts::Rollouts;
 pub use scan_inputs::ScanInputs;
 pub use scans::{
     DATABASE_PREFIX, NotStarted, SCANNER_WAIT, Scans,

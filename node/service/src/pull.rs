@@ -38,6 +38,7 @@ mod priority;
 mod provisional;
 mod refresh;
 
+mod recent;
 mod signatures;
 #[cfg(test)]
 mod tests;
@@ -58,6 +59,8 @@ use flotilla_runtime::{SingleFlight, TtlCache};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
+use self::recent::Recent;
+pub(crate) use self::recent::RecentImage;
 use self::{
     blob::BlobProver, context::PullContext, import::Importer, lists::ListFetcher, manifest::ManifestResolver,
     metrics::Kind, provisional::Provisional,
@@ -103,6 +106,7 @@ pub struct Pull {
     image_of_blob: TtlCache<(Name, Digest), Digest>,
     /// The repositories in which a request is looking for such an image.
     owner_searches: SingleFlight<Name, ()>,
+    pub(crate) recent: Recent,
     counter: Arc<PullCounter>,
 }
 
@@ -139,6 +143,7 @@ impl Pull {
             mismapped,
             image_of_blob,
             owner_searches: SingleFlight::default(),
+            recent: Recent::default(),
             counter,
         })
     }
@@ -319,6 +324,9 @@ impl Pull {
                 Box::pin(self.own_or_alias(target, own, of_alias)).await
             }
         };
+        if let Ok(manifest) = &served {
+            self.recent.note_image(&target.repository, manifest.digest, reference.tag());
+        }
         let gates = &self.context.servable.gates;
         let served = match served {
             Ok(manifest) if !gates.is_known_to_pass(&target.repository, &manifest.digest) => {
@@ -377,6 +385,9 @@ impl Pull {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         };
+        if served.as_ref().is_ok_and(|blob| !matches!(blob.source, crate::Source::Local)) {
+            self.recent.note_blob(&target.repository, *digest);
+        }
         self.audit_denied_import(permit, target, served.as_ref().err());
         served
     }

@@ -7,8 +7,8 @@ use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
     Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning,
     Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Proposer, Pull, PullConfig, PullCounter,
-    PullLog, PullLogConfig, Push, Remotes, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs,
-    Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices,
+    PullLog, PullLogConfig, Push, Remotes, Replications, Repositories, Rollouts, Rules, RulesConfig, ScanBlobs,
+    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices,
     servable::Servable,
 };
 
@@ -45,6 +45,7 @@ pub struct Services {
     pub stacks: Stacks,
     pub policies: PolicyTexts,
     pub explain: Explain,
+    pub rollouts: Arc<Rollouts>,
     pub warm: Arc<Warmer>,
     pub warmings: Arc<BackgroundWarmer>,
     pub gates: Arc<Gates>,
@@ -98,12 +99,15 @@ impl Services {
             push: push.clone(),
             servable: servable.clone(),
         };
+        let agents = Agents::new(parts, pull.clone(), servable.clone(), registry);
+        let rollouts = Rollouts::new(parts, access.clone(), pull.clone(), warm.clone(), agents.fleet.clone());
         Arc::new(Self {
             signing: Arc::new(ManagedSigning::new(push.clone(), profiles.clone())),
             profiles,
             gates,
             remotes: Remotes::new(parts, rules.clone(), configuration.clone()),
-            agents: Agents::new(parts, pull.clone(), servable.clone(), registry),
+            agents,
+            rollouts: Arc::new(rollouts),
             principals: Principals::new(for_access, proposer.clone()),
             key_uses: key_uses.clone(),
             sessions: Sessions::new(for_access, access.clone(), issuers, audit.clone(), key_uses, proposer.clone()),
@@ -143,6 +147,6 @@ impl Services {
     /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
         let router = self.pull_log.mount(router);
-        self.audit.mount(self.push.mount(self.pull.mount(self.agents.mount(router))))
+        self.audit.mount(self.push.mount(self.pull.mount(self.agents.mount(self.rollouts.mount(router)))))
     }
 }

@@ -21,6 +21,7 @@ use crate::{
         fetch::Fetch,
         limits::{ClientSpeedMonitor, FillQuotas, PassThroughLimiter},
     },
+    progress::FillLog,
     ranges::Ranges,
     reader::verified_stream::{OnStreamEnd, VerifiedStream},
     replicas::handover::Verifier,
@@ -39,6 +40,7 @@ pub(crate) struct Core {
     pub cluster: ClusterHandle,
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
+    pub fill_log: FillLog,
     pub all_fills: FillCount,
     /// The fills for which a client waits.
     pub client_fills: FillCount,

@@ -20,7 +20,7 @@ use tokio::{sync::watch, time::Instant};
 
 use self::{plan::Origins, urgency::Urgency};
 use crate::{
-    Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache,
+    Meter, Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache,
     reader::piece_hashes::HeadHashes,
 };
 
@@ -70,6 +70,7 @@ pub(crate) struct Fill {
     /// The upstream's unread response, if the store has no room. One follower of that origin can pass it through.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     pub head_hashes: HeadHashes,
+    pub meter: Arc<Mutex<Meter>>,
     shared: Mutex<FillState>,
 }
 
@@ -145,6 +146,7 @@ impl Fill {
             copied_at: Mutex::default(),
             unstored_download: Mutex::default(),
             head_hashes: HeadHashes::default(),
+            meter: Arc::new(Mutex::new(Meter::start(len.map_or(0, |len| len.0)))),
             shared: Mutex::new(FillState {
                 sources: Vec::new(),
                 supplier: Supplier::default(),

@@ -26,6 +26,7 @@ mod fill;
 mod lease;
 mod metrics;
 mod origins;
+mod progress;
 mod ranges;
 mod read_through;
 mod reader;
@@ -59,6 +60,7 @@ pub use lease::{HeldBy, Lease, LeaseGuard, LeaseKey};
 pub use origins::{
     OriginError, Origins, ResolvedOrigin, credentials::CredentialError, fetch::Fetch, limits::UpstreamHost,
 };
+pub use progress::{LISTED_FOR, Meter, Progress, Supplied};
 pub use reader::{FillCompletion, Reader};
 pub use records::{NoRecords, Records};
 pub use replicas::{

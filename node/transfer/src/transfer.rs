@@ -169,6 +169,7 @@ impl Transfer {
             cluster,
             records,
             fills,
+            fill_log: Default::default(),
             all_fills: FillCount::default(),
             client_fills: FillCount::default(),
             feeds: FillCount::default(),
@@ -391,6 +392,11 @@ impl Transfer {
     /// Meanwhile it starts no fills. Running fills continue for a while if they have followers.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_shutdown_guards().await;
+    }
+
+    /// Returns the running and recent fills, and whether some are missing for lack of room.
+    pub fn recent_fills(&self) -> (Vec<crate::Progress>, bool) {
+        self.core.fill_log.list()
     }
 
     /// Returns the number of running fills.

@@ -207,8 +207,8 @@ impl Pull {
         let client = address_of(self.machine).ip();
         sleep(DELAY).await;
         node.tasks.spawn("ask", async move {
-            if let Ask::Done { contact, received, obstacle } = ask {
-                fleet.count(contact, client, received, obstacle).await;
+            if let Ask::Done { contact, received, obstacle, .. } = ask {
+                fleet.count(contact, client, received, obstacle, None).await;
                 return drop(sender.send(Reply::Empty));
             }
             let blob = BlobRequest { is_for_agent: true, ..blob };

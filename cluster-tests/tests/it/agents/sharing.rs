@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use cluster_tests::{Agent, Content, Image, http::Response};
+use cluster_tests::{Agent, Content, Image, http::Response, wait_for_some};
+use serde_json::{Value, json};
 
 use super::fixture::{
     ADDED_APP, Download, Site, Source, files_of, pause, received, source_of, source_since, wait_until_idle,
 };
 use crate::support::{
     cluster::{assert_sent_once, wait_until_all_recorded},
-    common::{APP, MIB, blob_path, manifest_path, pull},
+    common::{APP, MIB, WAIT_TIMEOUT, blob_path, manifest_path, pull},
     push,
 };
 
@@ -52,6 +53,18 @@ fn a_pushed_blob_is_shared(site: &Site, agents: &[Agent; 3]) {
         source_since(&agents[agent], before)
     });
     assert_eq!(sources, [Source::Nodes, Source::Agents, Source::Agents]);
+    let rollout = rollout_once(site, "team/app", |agents| agents["groups"][0]["done"] == 3);
+    assert_eq!(rollout["imageTag"], "v1");
+    let bytes = ["heldBytes", "bytesFromAgents", "bytesFromNodes"].map(|name| rollout["agents"][name].clone());
+    assert_eq!(bytes, [6 * MIB, 4 * MIB, 2 * MIB]);
+}
+
+/// Waits for a rollout of the repository whose agents meet the condition.
+fn rollout_once(site: &Site, repository: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    wait_for_some("the agents to report their progress", WAIT_TIMEOUT, || {
+        let listed = site.aws(1).flotilla("ListRollouts", &json!({"repositoryName": repository}));
+        listed["rollouts"].as_array().unwrap().iter().find(|it| condition(&it["agents"])).cloned()
+    })
 }
 
 fn ranges_are_shared(site: &Site, [first, second, _]: &[Agent; 3]) {
@@ -100,6 +113,10 @@ fn growing_blobs_are_shared(site: &Site, agents: &[Agent; 3]) {
         let downloads = [0, 1, 1, 2].map(|agent| Download::until_pause(&agents[agent], repository, &blob));
         let sources = [0, 1, 2].map(|agent| source_since(&agents[agent], before[agent]));
         assert_eq!(sources, [Source::Nodes, Source::Agents, Source::Agents], "{repository}");
+        if repository == ADDED_APP {
+            let rollout = rollout_once(site, repository, |agents| agents["count"] == 3);
+            assert_eq!((&rollout["state"], &rollout["agents"]["wantedBytes"]), (&json!("MOVING"), &json!(12 * MIB)));
+        }
         upstream.heal();
         downloads.into_iter().for_each(|download| download.finish(&blob));
         let fetched = received(&agents[1]).iter().sum::<u64>() - before[1].iter().sum::<u64>();

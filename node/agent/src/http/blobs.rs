@@ -21,7 +21,10 @@ use super::{
     pull::{Pull, has_type, read_answer},
     relayed,
 };
-use crate::{Agent, reports::Obstacle};
+use crate::{
+    Agent,
+    reports::{Delivery, Obstacle},
+};
 
 /// Returns the blob whose bytes `request` is for.
 pub(super) fn requested(request: &Forwarded) -> Option<Digest> {
@@ -82,8 +85,11 @@ pub(super) async fn get(
                 (header::CONTENT_RANGE, format!("bytes {}-{}/{len}", part.start, part.end - 1)),
             ),
         };
+        let repository = pull.request.target.to_string().replace(&digest.to_string(), "");
+        let delivery = Delivery::begin(agent, (digest, repository), &answer, part, pull.clone());
         let download = Box::pin(agent.open(opening, answer, part, pull.clone())).await;
-        let content = Content::new(download, Passed { agent: agent.clone(), pull, bytes: 0 }, part, is_growing);
+        let content =
+            Content::new(download, delivery, Passed { agent: agent.clone(), pull, bytes: 0 }, part, is_growing);
         let chunks = stream::try_unfold(Box::new(content), move |mut content| async move {
             let chunk =
                 content.chunk().await.inspect_err(|error| tracing::warn!(%digest, %error, "a response ends early"));

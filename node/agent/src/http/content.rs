@@ -15,7 +15,7 @@ use super::{
     endpoints::is_from_node,
     pull::{Pull, successful},
 };
-use crate::{Agent, AskError, Download, retries::Retries};
+use crate::{Agent, AskError, Download, reports::Delivery, retries::Retries};
 
 /// How long a node may send nothing of a complete blob, and of one that may wait for its upstream.
 const MAX_SILENCE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(300));
@@ -43,6 +43,7 @@ impl Drop for Passed {
 
 pub(super) struct Content {
     download: Option<Download>,
+    delivery: Option<Delivery>,
     passed: Passed,
     range: ByteRange,
     /// The offset of the client's next byte.
@@ -56,9 +57,24 @@ pub(super) struct Content {
 }
 
 impl Content {
-    pub(super) fn new(download: Option<Download>, passed: Passed, range: ByteRange, is_growing: bool) -> Self {
+    pub(super) fn new(
+        download: Option<Download>,
+        delivery: Option<Delivery>,
+        passed: Passed,
+        range: ByteRange,
+        is_growing: bool,
+    ) -> Self {
         let unverified = is_growing.then(blake3::Hasher::new);
-        Self { download, passed, range, next: range.start, unverified, plain: None, retries: Retries::lasting() }
+        Self {
+            download,
+            delivery,
+            passed,
+            range,
+            next: range.start,
+            unverified,
+            plain: None,
+            retries: Retries::lasting(),
+        }
     }
 
     pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, AskError> {
@@ -83,6 +99,7 @@ impl Content {
             };
             if !bytes.is_empty() {
                 self.next += bytes.len() as u64;
+                self.delivery.iter_mut().for_each(|delivery| delivery.advance(bytes.len() as u64));
                 self.unverified.as_mut().map(|hash| hash.update(&bytes));
                 return Ok(Some(bytes));
             }
@@ -105,6 +122,7 @@ impl Content {
         };
         let bytes = frame.into_data().unwrap_or_default();
         self.passed.add(bytes.len());
+        self.delivery.iter().for_each(|delivery| delivery.count_passed(bytes.len() as u64));
         Ok(bytes)
     }
 

@@ -18,7 +18,7 @@ use super::{AwsError, Call, Failure, Handle, OpenTo, Row};
 /// The reports that leave a repository out if their action is denied on it.
 const REPORTS: &str = "DescribeMigrations DescribeReplication DescribeReplicationBackfillResults DescribeWarmings \
     ExplainImage GetMetricData GetMetricStatistics GetRecoveryStatus GetStatus GetUpgradeStatus ListAuditRecords \
-    ListBlockedImages ListEvents ListMetrics ListMigrationNotes ListScanGates";
+    ListBlockedImages ListEvents ListMetrics ListMigrationNotes ListRollouts ListScanGates";
 /// The operations whose optional members name resources.
 const NARROWED: &str =
     "BatchGetRepositoryScanningConfiguration DescribeRepositories DescribeUsage ListPulls ValidateResourcePolicy";

@@ -3,15 +3,20 @@
 use std::time::Duration;
 
 use flotilla_aws::{
+    Service::Flotilla,
     ecr::{PutRegistryPolicy, PutRegistryPolicyInput},
     flotilla::{
         CancelWarming, CancelWarmingInput, DescribeCache, DescribeCacheInput, DescribeWarmings, DescribeWarmingsInput,
-        StartWarming, StartWarmingInput, Warming, WarmingStatus,
+        ListRollouts, ListRolloutsInput, RolloutState, StartWarming, StartWarmingInput, Warming, WarmingStatus,
     },
 };
 use flotilla_registry::document::{self, DocumentId, DocumentType};
+use serde_json::json;
 
-use super::world::{ACCOUNT, World};
+use super::{
+    policies::{policy_set, user},
+    world::{ACCOUNT, World},
+};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -59,6 +64,35 @@ async fn a_warming_job_completes_in_the_background() {
     let cache = world.call::<DescribeCache>(&DescribeCacheInput::default()).await.unwrap();
     assert_eq!(cache.nodes[0].replicas.blobs, 3, "the cache must hold two layers and the shared config");
     assert_eq!(cancel(&world, &started.warming_id).await, ended, "cancelling a finished warming must change nothing");
+}
+
+#[tokio::test]
+async fn a_warmed_image_is_a_rollout_for_those_who_may_see_its_repository() {
+    let world = World::new(false).await;
+    for name in ["open", "secret"] {
+        world.upstream.put_image(name, "v1", name.as_bytes());
+        let job = start(&world, &format!("quay/{name}:v1")).await;
+        let ended = async {
+            while described(&world, Some(&job.warming_id)).await[0].status == WarmingStatus::InProgress {
+                world.services.warmings.work().await.unwrap();
+            }
+        };
+        tokio::time::timeout(DEADLINE, ended).await.expect("the warming must end in time");
+    }
+    let all = world.call::<ListRollouts>(&ListRolloutsInput::default()).await.unwrap();
+    assert_eq!((all.rollouts.len(), all.warmings.len(), all.gaps().len()), (2, 2, 0), "{all:?}");
+    let only = ListRolloutsInput { repository_name: Some("quay/secret".into()) };
+    let [one] = &world.call::<ListRollouts>(&only).await.unwrap().rollouts[..] else { panic!("not one rollout") };
+    assert_eq!((one.image_tag.as_deref(), one.state, one.nodes.percent()), (Some("v1"), RolloutState::Done, 100));
+    assert_eq!(one.nodes.bytes_from_upstream, 6, "the node had the config from the first image");
+
+    let policy = json!({"Version": "2012-10-17", "Statement": [
+        {"Effect": "Allow", "Action": "flotilla:ListRollouts", "Resource": "*"},
+        {"Effect": "Deny", "Action": "ecr:*", "Resource": "arn:aws:ecr:*:*:repository/quay/secret"},
+    ]});
+    let key = user(&world, "denied", policy_set(&policy.to_string(), &[])).await;
+    let seen = world.json_as(key.pair(), Flotilla, "ListRollouts", json!({})).await.unwrap().to_string();
+    assert!(seen.contains("quay/open") && !seen.contains("secret"), "{seen}");
 }
 
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).

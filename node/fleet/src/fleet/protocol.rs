@@ -54,7 +54,7 @@ protocol!(
 );
 protocol!(
     /// Passes an agent's report to the node that counts its machine.
-    CountAgent = 0x0506, 3, Report => (), |fleet, report| fleet.census.record(report)
+    CountAgent = 0x0506, 3, Report => (), |fleet, report| fleet.record(report)
 );
 protocol!(
     /// Asks for a node's part of the overview.

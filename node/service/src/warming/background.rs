@@ -20,6 +20,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Host, Published, panics};
 use flotilla_state::{Op, Outcome, View};
+use flotilla_transfer::LISTED_FOR;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{Access, Caller, Parts, Permit, Proposer, ServiceError, WarmProgress, WarmRequest, Warmer};
@@ -131,6 +132,16 @@ impl BackgroundWarmer {
         let mut all = self.all()?;
         all.sort_by_key(|job| std::cmp::Reverse(job.created_at));
         Ok(all)
+    }
+
+    /// Lists the jobs that belong into the list of rollouts: those that run or have just ended.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn recent(&self, permit: Permit<'_>) -> Result<Vec<StoredWarming>, ServiceError> {
+        let (mut jobs, now) = (self.list(permit)?, self.host.clock.now());
+        jobs.retain(|job| job.warming.end.is_none() || now.since(job.changed_at) < LISTED_FOR);
+        Ok(jobs)
     }
 
     /// Returns the job with this id.

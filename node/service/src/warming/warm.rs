@@ -18,9 +18,11 @@ use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
 use flotilla_storage::BlobStore;
-use flotilla_transfer::{StoreOutcome, Transfer};
+use flotilla_transfer::{LISTED_FOR, StoreOutcome, Transfer};
 use flotilla_upstream::UpstreamError;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout_at},
@@ -41,6 +43,8 @@ const MAX_CONCURRENT_FILLS: usize = 4;
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Maximum number of concurrent copies to other nodes.
 const MAX_CONCURRENT_COPIES: usize = 8;
+/// Maximum number of images whose last progress is kept for the list of rollouts.
+const MAX_RECENT: usize = 32;
 
 /// Warms one image at a time for a caller, by pulling it with that caller's permissions.
 pub struct Warmer {
@@ -51,6 +55,19 @@ pub struct Warmer {
     transfer: Arc<Transfer>,
     access: Arc<Access>,
     pull: Arc<Pull>,
+    /// The newest comes first.
+    recent: Mutex<Vec<(RecentWarming, Instant)>>,
+}
+
+/// The progress of an image after the last call that warmed it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct RecentWarming {
+    pub repository: Name,
+    pub digest: Digest,
+    pub bytes: u64,
+    pub nodes: Vec<NodeWarmProgress>,
+    /// The time since that call.
+    pub idle_ms: u64,
 }
 
 /// A request to warm one image.
@@ -82,7 +99,7 @@ pub struct WarmProgress {
     pub is_delayed: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeWarmProgress {
     pub name: String,
     pub stored_bytes: u64,
@@ -111,6 +128,7 @@ impl Warmer {
             transfer: parts.transfer.clone(),
             access,
             pull,
+            recent: Mutex::default(),
         }
     }
 
@@ -182,7 +200,24 @@ impl Warmer {
             warmed.is_done &= others.iter().all(|node| node.stored_bytes >= warmed.bytes);
             warmed.nodes.extend(others);
         }
+        if is_collected && warmed.bytes > 0 {
+            let (repository, nodes) = (target.repository.clone(), warmed.nodes.clone());
+            self.remember(RecentWarming { repository, digest, bytes: warmed.bytes, nodes, idle_ms: 0 });
+        }
         Ok(warmed)
+    }
+
+    fn remember(&self, warming: RecentWarming) {
+        let mut recent = self.recent.lock();
+        recent.retain(|(other, _)| (&other.repository, other.digest) != (&warming.repository, warming.digest));
+        recent.insert(0, (warming, Instant::now()));
+        recent.truncate(MAX_RECENT);
+    }
+
+    pub(crate) fn recent(&self) -> Vec<RecentWarming> {
+        let recent = self.recent.lock();
+        let listed = recent.iter().filter(|(_, at)| at.elapsed() < LISTED_FOR);
+        listed.map(|(it, at)| RecentWarming { idle_ms: at.elapsed().as_millis() as u64, ..it.clone() }).collect()
     }
 
     /// Adds the blobs of an image to `contents`. For an index, imports its children and adds their blobs.

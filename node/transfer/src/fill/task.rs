@@ -54,6 +54,7 @@ pub(crate) async fn run(
 ) {
     let _in_flight = InFlight::count(&core.metrics.in_flight);
     let _counted = core.all_fills.add();
+    let listed = core.fill_log.add(fill.digest, &fill.meter);
     let count_for_clients = async {
         fill.wait_for_urgency(Urgency::Client).await;
         let _counted = core.client_fills.add();
@@ -67,6 +68,7 @@ pub(crate) async fn run(
             ended.unwrap_or(Err(FillError::PassThrough(PassThroughReason::DiskFailed)))
         }
     };
+    listed.end(ended.is_ok());
     let (stage, result) = match ended {
         Ok(()) => (FillStage::Complete, "sealed"),
         Err(FillError::PassThrough(reason)) => (FillStage::PassThrough(reason), "passed"),

@@ -227,6 +227,8 @@ impl FillTask<'_> {
         };
         let may_defer = read.rollout.is_some() && len >= MIN_DEFERRED_LEN && self.plan.may_defer();
         let mut body = download.into_body();
+        let supplier = fill.supplier();
+        fill.meter.lock().resume(partial.resume_at(), len.0);
         let reason = loop {
             if partial.resume_at() >= len.0 {
                 return Ok(Ok(ReadOutcome::Finished));
@@ -262,6 +264,7 @@ impl FillTask<'_> {
                 core.cluster.received.fetch_add(part.bytes().len() as u64, Ordering::Relaxed);
             }
             self.plan.record_bytes(source, is_unverified);
+            fill.meter.lock().receive(supplier, part.bytes().len() as u64);
             if let Err(error) = partial.write_chunk(part).await {
                 return Ok(Err(error));
             }

@@ -1,12 +1,13 @@
-//! Cache warming: fetching images before any client pulls them.
+//! Cache warming: fetching images before any client pulls them, and watching them spread.
 
 use std::time::Duration;
 
 use flotilla_aws::{
     flotilla::{
         CancelWarming, CancelWarmingInput, CancelWarmingOutput, DescribeWarmings, DescribeWarmingsInput,
-        DescribeWarmingsOutput, FailedWarming, StartWarming, StartWarmingInput, StartWarmingOutput, WarmImage,
-        WarmImageInput, WarmImageOutput, WarmedNode, Warming, WarmingStatus,
+        DescribeWarmingsOutput, FailedWarming, ListRollouts, ListRolloutsInput, ListRolloutsOutput, StartWarming,
+        StartWarmingInput, StartWarmingOutput, WarmImage, WarmImageInput, WarmImageOutput, WarmedNode, Warming,
+        WarmingStatus,
     },
     validate::InvalidParameter,
 };
@@ -96,6 +97,24 @@ impl Handle for DescribeWarmings {
         };
         let visibility = call.services().access.visibility(call.permit)?;
         Ok(DescribeWarmingsOutput { warmings: found.into_iter().map(|it| visible_shape(it, &visibility)).collect() })
+    }
+}
+
+impl Handle for ListRollouts {
+    const ACTION: Action = Action("flotilla:ListRollouts");
+
+    fn resource(_: &ListRolloutsInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, input: ListRolloutsInput) -> Result<ListRolloutsOutput, Failure> {
+        let only = input.repository_name.map(|name| name.parse::<Name>()).transpose();
+        let only = only.map_err(|error| InvalidParameter::new("repositoryName", error.to_string()))?;
+        let jobs = if only.is_none() { call.services().warmings.recent(call.permit)? } else { Vec::new() };
+        let listed = Box::pin(call.services().rollouts.list(call.permit, only)).await?;
+        let visibility = call.services().access.visibility(call.permit)?;
+        let warmings = jobs.into_iter().map(|job| visible_shape(job, &visibility)).collect();
+        Ok(ListRolloutsOutput { warmings, ..listed })
     }
 }
 

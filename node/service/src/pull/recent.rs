@@ -1,0 +1,74 @@
+//! Remembers what this node's clients have lately asked for. A download knows only its blob's digest, and the state has
+//! no index from blobs to images, so rollouts get their names from here.
+
+use std::{collections::HashMap, time::Duration};
+
+use flotilla_oci::{Digest, Name, Tag};
+use flotilla_runtime::TtlCache;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+const MAX_IMAGES: usize = 768;
+const MAX_BLOBS: usize = 2_048;
+/// How long a blob's repository is remembered. It covers a slow fill.
+const BLOB_TTL: Duration = Duration::from_secs(6 * 3600);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RecentImage {
+    pub repository: Name,
+    pub digest: Digest,
+    pub tag: Option<Tag>,
+    /// The time since the first request for the manifest.
+    pub age_ms: u64,
+    /// The time since the last one.
+    pub idle_ms: u64,
+}
+
+struct Requests {
+    tag: Option<Tag>,
+    first: Instant,
+    last: Instant,
+}
+
+pub(crate) struct Recent {
+    images: Mutex<HashMap<(Name, Digest), Requests>>,
+    blobs: TtlCache<Digest, Name>,
+}
+
+impl Default for Recent {
+    fn default() -> Self {
+        Self { images: Mutex::default(), blobs: TtlCache::new(MAX_BLOBS) }
+    }
+}
+
+impl Recent {
+    pub(crate) fn note_image(&self, repository: &Name, digest: Digest, tag: Option<&Tag>) {
+        let (now, mut images) = (Instant::now(), self.images.lock());
+        if images.len() >= MAX_IMAGES {
+            // Every pull comes through here, so many images leave at once.
+            let mut times = Vec::from_iter(images.values().map(|it| it.last));
+            let limit = *times.select_nth_unstable(MAX_IMAGES / 4).1;
+            images.retain(|_, it| it.last > limit);
+        }
+        let known = images.entry((repository.clone(), digest)).or_insert(Requests { tag: None, first: now, last: now });
+        (known.last, known.tag) = (now, tag.cloned().or(known.tag.take()));
+    }
+
+    pub(crate) fn note_blob(&self, repository: &Name, blob: Digest) {
+        self.blobs.put(blob, repository.clone(), BLOB_TTL);
+    }
+
+    pub(crate) fn repository_of(&self, blob: &Digest) -> Option<Name> {
+        self.blobs.get(blob)
+    }
+
+    pub(crate) fn images(&self) -> Vec<RecentImage> {
+        let (images, now) = (self.images.lock(), Instant::now());
+        let listed = images.iter().map(|((repository, digest), it)| {
+            let [age_ms, idle_ms] = [it.first, it.last].map(|then| (now - then).as_millis() as u64);
+            RecentImage { repository: repository.clone(), digest: *digest, tag: it.tag.clone(), age_ms, idle_ms }
+        });
+        listed.collect()
+    }
+}
