@@ -8,12 +8,19 @@
 
 mod bucket_faults;
 mod history;
+pub(crate) mod scheduled;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
+use flotilla_peer::Peers;
 use flotilla_runtime::{ByteStream, File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
@@ -26,7 +33,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use self::bucket_faults::BucketFaults;
+use self::{bucket_faults::BucketFaults, scheduled::BackupLister};
 
 /// Maximum payload of one response. It is small because building the response holds three copies of the payload in
 /// memory.
@@ -47,6 +54,8 @@ pub struct Backups {
     transfer: Arc<Transfer>,
     keyring: Arc<Keyring>,
     audit: Arc<Audit>,
+    peers: Peers,
+    lister: OnceLock<BackupLister>,
     /// Tells which cached blobs have no upstream any more.
     eviction: EvictionPolicy,
     bucket_faults: BucketFaults,
@@ -99,6 +108,8 @@ impl Backups {
             transfer: parts.transfer.clone(),
             keyring: parts.keyring.clone(),
             audit: audit.clone(),
+            peers: parts.peers.clone(),
+            lister: OnceLock::new(),
             eviction: EvictionPolicy::new(parts.view.clone()),
             bucket_faults: BucketFaults::new(),
             export_slot: Semaphore::new(1),

@@ -71,6 +71,7 @@ impl Admin {
             .mount::<GetIntegrityReport>(&self.reports)
             .mount::<GetCacheReport>(&self.caches)
             .mount::<Evict>(&self.caches)
+            .mount::<crate::backups::scheduled::GetBackupList>(&self.backups)
             .mount::<ChangeKeys>(&self.rotation)
             .mount::<GetKeys>(&self.rotation)
     }

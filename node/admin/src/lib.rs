@@ -15,7 +15,10 @@ mod sha256;
 
 pub use admin::Admin;
 pub use authorities::{Authorities, NodeCredentials};
-pub use backups::{BackupBlob, Backups, NewBackup};
+pub use backups::{
+    BackupBlob, Backups, NewBackup,
+    scheduled::{BackupList, BackupLister, StoredBackup},
+};
 pub use cluster::{
     Account, AuthorityRotation, BacklogSource, BackupStatus, BucketOverview, CacheReport, Caches, ChangeKeys,
     ClusterLevels, CompromisedRemoval, ConversionReport, ConversionSource, CopyProgress, Counts, DamagedBlob,

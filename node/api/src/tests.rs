@@ -31,6 +31,7 @@ mod oci;
 mod operations;
 mod paging;
 mod policies;
+mod prefix_lifecycle;
 mod pull;
 mod pulls;
 mod push;

@@ -198,6 +198,7 @@ fn confirmation(done: &str) -> Option<Html> {
         "unblocked" => notice(Tone::Good, "The block is lifted."),
         "scanning" => notice(Tone::Good, "The scan has been requested."),
         "warming" => notice(Tone::Good, "The warming job has started."),
+        "backing-up" => notice(Tone::Good, "The backup has been requested."),
         "signed-out" => notice(Tone::Good, "You are signed out."),
         "cookie-deleted" => notice(
             Tone::Warning,

@@ -2,6 +2,7 @@
 
 mod agents;
 pub(crate) mod audit;
+pub(crate) mod backups;
 pub(crate) mod blocks;
 pub(crate) mod cache_rules;
 pub(crate) mod cluster;

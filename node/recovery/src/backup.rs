@@ -31,6 +31,7 @@ mod rebuild;
 mod restore;
 mod retention;
 mod schedule;
+mod scheduled;
 mod scrub;
 mod set;
 mod storage;
@@ -49,8 +50,8 @@ use std::{
     time::Duration,
 };
 
-use arguments::BackupCommand;
 pub use arguments::{BackupArguments, RestoreArguments};
+use arguments::{BackupCommand, LocalNode};
 pub use config::BackupConfig;
 use drill::Scratch;
 use error::BackupError;
@@ -63,7 +64,7 @@ use flotilla_runtime::{
 use flotilla_upstream::command_line_buckets;
 use location::Location;
 use restore::{OpenBackup, RestoreTarget, SkippedRestore};
-pub use schedule::{Schedule, ScheduleParts};
+pub use schedule::{BackupSettings, Schedule, ScheduleParts};
 use serde::Serialize;
 use storage::Machine;
 
@@ -82,20 +83,36 @@ trait Report: Serialize {
     }
 }
 
-/// Runs `flotilla backup` or `flotilla backup verify`.
+/// Runs `flotilla backup` or one of its subcommands.
 pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     let json = client.json;
-    if let Some(BackupCommand::Verify { dir }) = &arguments.command {
-        return run_and_report(json, async {
-            let from = this_machine(temp_dir()).open(Location::of_argument("DIR|URL", dir)?)?;
-            let set = choice::choose(&from, None).await?;
-            with_progress(async |progress| verify::verify(&set, progress).await).await
-        });
-    }
+    let connect = |node: &LocalNode| connect(client, node.data.as_deref().or(arguments.node.data.as_deref()));
+    let (arguments, node) = match (&arguments.command, &arguments.destination.to) {
+        (Some(BackupCommand::Verify { dir }), _) => {
+            return run_and_report(json, async {
+                let from = this_machine(temp_dir()).open(Location::of_argument("DIR|URL", dir)?)?;
+                let set = choice::choose(&from, None).await?;
+                with_progress(async |progress| verify::verify(&set, progress).await).await
+            });
+        }
+        (Some(_), Some(_)) => {
+            let misplaced = BackupError::Usage("--to belongs after `flotilla backup create`");
+            return run_and_report::<scheduled::Started>(json, async { Err(misplaced) });
+        }
+        (Some(BackupCommand::List { node }), None) => {
+            return run_and_report(json, async { scheduled::list(&connect(node)?).await });
+        }
+        (Some(BackupCommand::Create { destination, node, wait }), None) if destination.to.is_none() => {
+            return run_and_report(json, async { scheduled::start(&connect(node)?, *wait).await });
+        }
+        (Some(BackupCommand::Create { destination, node, .. }), None) => (destination, node),
+        (None, _) => (&arguments.destination, &arguments.node),
+    };
     run_and_report(json, async {
-        let Some(to) = &arguments.to else { return Err(BackupError::Usage("no destination: give --to DIR")) };
+        let missing = BackupError::Usage("give --to DIR, or run `flotilla backup create` for the nodes' backup.to");
+        let to = arguments.to.as_ref().ok_or(missing)?;
         let to = this_machine(temp_dir()).open(Location::of_argument("--to", to)?)?;
-        let node = connect(client, arguments.data.as_deref())?;
+        let node = connect(node)?;
         let options = create::BackupOptions {
             blobs: arguments.blobs,
             passphrase: arguments::new_passphrase(arguments.passphrase_file.as_deref())?,

@@ -17,5 +17,5 @@ mod running_node;
 #[cfg(test)]
 mod test_node;
 
-pub use backup::{BackupConfig, Schedule, ScheduleParts};
+pub use backup::{BackupConfig, BackupSettings, Schedule, ScheduleParts};
 pub use running_node::{RunningNode, StartNode, StartNodeError, StartingNode};

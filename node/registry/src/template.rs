@@ -1,11 +1,14 @@
 //! Repository creation templates: the settings of new repositories.
 
+mod lifecycle;
+
 use std::collections::BTreeMap;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
+pub use self::lifecycle::{LIFECYCLE_DESCRIPTION, PrefixPolicy, TemplateChange, TemplatePlan};
 use crate::{Prefix, Refusal, RepositoryCreation, repository::RepositorySettings};
 
 /// The ways in which a repository is created.

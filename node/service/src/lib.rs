@@ -49,7 +49,10 @@ pub use content::{
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
     inspect::{InspectedChild, InspectedImage, Inspector},
     layers::StoredLayer,
-    lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy},
+    lifecycle::{
+        AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy,
+        prefix::{PrefixEffect, PrefixPlan},
+    },
     replicas::Spared,
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
     repositories::{

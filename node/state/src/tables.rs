@@ -167,6 +167,18 @@ impl<'a> Tables<'a> {
         rows.iter().map(|(_, row)| decode_row(REPOSITORIES, row)).collect()
     }
 
+    /// Like [`Tables::repositories`], for those below `prefix`.
+    pub fn repositories_below(
+        &self,
+        prefix: &flotilla_registry::Prefix,
+        after: Option<&Name>,
+        limit: usize,
+    ) -> Result<Vec<Repository>, StoreError> {
+        let after = after.and_then(|name| prefix.rest(name)).map(str::as_bytes);
+        let rows = self.scan_prefix(REPOSITORIES, prefix.beginning().as_bytes(), after, limit)?;
+        rows.iter().map(|(_, row)| decode_row(REPOSITORIES, row)).collect()
+    }
+
     pub fn repository_count(&self) -> Result<u64, StoreError> {
         Ok(self.counters()?.repositories)
     }

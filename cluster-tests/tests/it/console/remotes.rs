@@ -65,16 +65,24 @@ fn a_remote_is_added_and_removed_and_an_edit_keeps_the_rest_of_its_rule() {
 }
 
 #[test]
-fn a_migration_is_shown_with_its_progress_and_its_notes() {
+fn a_migration_is_started_shown_with_its_notes_and_stopped() {
     let source = Upstream::start();
     source.put("app", "v1", &Image::oci(1, &[100]));
     let cluster = Builder::new(crate::FLOTILLA, 1).upstream("quay.io", &source).start();
     let (root, session) = (cluster.aws(0), session(&cluster, &cluster.aws(0)));
-    let started = root.flotilla("StartMigration", &json!({"host": "quay.io", "repositories": ["app", "absent"]}));
+    let open = || Opened::new(&session, "/registry/migrations/create");
+    let typed = [("host", "quay.io"), ("repositories", "app\r\nabsent"), ("intervalSeconds", "1h")];
+    open().refused(&[&typed[..], &[("mode", "--dry-run")]].concat(), 400, "must not be given for a dry run");
+    assert!(open().command(&typed).contains("app absent | flotilla migrate quay.io --every 1h --file -"));
+    open().save(&typed);
+    open().refused(&typed, 400, "There is such a migration");
+    let migrations = || root.flotilla("DescribeMigrations", &json!({}))["migrations"].clone();
     let listed = || words(&page(&session, "/registry/migrations"));
     wait_for("the end of the run", WAIT_TIMEOUT, || !listed().contains("In progress"));
-    assert!(listed().contains("quay.io Copy Incomplete 2 of 2 1 of 1 copied"), "{}", listed());
-    let id = started["migration"]["migrationId"].as_str().unwrap();
+    assert!(listed().contains("quay.io Copy, every 1 hour Incomplete 2 of 2 1 of 1 copied"), "{}", listed());
+    let id = migrations()[0]["migrationId"].as_str().unwrap().to_owned();
     let shown = words(&page(&session, &format!("/registry/migrations/show?id={id}")));
-    assert!(shown.contains("Failure absent"), "{shown}");
+    assert!(shown.contains("Failure absent") && shown.contains("Stop migration"), "{shown}");
+    Opened::new(&session, &format!("/registry/migrations/delete?id={id}")).save(&[]);
+    assert_eq!(migrations(), json!([]));
 }

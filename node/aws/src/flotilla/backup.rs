@@ -54,6 +54,14 @@ operation!(
         None => Ok(()),
     }
 );
+operation!(
+    /// Makes the schedule's next backup due now. It goes to the destination in its node's configuration.
+    Flotilla::StartBackup(StartBackupInput) -> StartBackupOutput
+);
+operation!(
+    /// Describes the schedule, and lists this cluster's backups at its destination.
+    Flotilla::ListBackups(ListBackupsInput) -> ListBackupsOutput
+);
 
 /// Binary data, which is serialized as Base64.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -155,6 +163,51 @@ shapes! {
     }
 
     FinishBackupOutput {}
+
+    StartBackupInput {}
+
+    StartBackupOutput {
+        schedule: BackupScheduleState,
+    }
+
+    ListBackupsInput {
+        /// Whether to leave the destination unread.
+        only_schedule: bool,
+    }
+
+    ListBackupsOutput {
+        /// The newest 1,000 backups, newest first.
+        backups: Vec<ListedBackup>,
+        backup_count: u64,
+        + /// Absent if no node has a destination.
+        schedule: BackupScheduleState,
+        + /// Why the destination could not be read. The empty list says nothing then.
+        listing_failure: String,
+    }
+
+    BackupScheduleState {
+        destination: String,
+        /// The node that makes the backups.
+        node_name: String,
+        /// When the next backup is due. The end of that backup changes it.
+        next_at: f64,
+        is_due: bool,
+        is_running: bool,
+        + last_good_at: f64,
+        + /// When a backup last failed; absent if a good one has followed.
+        failed_at: f64,
+        + failure: String,
+    }
+
+    ListedBackup {
+        /// The name for `flotilla restore --at`.
+        entry: String,
+        taken_at: f64,
+        state_in_bytes: u64,
+        /// Whether the backup lacked nothing when it was made.
+        is_good: bool,
+        has_keys: bool,
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,64 +1,101 @@
-//! `flotilla lifecycle`: sets, shows, previews and runs the lifecycle policy of a repository.
+//! `flotilla lifecycle`: sets, shows, previews and runs the lifecycle policy of a repository or a prefix.
+
+mod prefix;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, value_parser};
 use flotilla_aws::{
+    ErrorCode,
     ecr::{
         DeleteLifecyclePolicy, GetLifecyclePolicy, GetLifecyclePolicyPreview, GetLifecyclePolicyPreviewInput,
         LifecyclePolicyPreviewResult, PutLifecyclePolicy, PutLifecyclePolicyInput, RepositoryInput,
         StartLifecyclePolicyPreview, StartLifecyclePolicyPreviewInput,
     },
-    flotilla::{RunLifecycle, RunLifecycleInput},
+    flotilla::{OwnPolicies, RunLifecycle, RunLifecycleInput, simple_lifecycle_policy},
 };
 use flotilla_base::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{
     error::CliError,
     files::input,
+    names,
     output::{age, plain_lines, short_digest, table},
     session::{Report, Session, paged},
     settings::Environment,
+    time_arg,
 };
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum LifecycleCommand {
-    /// Give a repository a lifecycle policy, which replaces all its rules
+    /// Give a repository or a prefix a lifecycle policy, which replaces all its rules
     #[command(after_long_help = "Examples:\n  \
-        flotilla lifecycle set team/app --expire-untagged 14 --keep 100\n  \
-        flotilla lifecycle set team/app --policy policy.json\n  \
-        flotilla lifecycle show team/app | flotilla lifecycle set team/web --policy -\n\n\
+        flotilla lifecycle update team/app --expire-untagged 14d --keep 100\n  \
+        flotilla lifecycle update team/ --keep 100    # all its repositories, also later ones\n  \
+        flotilla lifecycle update team/app --policy policy.json\n  \
+        flotilla lifecycle show team/app | flotilla lifecycle update team/web --policy -\n\n\
         `flotilla lifecycle preview` takes the same options, and shows what the policy would delete.")]
     #[command(mut_group("PolicyOptions", |group| group.required(true)))]
-    Set {
-        /// Name of the repository
-        repository: String,
+    Update {
+        #[command(flatten)]
+        target: Target,
         #[command(flatten)]
         policy: PolicyOptions,
+        #[command(flatten)]
+        own: OwnOptions,
     },
-    /// Print the lifecycle policy of a repository
+    /// Print the lifecycle policy of a repository or a prefix
     Show {
-        /// Name of the repository
-        repository: String,
+        #[command(flatten)]
+        target: Target,
     },
-    /// Delete the lifecycle policy of a repository; its images stay
+    /// Delete the lifecycle policy of a repository or a prefix; its images stay
     Delete {
-        /// Name of the repository
-        repository: String,
+        #[command(flatten)]
+        target: Target,
     },
-    /// Show which images the given policy, or else the repository's own, would expire or archive; changes nothing
+    /// Show what the given policy, or else the present one, would expire or archive, and for a prefix the bytes that it
+    /// would free; changes nothing
     Preview {
-        /// Name of the repository
-        repository: String,
+        #[command(flatten)]
+        target: Target,
         #[command(flatten)]
         policy: PolicyOptions,
+        #[command(flatten)]
+        own: OwnOptions,
     },
-    /// Apply the lifecycle policy of a repository now; the cluster does that every hour
+    /// Apply the lifecycle policy of a repository, or of each below a prefix, now; the cluster does that every hour
     Run {
-        /// Name of the repository
-        repository: String,
+        #[command(flatten)]
+        target: Target,
     },
+}
+
+#[derive(Args, Clone, Debug)]
+#[group(required = true, multiple = false)]
+pub struct Target {
+    /// Name of the repository, or a prefix with its slash, such as team/
+    repository: Option<String>,
+    /// All repositories below this prefix; ROOT stands for the whole registry
+    #[arg(long, value_name = "PREFIX", value_parser = names::prefix)]
+    prefix: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct OwnOptions {
+    /// For a prefix: leave alone the repositories that have their own policy
+    #[arg(long, conflicts_with = "replace_own")]
+    keep_own: bool,
+    /// For a prefix: also replace the policies that repositories have of their own
+    #[arg(long, requires = "PolicyOptions")]
+    replace_own: bool,
+}
+
+impl OwnOptions {
+    fn choice(&self) -> Option<OwnPolicies> {
+        self.keep_own.then_some(OwnPolicies::Keep).or(self.replace_own.then_some(OwnPolicies::Replace))
+    }
 }
 
 #[derive(Args, Clone, Debug)]
@@ -66,8 +103,8 @@ pub struct PolicyOptions {
     /// File with the policy (JSON), `-` for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["expire_untagged", "keep"])]
     policy: Option<PathBuf>,
-    /// Expire untagged images this many days after their push
-    #[arg(long, value_name = "DAYS", value_parser = value_parser!(u32).range(1..))]
+    /// Expire untagged images this long after their push, such as 14d
+    #[arg(long, value_name = "TIME", value_parser = time_arg::in_days)]
     expire_untagged: Option<u32>,
     /// Expire all images, tagged or not, except this many of the newest
     #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..))]
@@ -80,17 +117,7 @@ impl PolicyOptions {
         if let Some(path) = self.policy {
             return read_policy(&path, environment).map(Some);
         }
-        let untagged = self.expire_untagged.map(|days| {
-            json!({"tagStatus": "untagged", "countType": "sinceImagePushed", "countUnit": "days", "countNumber": days})
-        });
-        let surplus =
-            self.keep.map(|count| json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": count}));
-        // The gaps between the priorities leave room for later rules.
-        let rules = [(10, untagged), (20, surplus)].into_iter().filter_map(|(priority, selection)| {
-            Some(json!({"rulePriority": priority, "selection": selection?, "action": {"type": "expire"}}))
-        });
-        let rules: Vec<Value> = rules.collect();
-        Ok((!rules.is_empty()).then(|| json!({"rules": rules}).to_string()))
+        Ok(simple_lifecycle_policy(self.expire_untagged, self.keep).map(|policy| policy.to_string()))
     }
 }
 
@@ -119,11 +146,39 @@ pub(crate) async fn run(
     session: &Session,
     environment: &Environment,
 ) -> Result<Report, CliError> {
+    use LifecycleCommand::{Delete, Preview, Run, Show, Update};
+    let (Update { target, .. } | Show { target } | Delete { target } | Preview { target, .. } | Run { target }) =
+        &command;
+    let name = target.repository.clone().unwrap_or_default();
+    // A bare name stays a repository, so that a mistyped one never expires the images of many.
+    let written = (name.ends_with(['/', '*']) || name == "ROOT").then(|| names::prefix(&name));
+    if let Some(prefix) = written.transpose().map_err(CliError::Usage)?.or_else(|| target.prefix.clone()) {
+        return prefix::run(command, prefix, session, environment).await;
+    }
+    if matches!(&command, Update { own, .. } | Preview { own, .. } if own.choice().is_some()) {
+        return Err(CliError::Usage(format!("--keep-own and --replace-own need a prefix, such as {name}/")));
+    }
+    match run_on_repository(command, names::repository(&name, session).await?, session, environment).await {
+        Err(error) if error.service_code() == Some(ErrorCode::REPOSITORY_NOT_FOUND.0) => {
+            let notes = vec![format!("for all repositories below a prefix, write {name}/")];
+            Ok(Report { text: String::new(), notes, outcome: Err(error) })
+        }
+        report => report,
+    }
+}
+
+async fn run_on_repository(
+    command: LifecycleCommand,
+    repository: String,
+    session: &Session,
+    environment: &Environment,
+) -> Result<Report, CliError> {
     let named = |repository_name| RepositoryInput { repository_name, registry_id: None };
     match command {
-        LifecycleCommand::Set { repository: repository_name, policy } => {
+        LifecycleCommand::Update { policy, .. } => {
             let lifecycle_policy_text = policy.text(environment)?.unwrap_or_default();
-            let input = PutLifecyclePolicyInput { repository_name, lifecycle_policy_text, registry_id: None };
+            let input =
+                PutLifecyclePolicyInput { repository_name: repository, lifecycle_policy_text, registry_id: None };
             let (output, name) = (session.call::<PutLifecyclePolicy>(&input).await?, &input.repository_name);
             Ok(session.report(&output, || {
                 format!(
@@ -132,18 +187,15 @@ pub(crate) async fn run(
                 )
             }))
         }
-        LifecycleCommand::Show { repository } => {
+        LifecycleCommand::Show { .. } => {
             let output = session.call::<GetLifecyclePolicy>(&named(repository)).await?;
-            let stored = &output.lifecycle_policy_text;
-            let indented =
-                serde_json::from_str::<Value>(stored).map_or_else(|_| stored.clone(), |it| format!("{it:#}"));
-            Ok(session.report(&output, || plain_lines(&indented) + "\n"))
+            Ok(session.report(&output, || indented(&output.lifecycle_policy_text)))
         }
-        LifecycleCommand::Delete { repository } => {
+        LifecycleCommand::Delete { .. } => {
             let output = session.call::<DeleteLifecyclePolicy>(&named(repository.clone())).await?;
             Ok(session.report(&output, || format!("deleted the lifecycle policy of {repository}\n")))
         }
-        LifecycleCommand::Preview { repository, policy } => {
+        LifecycleCommand::Preview { policy, .. } => {
             let lifecycle_policy_text = policy.text(environment)?;
             let start = StartLifecyclePolicyPreviewInput {
                 repository_name: repository.clone(),
@@ -155,12 +207,17 @@ pub(crate) async fn run(
             let output = session.call_all::<GetLifecyclePolicyPreview>(input).await?;
             Ok(session.report(&output, || list(&output.preview_results, session.now)))
         }
-        LifecycleCommand::Run { repository } => {
+        LifecycleCommand::Run { .. } => {
             let output =
                 session.call_patiently::<RunLifecycle>(&RunLifecycleInput { repository_name: repository }).await?;
             Ok(session.report(&output, || format!("expired {}, archived {}\n", output.expired, output.archived)))
         }
     }
+}
+
+fn indented(policy: &str) -> String {
+    plain_lines(&serde_json::from_str::<Value>(policy).map_or_else(|_| policy.to_owned(), |it| format!("{it:#}")))
+        + "\n"
 }
 
 fn list(images: &[LifecyclePolicyPreviewResult], now: Timestamp) -> String {
@@ -205,12 +262,13 @@ mod tests {
             ("", &[][..], "required"),
             ("", &["--keep", "0"], "0 is not in"),
             ("", &["--keep", "1", "--policy", &path], "cannot be used with"),
+            ("", &["--keep", "1", "--replace-own"], "need a prefix"),
             ("\r\n", &["--policy", &path], "policy.json is empty"),
             ("# old\n  // older\n{,}", &["--policy", &path], "at line 3"),
             (r#"{"lifecyclePolicyText": "{}"}"#, &["--policy", &path], "is a reply of the API"),
         ] {
             std::fs::write(&path, content).unwrap();
-            let error = execute_line(&node, &[&["lifecycle", "set", "ab"], options].concat()).await.unwrap_err();
+            let error = execute_line(&node, &[&["lifecycle", "update", "ab"], options].concat()).await.unwrap_err();
             assert!(error.chain().contains(cause), "{}", error.chain());
         }
         assert_eq!(node.calls().len(), 0);

@@ -57,6 +57,10 @@ pub(super) fn of(call: &Call) -> Vec<Subject> {
         PutLifecyclePolicy::NAME | DeleteLifecyclePolicy::NAME => {
             Some(repository.has::<GetLifecyclePolicy>(&named, "/lifecyclePolicyText"))
         }
+        PutPrefixLifecyclePolicy::NAME | DeletePrefixLifecyclePolicy::NAME => {
+            let part = "/repositoryCreationTemplates/0/lifecyclePolicy";
+            Some(registry.has::<DescribeRepositoryCreationTemplates>(&template, part))
+        }
         PutReplicationConfiguration::NAME => {
             Some(registry.has::<DescribeRegistry>(&nothing, "/replicationConfiguration"))
         }

@@ -4,12 +4,13 @@ use super::prelude::*;
 use crate::format::duration;
 
 pub(super) fn cards(cx: &Context<'_>, status: &GetStatusOutput) -> Option<Html> {
-    let backups = status.backups.as_ref().map(|status| backups(status, |seconds| ago(cx, seconds)));
+    let all = cx.allows::<ListBackups>(Scope::Cluster).then(|| link("All backups", &url("/cluster/backups", &[])));
+    let backups = status.backups.as_ref().map(|status| backups(status, all, |seconds| ago(cx, seconds)));
     let cards: Vec<Html> = backups.into_iter().chain(status.bucket.as_ref().map(bucket)).collect();
     (!cards.is_empty()).then(|| columns(cards))
 }
 
-fn backups(backups: &BackupStatus, ago: impl Fn(f64) -> Html) -> Html {
+fn backups(backups: &BackupStatus, all: Option<Html>, ago: impl Fn(f64) -> Html) -> Html {
     let (tone, state) = match (backups.every_seconds, backups.last_good_at) {
         (None, _) => (Tone::Plain, "Not scheduled"),
         _ if backups.overdue => (Tone::Bad, "Overdue"),
@@ -25,7 +26,7 @@ fn backups(backups: &BackupStatus, ago: impl Fn(f64) -> Html) -> Html {
         ("Running on", backups.running_on.as_ref().map(text).unwrap_or_default()),
         ("Last failure", backups.failed_at.map(&ago).unwrap_or_default() + backups.failure.as_ref().map(detail)),
     ]);
-    card("Backups", badge(tone, state), body)
+    card("Backups", badge(tone, state) + all, body)
 }
 
 /// Formats a configured interval without rounding it.
@@ -82,7 +83,7 @@ mod tests {
 
     #[test]
     fn backups_are_on_schedule_only_after_one_has_succeeded() {
-        let card = |status: &BackupStatus| backups(status, |seconds| text(format!("at {seconds}")));
+        let card = |status: &BackupStatus| backups(status, None, |seconds| text(format!("at {seconds}")));
         let mut status = BackupStatus::default();
         assert_shows(&card(&status), &["Not scheduled", "None recorded"]);
         status.every_seconds = Some(5_400);

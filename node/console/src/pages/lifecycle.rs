@@ -1,5 +1,6 @@
 //! A repository's lifecycle policy as JSON, and the preview of what it would do. `rules` has the forms for its rules.
 
+pub(crate) mod prefixes;
 mod rule;
 pub(crate) mod rules;
 

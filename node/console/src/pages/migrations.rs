@@ -1,4 +1,6 @@
-//! Migrations, with their progress and their notes. These pages change nothing.
+//! Migrations, with their progress and their notes.
+
+pub(crate) mod form;
 
 use super::prelude::*;
 use crate::format::{duration, principal_name};
@@ -20,18 +22,30 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         ]
     });
     let headings = ["Source", "Mode", "State", "Repositories", "Images", "Started"];
+    let start = button(Tone::Accent, "Start migration", &url("/registry/migrations/create", &[]));
     Ok(Page::new(TITLE)
-        .intro("A migration copies another registry into this one. `flotilla migrate HOST` starts one.")
+        .intro("A migration copies another registry into this one.")
+        .action(cx.allows::<StartMigration>(Scope::Registry).then_some(start))
         .live()
         .add(card("", None, table(headings, rows, "There are no migrations.")))
         .into())
 }
 
-pub(crate) async fn show(cx: &Context<'_>) -> Reply {
-    let migration_id = cx.query.get("id").to_owned();
-    let input = DescribeMigrationsInput { migration_id: Some(migration_id.clone()) };
+/// Returns the migration that the URL names.
+async fn describe(cx: &Context<'_>) -> Result<MigrationDescription, ApiError> {
+    let input = DescribeMigrationsInput { migration_id: Some(cx.query.get("id").to_owned()) };
     let gone = || ApiError::new(ErrorCode::RESOURCE_NOT_FOUND, "There is no such migration.");
-    let migration = cx.call::<DescribeMigrations>(&input).await?.migrations.pop().ok_or_else(gone)?;
+    cx.call::<DescribeMigrations>(&input).await?.migrations.pop().ok_or_else(gone)
+}
+
+/// Returns whether the migration is running, or will run again.
+fn is_active(migration: &MigrationDescription) -> bool {
+    migration.status == MigrationStatus::InProgress || migration.interval_seconds.is_some()
+}
+
+pub(crate) async fn show(cx: &Context<'_>) -> Reply {
+    let migration = describe(cx).await?;
+    let migration_id = migration.migration_id.clone();
     let counts = &migration.counts;
     let summary = facts(vec![
         ("State", state(&migration)),
@@ -49,6 +63,9 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         ("Started by", text(principal_name(&migration.started_by))),
     ]);
     let page = Page::new(format!("Migration from {}", migration.host)).below(TITLE, url(PATH, &[]));
+    let label = if is_active(&migration) { "Stop migration" } else { "Delete migration" };
+    let delete = button(Tone::Bad, label, &url("/registry/migrations/delete", &[("id", &migration_id)]));
+    let page = page.action(cx.allows::<DeleteMigration>(Scope::Registry).then_some(delete));
     let page = page.live().add(card("Latest run", None, summary));
     let input =
         ListMigrationNotesInput { migration_id, max_results: Some(PAGE_SIZE), next_token: cx.query.optional("after") };

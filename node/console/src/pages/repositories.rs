@@ -7,6 +7,9 @@ pub(super) fn list_page(cx: &Context<'_>) -> Page {
     let page = Page::new("Repositories").tab(cx, "All repositories", url("/repositories", &[]));
     let sees_usage = cx.allows::<DescribeUsage>(Scope::Registry);
     let page = if sees_usage { page.tab(cx, "Usage", url("/repositories/usage", &[])) } else { page };
+    let sees_policies = cx.allows::<DescribeRepositoryCreationTemplates>(Scope::Registry);
+    let page =
+        if sees_policies { page.tab(cx, "Lifecycle policies", url("/repositories/lifecycle", &[])) } else { page };
     let sees_blocks = cx.allows::<ListBlockedImages>(Scope::Registry);
     let page = if sees_blocks { page.tab(cx, "Blocked images", url("/repositories/blocks", &[])) } else { page };
     // Whether the user may create a repository depends on its name, which is not known yet.

@@ -22,37 +22,48 @@ const MAX_PASSPHRASE_CHARS: usize = 1024;
 const PASSPHRASE_FILE_LIMIT: ByteLen = ByteLen::kib(64);
 
 #[derive(Args)]
-#[command(
-    subcommand_negates_reqs = true,
-    after_long_help = "Examples:\n  \
-    flotilla backup --to /mnt/backup --passphrase-file /etc/flotilla/backup-passphrase\n  \
-    flotilla backup --to /mnt/backup --data /var/lib/flotilla --keep 14   # by a timer on the node's machine, without keys\n  \
-    flotilla backup --to s3://my-bucket/flotilla --passphrase-file /etc/flotilla/backup-passphrase\n  \
+#[command(after_long_help = "Examples:\n  \
+    flotilla backup create --wait   # to backup.to of the nodes' configuration\n  \
+    flotilla backup list\n  \
+    flotilla backup create --to /mnt/backup --passphrase-file /etc/flotilla/backup-passphrase\n  \
+    flotilla backup create --to /mnt/backup --data /var/lib/flotilla --keep 14   # on the node, without keys\n  \
+    flotilla backup create --to s3://my-bucket/flotilla --passphrase-file /etc/flotilla/backup-passphrase\n  \
     flotilla backup verify /mnt/backup\n\n\
     Without a passphrase the backup does not contain the cluster's keys, and a restore lacks access keys, tokens and \
     the values of secrets. Only blobs that are not in the destination yet are copied.\n\n\
     A bucket is reached with the usual AWS variables, such as AWS_ENDPOINT_URL_S3. After `flotilla env` those belong \
     to Flotilla: set FLOTILLA_BUCKET_ENDPOINT, FLOTILLA_BUCKET_REGION and FLOTILLA_BUCKET_CREDENTIALS_FILE then. For \
-    regular backups, set backup.to in the nodes' configuration."
-)]
+    regular backups, set backup.to in the nodes' configuration.")]
 pub struct BackupArguments {
     #[command(subcommand)]
     pub(super) command: Option<BackupCommand>,
+    #[command(flatten)]
+    pub(super) destination: Destination,
+    #[command(flatten)]
+    pub(super) node: LocalNode,
+}
+
+#[derive(Args)]
+pub(crate) struct Destination {
     /// Folder or bucket URL (s3://, az:// or gs://) for the backups of one cluster
-    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath, required = true)]
+    #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
     pub(super) to: Option<OsString>,
     /// Which blobs to back up: those that were pushed or have no upstream, all that the cluster holds, or none
-    #[arg(long, value_enum, default_value = "pushed")]
+    #[arg(long, value_enum, default_value = "pushed", requires = "to")]
     pub(super) blobs: BlobChoice,
     /// File with the passphrase that encrypts the cluster's keys
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", requires = "to")]
     pub(super) passphrase_file: Option<PathBuf>,
     /// Confirm that this backup's passphrase replaces all earlier ones, so that their last backups may be deleted too
-    #[arg(long)]
+    #[arg(long, requires = "to")]
     pub(super) replace_passphrase: bool,
     /// Keep this many backups, including this one; delete older ones, with the blobs that only they need
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "to")]
     pub(super) keep: Option<u32>,
+}
+
+#[derive(Args)]
+pub(crate) struct LocalNode {
     /// Data folder of a node on this machine; connects through its admin socket, which acts as the root user and needs
     /// no access keys
     #[arg(long, value_name = "DIR")]
@@ -61,6 +72,21 @@ pub struct BackupArguments {
 
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
+    /// Make a backup now; without --to, the cluster makes it, to backup.to of the nodes' configuration
+    Create {
+        #[command(flatten)]
+        destination: Destination,
+        #[command(flatten)]
+        node: LocalNode,
+        /// Wait until the cluster has made the backup, and exit with 1 if it failed; --to always waits
+        #[arg(long)]
+        wait: bool,
+    },
+    /// List the backups at backup.to of the nodes' configuration
+    List {
+        #[command(flatten)]
+        node: LocalNode,
+    },
     /// Check every byte of the backups in a folder or a bucket against its checksum, and say what a restore would lack
     Verify {
         /// Folder or bucket URL of the backups

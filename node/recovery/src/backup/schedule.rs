@@ -4,6 +4,7 @@
 //! folder may be local to it. Another one with the setting takes over when it has seen a backup overdue for a while. A
 //! backup reads from its own node through the admin socket, exactly as `flotilla backup --data` does.
 
+mod listing;
 mod plan;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -13,7 +14,7 @@ use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_cli::{Client, Progress};
 use flotilla_consensus::Consensus;
 use flotilla_registry::document::{BackupHistory, FailedBackup, GoodBackup};
-use flotilla_runtime::{Backoff, Host, OpenBucket, Period, Periodic};
+use flotilla_runtime::{Backoff, Host, OpenBucket, Period, Periodic, Published};
 use tokio::{
     runtime::Handle,
     sync::watch,
@@ -49,10 +50,23 @@ pub struct ScheduleParts {
     pub host: Host,
     pub consensus: Arc<Consensus>,
     pub backups: Arc<Backups>,
-    pub buckets: OpenBucket,
     /// The node's data folder, with its admin socket.
     pub data: PathBuf,
+    pub settings: Published<BackupSettings>,
+}
+
+/// The settings that can change while the node runs. A backup ends with those with which it began.
+#[derive(Clone)]
+pub struct BackupSettings {
     pub config: BackupConfig,
+    pub buckets: OpenBucket,
+}
+
+impl BackupSettings {
+    fn setting(&self) -> Option<Setting> {
+        let to = Location::parse(self.config.to.as_ref()?.as_ref()).ok()?;
+        Some(Setting { to, interval: Duration::from_secs(self.config.every_seconds) })
+    }
 }
 
 /// This node's part in the cluster's schedule. It ends when this is stopped or dropped.
@@ -62,6 +76,7 @@ impl Schedule {
     /// Starts following the schedule. The node's admin socket must be open.
     pub fn start(parts: ScheduleParts) -> Self {
         let (stop, stopped) = watch::channel(());
+        parts.backups.set_lister(listing::lister(&parts));
         let tasks = parts.host.tasks.clone();
         tasks.spawn_job("backup schedule", (Arc::new(parts), stopped), |(parts, stopped)| follow(parts, stopped));
         Self(stop)
@@ -75,9 +90,16 @@ impl Schedule {
 }
 
 async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
-    let config = &parts.config;
-    let to = config.to.as_ref().and_then(|to| Location::parse(to.as_ref()).ok());
-    let setting = to.map(|to| Setting { to, interval: Duration::from_secs(config.every_seconds) });
+    while follow_settings(&parts, parts.settings.load(), &mut stopped).await.is_some() {}
+}
+
+/// Follows the schedule until `settings` are replaced. Returns `None` if the node stops first.
+async fn follow_settings(
+    parts: &Arc<ScheduleParts>,
+    settings: Arc<BackupSettings>,
+    stopped: &mut watch::Receiver<()>,
+) -> Option<()> {
+    let setting = settings.setting();
     if setting.is_some() && !parts.consensus.view().load().meta.knows_buckets() {
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
     }
@@ -87,27 +109,35 @@ async fn follow(parts: Arc<ScheduleParts>, mut stopped: watch::Receiver<()>) {
         planner.turn_id = parts.host.entropy.u64();
         let setting = tokio::select! {
             biased;
-            _ = stopped.changed() => return,
-            setting = wait_for_turn(&parts, &mut planner, &mut job) => setting,
+            _ = stopped.changed() => return None,
+            setting = wait_for_turn(parts, &settings, &mut planner, &mut job) => setting,
         };
-        job.get_or_insert_with(|| begin_job(&parts));
+        let Some(setting) = setting else { return Some(()) };
+        job.get_or_insert_with(|| begin_job(parts));
         let (started, turn_id) = (parts.host.clock.now(), planner.turn_id);
-        let Some(outcome) = back_up(parts.clone(), setting.clone(), turn_id, stopped.clone()).await else {
+        let Some(outcome) = back_up(parts.clone(), settings.clone(), setting.clone(), turn_id, stopped.clone()).await
+        else {
             let release = |history: &mut BackupHistory, _| history.turn.take_if(|turn| turn.id == turn_id);
             let _best_effort = timeout(STOP_TIMEOUT, parts.backups.change_history(release)).await;
-            return;
+            return None;
         };
         // Another node may have the right passphrase, but would lack the same blobs.
         let is_fit = outcome.as_ref().is_ok_and(|(made, _)| made.blobs_without_keys == 0 && !made.has_later_passphrase);
         planner.failures = if is_fit { 0 } else { planner.failures.saturating_add(1) };
-        record(&parts, &planner, &setting, started, outcome).await;
+        record(parts, &planner, &setting, started, outcome).await;
     }
 }
 
 /// Keeps the recorded schedule equal to this node's setting, until the node has the turn to make a backup.
-async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner, job: &mut Option<Periodic>) -> Setting {
+/// Returns `None` if `settings` are replaced first.
+async fn wait_for_turn(
+    parts: &ScheduleParts,
+    settings: &Arc<BackupSettings>,
+    planner: &mut Planner,
+    job: &mut Option<Periodic>,
+) -> Option<Setting> {
     let mut not_due_at = Instant::now();
-    loop {
+    while Arc::ptr_eq(settings, &parts.settings.load()) {
         let (view, now) = (parts.consensus.view().load(), parts.host.clock.now());
         let known = view.documents.only::<BackupHistory>().cloned().unwrap_or_default();
         follow_history(parts, &known, job);
@@ -125,7 +155,7 @@ async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner, job: &mut O
         let mut planned = known.clone();
         if can_change && (advance(&mut planned, now) || planned != known) {
             match (parts.backups.change_history(advance).await, &planner.setting) {
-                (Ok(true), Some(setting)) => return setting.clone(),
+                (Ok(true), Some(setting)) => return Some(setting.clone()),
                 (Err(error), _) => tracing::debug!(error = causes(&error), "failed to change the schedule of backups"),
                 _ => {}
             }
@@ -133,6 +163,7 @@ async fn wait_for_turn(parts: &ScheduleParts, planner: &mut Planner, job: &mut O
         drop(view);
         sleep(CHECK_INTERVAL).await;
     }
+    None
 }
 
 /// Shows the schedule in the timetable of the node that makes the backups.
@@ -149,12 +180,13 @@ fn follow_history(parts: &ScheduleParts, history: &BackupHistory, job: &mut Opti
 }
 
 fn begin_job(parts: &ScheduleParts) -> Periodic {
-    Periodic::begin(&parts.host, "backup", Period::of(Duration::from_secs(parts.config.every_seconds)))
+    Periodic::begin(&parts.host, "backup", Period::of(Duration::from_secs(parts.settings.load().config.every_seconds)))
 }
 
 /// Makes one backup, and returns its report and location. Returns `None` if the node stops first.
 async fn back_up(
     parts: Arc<ScheduleParts>,
+    settings: Arc<BackupSettings>,
     setting: Setting,
     turn_id: u64,
     mut stopped: watch::Receiver<()>,
@@ -166,14 +198,14 @@ async fn back_up(
             let view = parts.consensus.view().load();
             let own = view.meta.cluster.unwrap_or_default();
             let machine =
-                Machine { host: parts.host.clone(), buckets: parts.buckets.clone(), scratch: parts.data.clone() };
+                Machine { host: parts.host.clone(), buckets: settings.buckets.clone(), scratch: parts.data.clone() };
             let ancestry = Ancestry::of(&view, machine.open(setting.to.clone())?);
             drop(view);
             let options = BackupOptions {
                 blobs: BlobChoice::Pushed,
-                passphrase: new_passphrase(parts.config.passphrase_file.as_deref())?,
+                passphrase: new_passphrase(settings.config.passphrase_file.as_deref())?,
                 replaces_passphrase: false,
-                keep: Some(parts.config.keep),
+                keep: Some(settings.config.keep),
                 ancestry,
             };
             let to = machine.open(setting.to.join(&choice::subfolder(&own.to_string())))?;

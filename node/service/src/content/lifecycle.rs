@@ -5,6 +5,8 @@
 
 mod order;
 
+pub(crate) mod prefix;
+
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, store::StoreError};
@@ -48,6 +50,8 @@ pub struct Lifecycle {
     previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
     large_previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
     turns: Arc<Semaphore>,
+    /// Limits the previews of prefixes, each of which holds its shared blobs in memory.
+    prefix_turns: Semaphore,
     #[cfg(any(test, feature = "test-support"))]
     pub evaluations: std::sync::atomic::AtomicU64,
 }
@@ -95,6 +99,7 @@ impl Lifecycle {
             previews: TtlCache::new(KEPT_PREVIEWS),
             large_previews: TtlCache::new(KEPT_LARGE_PREVIEWS),
             turns: Arc::new(Semaphore::new(MAX_EVALUATIONS)),
+            prefix_turns: Semaphore::new(MAX_EVALUATIONS),
             #[cfg(any(test, feature = "test-support"))]
             evaluations: 0.into(),
         }

@@ -1,4 +1,4 @@
-//! Backup operations. A caller who is allowed to use them can read all content, regardless of repository policies.
+//! Backup operations. A caller who may read a backup can read all content, regardless of repository policies.
 
 use std::time::Duration;
 
@@ -6,9 +6,11 @@ use flotilla_admin::BackupBlob;
 use flotilla_aws::{
     ErrorCode,
     flotilla::{
-        BackupBlobStatus, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput, FinishBackup, FinishBackupInput,
-        FinishBackupOutput, HoldBackupTurn, HoldBackupTurnInput, HoldBackupTurnOutput, ReadBackup, ReadBackupBlob,
-        ReadBackupBlobInput, ReadBackupBlobOutput, ReadBackupInput, ReadBackupOutput,
+        BackupBlobStatus, BackupScheduleState, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput,
+        FinishBackup, FinishBackupInput, FinishBackupOutput, HoldBackupTurn, HoldBackupTurnInput, HoldBackupTurnOutput,
+        ListBackups, ListBackupsInput, ListBackupsOutput, ListedBackup, ReadBackup, ReadBackupBlob,
+        ReadBackupBlobInput, ReadBackupBlobOutput, ReadBackupInput, ReadBackupOutput, StartBackup, StartBackupInput,
+        StartBackupOutput,
     },
     validate::InvalidParameter,
 };
@@ -16,13 +18,13 @@ use flotilla_base::{ByteRange, Secret, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_registry::{
     access::{Action, Resource},
-    document::GoodBackup,
+    document::{BackupHistory, GoodBackup},
 };
 use flotilla_service::{Demand, Handover, ServiceError};
 use flotilla_transfer::{Blob, TransferError};
 
 use crate::{
-    aws::{AwsError, Call, Failure, Handle, handle::StreamedBlob},
+    aws::{AwsError, Call, Failure, Handle, calls_on, handle::StreamedBlob},
     http::{Body, body::slice},
 };
 
@@ -125,6 +127,50 @@ impl Handle for FinishBackup {
         call.admin().backups.finish(call.permit, input.turn_id, good).await?;
         Ok(FinishBackupOutput {})
     }
+}
+
+calls_on! { "flotilla" |_input, _demand|
+    StartBackup: start, Resource::Cluster;
+    ListBackups: list, Resource::Cluster;
+}
+
+async fn start(call: Call<'_>, _: StartBackupInput) -> Result<StartBackupOutput, Failure> {
+    let history = call.admin().backups.start(call.permit).await?;
+    Ok(StartBackupOutput { schedule: schedule_shape(call, &history).unwrap_or_default() })
+}
+
+async fn list(call: Call<'_>, input: ListBackupsInput) -> Result<ListBackupsOutput, Failure> {
+    // A caller who waits for a backup must not take an earlier state for its end.
+    call.services().access.catch_up().await;
+    let history = call.admin().backups.history(call.permit);
+    let output = ListBackupsOutput { schedule: schedule_shape(call, &history), ..Default::default() };
+    let Some(schedule) = history.schedule.filter(|_| !input.only_schedule) else { return Ok(output) };
+    let found = match call.admin().backups.list(call.permit, &schedule).await {
+        Ok(found) => found,
+        Err(why) => return Ok(ListBackupsOutput { listing_failure: Some(why), ..output }),
+    };
+    let backups = found.newest.into_iter().map(|backup| ListedBackup {
+        entry: backup.entry,
+        taken_at: backup.taken_at.seconds(),
+        state_in_bytes: backup.state_bytes,
+        is_good: backup.is_good,
+        has_keys: backup.has_keys,
+    });
+    Ok(ListBackupsOutput { backups: backups.collect(), backup_count: found.count, ..output })
+}
+
+fn schedule_shape(call: Call<'_>, history: &BackupHistory) -> Option<BackupScheduleState> {
+    let (schedule, backups) = (history.schedule.as_ref()?, &call.admin().backups);
+    Some(BackupScheduleState {
+        destination: schedule.destination.clone(),
+        node_name: backups.node_name(schedule.node),
+        next_at: schedule.next_at.seconds(),
+        is_due: schedule.next_at <= backups.now(),
+        is_running: history.live_turn(backups.now()).is_some(),
+        last_good_at: history.last_good.as_ref().map(|good| good.taken_at.seconds()),
+        failed_at: history.last_failure.as_ref().map(|failure| failure.at.seconds()),
+        failure: history.last_failure.as_ref().map(|failure| failure.reason.clone()),
+    })
 }
 
 /// Names the bucket's fault, which other operations hide from their less trusted callers.

@@ -19,7 +19,7 @@ use flotilla_aws::{
 use flotilla_base::ByteLen;
 use flotilla_registry::{
     document::User,
-    template::{Scenario, Template},
+    template::{LIFECYCLE_DESCRIPTION, Scenario, Template},
 };
 use flotilla_service::DATABASE_PREFIX;
 
@@ -133,6 +133,14 @@ impl Planner<'_> {
                 Some(update) => self.plan.add::<UpdateRepositoryCreationTemplate>(&update),
                 None => Ok(()),
             },
+            Part::Foreign(template) if template.description.as_deref() == Some(LIFECYCLE_DESCRIPTION) => {
+                let update = UpdateRepositoryCreationTemplateInput {
+                    prefix: prefix.to_owned(),
+                    description: Some(template_description(prefix)),
+                    ..self.template_update(template).unwrap_or_default()
+                };
+                self.plan.add::<UpdateRepositoryCreationTemplate>(&update)
+            }
             Part::Foreign(template) if self.template_update(template).is_none() => {
                 self.plan.notes.push(format!("the template {prefix} was not made for the team, and stays as it is"));
                 Ok(())

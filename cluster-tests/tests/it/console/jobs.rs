@@ -1,0 +1,75 @@
+//! Tests over plain HTTP, and with the CLI, how backups are started and listed, and a prefix's lifecycle policy.
+
+use std::fs;
+
+use cluster_tests::{Image, cluster::Builder, wait_for};
+use serde_json::{Value, json};
+
+use super::opened::{Opened, page, session, words};
+use crate::support::{common::WAIT_TIMEOUT, push};
+
+#[test]
+fn any_node_starts_and_lists_backups_and_reports_a_failure() {
+    let folder = tempfile::tempdir().unwrap();
+    let to = folder.path().join("backups");
+    let cluster = Builder::new(crate::FLOTILLA, 2).config(&format!("[backup]\nto = {to:?}")).start();
+    let list =
+        |node: usize| serde_json::from_str::<Value>(&cluster.node(node).run(&["backup", "list", "--json"])).unwrap();
+    let wait_for_count = |count: u64| {
+        wait_for("the end of a backup", WAIT_TIMEOUT, || {
+            let listed = cluster.aws(0).flotilla("ListBackups", &json!({}));
+            listed["backupCount"] == count && listed["schedule"]["isDue"] == false
+        });
+    };
+    wait_for_count(1);
+    let session = session(&cluster, &cluster.aws(0));
+    Opened::new(&session, "/cluster/backups?start=now").save(&[]);
+    wait_for_count(2);
+    assert!(cluster.node(1).run(&["backup", "create", "--wait"]).contains("has made a backup"));
+    assert_eq!(list(0)["backups"], list(1)["backups"]);
+    let shown = words(&page(&session, "/cluster/backups"));
+    assert!(shown.contains("3 backups") && shown.matches("Good Not included").count() == 3, "{shown}");
+
+    fs::remove_dir_all(&to).unwrap();
+    fs::write(&to, "no folder").unwrap();
+    for (line, reason) in
+        [(&["backup", "create", "--wait"][..], "the backup failed"), (&["backup", "list"], "cannot list")]
+    {
+        let output = cluster.node(1).command(line).output().unwrap();
+        assert!(
+            output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains(reason),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn a_prefix_gets_a_lifecycle_policy_after_its_preview() {
+    let cluster = Builder::new(crate::FLOTILLA, 1).start();
+    let (root, session) = (cluster.aws(0), session(&cluster, &cluster.aws(0)));
+    let run = |line: &str| cluster.node(0).run(&Vec::from_iter(line.split(' ')));
+    for name in ["shop/app", "shop/own"] {
+        root.ecr("CreateRepository", &json!({"repositoryName": name}));
+    }
+    for seed in [1, 2] {
+        push::image(&push::root(&cluster, 0), "shop/app", &format!("v{seed}"), &Image::oci(seed, &[1 << 20]));
+    }
+    run("lifecycle update shop/own --keep 9");
+    let open = || Opened::new(&session, "/repositories/lifecycle/edit?prefix=shop%2F*");
+    let (outdated, one, keeps_own) = (open(), ("keptImages", "1"), ("ownPolicies", "--keep-own"));
+    let shown = words(&open().submit(&[one, ("intent", "preview")]).text());
+    assert!(shown.contains("Would free 1") && shown.contains("MiB Would expire 1 image"), "{shown}");
+    open().refused(&[("keptImages", "many")], 400, "whole number");
+    open().refused(&[one], 400, "their own lifecycle policy: shop/own");
+    assert!(words(&open().submit(&[one, keeps_own]).text()).contains("1 of 2 repositories Own policy kept shop/own"));
+    outdated.refused(&[("untaggedDays", "5"), keeps_own], 409, "somebody changed this");
+    assert!(words(&page(&session, "/repositories/lifecycle")).contains("Beyond the newest 1 image"));
+
+    assert_eq!(run("lifecycle show --prefix shop"), run("lifecycle show shop/app"));
+    assert!(run("lifecycle preview shop/*").contains("1 image"));
+    assert_eq!(run("lifecycle run shop/").trim(), "expired 1, archived 0 in 2 repositories");
+    run("lifecycle update shop/ --keep 3 --replace-own");
+    assert_eq!(run("lifecycle show shop/"), run("lifecycle show shop/own"));
+    Opened::new(&session, "/repositories/lifecycle/delete?prefix=shop").save(&[]);
+    assert!(words(&page(&session, "/repositories/lifecycle")).contains("No prefix has"));
+}

@@ -1,0 +1,182 @@
+//! Sets, deletes and previews the lifecycle policy of a whole prefix. The caller needs ECR's permissions for each
+//! repository and template that is involved, and changes nothing if one is missing.
+
+use flotilla_aws::{
+    ErrorCode,
+    ecr::{
+        CreateRepositoryCreationTemplate, DeleteLifecyclePolicy, DeleteRepositoryCreationTemplate,
+        GetLifecyclePolicyPreview, PutLifecyclePolicy, StartLifecyclePolicyPreview, UpdateRepositoryCreationTemplate,
+    },
+    flotilla::{
+        AffectedRepository, DeletePrefixLifecycleInput, DeletePrefixLifecyclePolicy, OWN_POLICIES_EXIST, OwnPolicies,
+        PrefixLifecycleInput, PrefixLifecycleOutput, PrefixLifecyclePreview, PreviewPrefixLifecyclePolicy,
+        PutPrefixLifecyclePolicy,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_oci::Name;
+use flotilla_registry::{
+    access::{Action, Resource},
+    template::{Scenario, TemplateChange},
+};
+use flotilla_service::{Demand, Need, PrefixPlan, ServiceError};
+
+use super::usage::read_prefix;
+use crate::{
+    aws::{AwsError, Call, Failure, Handle, OpenTo},
+    http::ListenerKind,
+};
+
+impl Handle for PutPrefixLifecyclePolicy {
+    const ACTION: Action = Action("flotilla:PutPrefixLifecyclePolicy");
+    const OPEN_TO: OpenTo = OpenTo::HoldersOf(PutLifecyclePolicy::ACTION);
+
+    fn resource(input: &PrefixLifecycleInput) -> Result<Resource, InvalidParameter> {
+        all_below(&input.prefix)
+    }
+
+    async fn handle(call: Call<'_>, input: PrefixLifecycleInput) -> Result<PrefixLifecycleOutput, Failure> {
+        let check = checker(call, vec![PutLifecyclePolicy::ACTION], all_below(&input.prefix)?);
+        let plan = plan(call, &input, &check).await?;
+        require_templates(call, &plan)?;
+        let output = shape(&plan);
+        if input.own_policies.is_none() && plan.own_count > 0 {
+            let names = output.own_policy_list();
+            let text = format!("nothing was changed, because these have their own lifecycle policy: {names}");
+            return Err(AwsError::new(ErrorCode(OWN_POLICIES_EXIST), text).into());
+        }
+        call.services().lifecycle.change_prefix(call.permit, &plan, &check).await.map_err(|it| unfinished(&it))?;
+        Ok(output)
+    }
+}
+
+impl Handle for DeletePrefixLifecyclePolicy {
+    const ACTION: Action = Action("flotilla:DeletePrefixLifecyclePolicy");
+    const OPEN_TO: OpenTo = OpenTo::HoldersOf(DeleteLifecyclePolicy::ACTION);
+
+    fn resource(input: &DeletePrefixLifecycleInput) -> Result<Resource, InvalidParameter> {
+        all_below(&input.prefix)
+    }
+
+    async fn handle(call: Call<'_>, input: DeletePrefixLifecycleInput) -> Result<PrefixLifecycleOutput, Failure> {
+        let check = checker(call, vec![DeleteLifecyclePolicy::ACTION], all_below(&input.prefix)?);
+        let plan = plan(call, &PrefixLifecycleInput { prefix: input.prefix, ..Default::default() }, &check).await?;
+        if plan.templates.changes.is_empty() {
+            let text = format!("the prefix {} has no lifecycle policy", plan.policy.prefix.label());
+            return Err(AwsError::new(ErrorCode("LifecyclePolicyNotFoundException"), text).into());
+        }
+        require_templates(call, &plan)?;
+        call.services().lifecycle.change_prefix(call.permit, &plan, &check).await.map_err(|it| unfinished(&it))?;
+        Ok(shape(&plan))
+    }
+}
+
+impl Handle for PreviewPrefixLifecyclePolicy {
+    const ACTION: Action = Action("flotilla:PreviewPrefixLifecyclePolicy");
+    const OPEN_TO: OpenTo = OpenTo::HoldersOf(GetLifecyclePolicyPreview::ACTION);
+
+    fn resource(input: &PrefixLifecycleInput) -> Result<Resource, InvalidParameter> {
+        all_below(&input.prefix)
+    }
+
+    fn demand(_: &PrefixLifecycleInput, demand: &mut Demand) {
+        demand.also(Need::Allowed, StartLifecyclePolicyPreview::ACTION.0);
+    }
+
+    async fn handle(call: Call<'_>, input: PrefixLifecycleInput) -> Result<PrefixLifecyclePreview, Failure> {
+        let actions = vec![StartLifecyclePolicyPreview::ACTION, GetLifecyclePolicyPreview::ACTION];
+        let check = checker(call, actions, all_below(&input.prefix)?);
+        let plan = plan(call, &input, &check).await?;
+        let effect = call.services().lifecycle.preview_prefix(call.permit, &plan, &check).await?;
+        let affected = effect.affected.iter().map(|(name, counts)| AffectedRepository {
+            repository_name: name.to_string(),
+            expired: counts.expired,
+            archived: counts.archived,
+        });
+        let changed_repositories = if plan.policy.text.is_some() { plan.changed } else { 0 };
+        Ok(PrefixLifecyclePreview {
+            change: PrefixLifecycleOutput { changed_repositories, ..shape(&plan) },
+            expired: effect.counts.expired,
+            archived: effect.counts.archived,
+            freed_bytes: effect.freed_bytes,
+            cached_bytes: effect.cached_bytes,
+            shared_bytes: effect.shared_bytes(),
+            affected_count: effect.affected_count,
+            affected: affected.collect(),
+            unexamined_repositories: effect.unexamined,
+        })
+    }
+}
+
+fn all_below(prefix: &str) -> Result<Resource, InvalidParameter> {
+    Ok(Resource::Repositories(read_prefix(Some(prefix))?.beginning()))
+}
+
+/// Returns the check of one repository, whose own policy or tags may deny `actions`. Its error names `all` instead,
+/// because the caller may not see the repository either.
+fn checker(call: Call<'_>, actions: Vec<Action>, all: Resource) -> impl Fn(&Name) -> Result<(), ServiceError> + Sync {
+    move |name: &Name| {
+        let (access, on) = (&call.services().access, Resource::Repository(name.clone()));
+        let is_local = call.context.listener_kind == ListenerKind::Socket;
+        let lacking = actions.iter().find(|it| !is_local && !access.would_allow(call.permit.caller(), **it, &on));
+        lacking.map_or(Ok(()), |action| Err(ServiceError::Denied { action: *action, resource: all.clone() }))
+    }
+}
+
+async fn plan(
+    call: Call<'_>,
+    input: &PrefixLifecycleInput,
+    check: &(dyn Fn(&Name) -> Result<(), ServiceError> + Sync),
+) -> Result<PrefixPlan, Failure> {
+    let (prefix, text) = (read_prefix(Some(&input.prefix))?, input.lifecycle_policy_text.clone());
+    let replaces_own = input.own_policies == Some(OwnPolicies::Replace);
+    Ok(call.services().lifecycle.plan_prefix(call.permit, prefix, text, replaces_own, check).await?)
+}
+
+fn require_templates(call: Call<'_>, plan: &PrefixPlan) -> Result<(), Failure> {
+    plan.templates.changes.iter().try_for_each(|change| {
+        let (action, copies_policy) = match change {
+            TemplateChange::Create(new) => (CreateRepositoryCreationTemplate::ACTION, new.settings.policy.is_some()),
+            TemplateChange::Update(_) => (UpdateRepositoryCreationTemplate::ACTION, false),
+            TemplateChange::Delete(_) => (DeleteRepositoryCreationTemplate::ACTION, false),
+        };
+        let mut demand = Demand::new(action, Resource::Registry);
+        if copies_policy {
+            let below = Resource::Repositories(plan.policy.prefix.beginning());
+            demand.also_on(Need::Allowed, "ecr:SetRepositoryPolicy", below);
+        }
+        call.require(&demand)
+    })
+}
+
+fn unfinished(error: &ServiceError) -> ServiceError {
+    let cause = flotilla_base::causes(error);
+    ServiceError::NotNow(format!("the prefix may be partly changed; repeat this to complete it: {cause}"))
+}
+
+fn shape(plan: &PrefixPlan) -> PrefixLifecycleOutput {
+    let prefix = &plan.policy.prefix;
+    let copied = plan.templates.copied.iter().map(|copied| {
+        format!("the new template {prefix} copies the template {copied}, and does not follow its later changes")
+    });
+    let gaps = plan.templates.gaps.iter().map(|scenario| {
+        let (maker, name) = match scenario {
+            Scenario::PullThroughCache => ("a pull", "PULL_THROUGH_CACHE"),
+            Scenario::Replication => ("another account", "REPLICATION"),
+            Scenario::CreateOnPush => ("a push", "CREATE_ON_PUSH"),
+            Scenario::CreateRepository => ("a user or a migration", "CREATE_REPOSITORY"),
+        };
+        format!(
+            "a repository that {maker} creates later does not get the policy, because the template {prefix} would \
+             change its other settings too; to accept that, apply the template for {name}"
+        )
+    });
+    PrefixLifecycleOutput {
+        repositories: plan.repositories,
+        changed_repositories: plan.changed,
+        own_policy_count: plan.own_count,
+        own_policy_names: plan.own_names.clone(),
+        notes: copied.collect(),
+        warnings: gaps.collect(),
+    }
+}

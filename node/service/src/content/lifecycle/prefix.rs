@@ -1,0 +1,261 @@
+//! Sets and previews the lifecycle policy of a whole prefix, as [`PrefixPolicy`] plans it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{
+    Prefix, Refusal, Repository,
+    document::RegistryPolicy,
+    lifecycle::LifecycleAction,
+    template::{PrefixPolicy, Scenario, TemplateChange, TemplatePlan},
+};
+use flotilla_state::{Op, TemplateSettingsUpdate, TemplateUpdate, View};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::{AffectedImage, Lifecycle, LifecycleCounts};
+use crate::{Permit, ServiceError};
+
+/// Number of repositories that are read, and then changed, at a time.
+const PAGE_SIZE: usize = 64;
+/// The time after which a preview begins no further repository. Load balancers commonly wait for a minute.
+const PREVIEW_TIME_LIMIT: Duration = Duration::from_secs(45);
+/// Number of blobs that a preview may hold in memory before it begins no further repository.
+const MAX_SHARED_BLOBS: usize = 500_000;
+/// Maximum number of repositories that a result names.
+const MAX_NAMED: usize = 100;
+
+/// Tells whether the caller may act on a repository.
+type Check<'a> = &'a (dyn Fn(&Name) -> Result<(), ServiceError> + Sync);
+
+/// What a change of a prefix's lifecycle policy involves.
+pub struct PrefixPlan {
+    pub policy: PrefixPolicy,
+    pub templates: TemplatePlan,
+    pub repositories: u64,
+    pub changed: u64,
+    /// The number of repositories and longer prefixes that have their own policy, and the first of them.
+    pub own_count: u64,
+    pub own_names: Vec<String>,
+}
+
+/// What the lifecycle policies below a prefix would do now.
+#[derive(Default)]
+pub struct PrefixEffect {
+    pub counts: LifecycleCounts,
+    pub affected_count: u64,
+    /// The repositories with the most affected images.
+    pub affected: Vec<(Name, LifecycleCounts)>,
+    pub unexamined: u64,
+    pub freed_bytes: u64,
+    /// The part of `freed_bytes` that is not durable.
+    pub cached_bytes: u64,
+    /// The blobs of expiring images that other images name too, each with its size and its number of expiring images.
+    shared: BTreeMap<Digest, (u64, u64)>,
+}
+
+impl Lifecycle {
+    /// Plans to give `text` to everything below `prefix`, or without it to remove the prefix's policy.
+    ///
+    /// # Errors
+    /// `Invalid` if `text` is not a valid policy, and the first error of `check`.
+    pub async fn plan_prefix(
+        &self,
+        _: Permit<'_>,
+        prefix: Prefix,
+        text: Option<String>,
+        replaces_own: bool,
+        check: Check<'_>,
+    ) -> Result<PrefixPlan, ServiceError> {
+        text.as_deref().map(|text| self.check(text)).transpose()?;
+        self.proposer.barrier().await?;
+        let view = self.view.load();
+        let expected = expected_scenarios(&view, &prefix);
+        let policy = PrefixPolicy::new(&view.templates, prefix, text, replaces_own);
+        let mut plan = PrefixPlan {
+            templates: policy.plan(&view.templates, view.settings.repository_creation, &expected),
+            repositories: 0,
+            changed: 0,
+            own_count: policy.own_prefixes.len() as u64,
+            own_names: policy.own_prefixes.iter().take(MAX_NAMED).map(Prefix::label).collect(),
+            policy,
+        };
+        let mut after = None;
+        while let Some(page) = self.next_page(&plan.policy.prefix, &mut after).await? {
+            for Repository { name, settings, .. } in page {
+                check(&name)?;
+                plan.repositories += 1;
+                plan.changed += u64::from(plan.policy.changes(&name, &settings));
+                if plan.policy.is_foreign(&settings) {
+                    plan.own_count += 1;
+                    plan.own_names.extend((plan.own_names.len() < MAX_NAMED).then(|| name.to_string()));
+                }
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Carries out a plan.
+    ///
+    /// # Errors
+    /// Returns the first failure. The changes before it stay, and a repetition completes them.
+    pub async fn change_prefix(
+        &self,
+        permit: Permit<'_>,
+        plan: &PrefixPlan,
+        check: Check<'_>,
+    ) -> Result<(), ServiceError> {
+        // The template changes later, because its former policy tells the copies from the repositories' own policies.
+        self.change_repositories(permit, &plan.policy, check).await?;
+        for change in &plan.templates.changes {
+            self.proposer.propose_without_key(permit, template_op(change.clone())).await?;
+        }
+        // The former template may have created repositories meanwhile.
+        self.change_repositories(permit, &plan.policy, check).await
+    }
+
+    /// Evaluates the policy that each repository would have after `plan`, or its present one if the plan has none.
+    ///
+    /// # Errors
+    /// `NotNow` if the node is busy with other previews, and the first error of `check`.
+    pub async fn preview_prefix(
+        &self,
+        _: Permit<'_>,
+        plan: &PrefixPlan,
+        check: Check<'_>,
+    ) -> Result<PrefixEffect, ServiceError> {
+        let busy = |_| ServiceError::NotNow("this node is busy with other previews; try again in a minute".into());
+        let _turn = self.prefix_turns.try_acquire().map_err(busy)?;
+        let (began, mut effect, mut after) = (Instant::now(), PrefixEffect::default(), None);
+        while let Some(page) = self.next_page(&plan.policy.prefix, &mut after).await? {
+            for Repository { name, settings, .. } in page {
+                let new = plan.policy.text.as_ref().filter(|_| plan.policy.applies_to(&name, &settings));
+                let Some(text) = new.or(settings.lifecycle.as_ref()) else { continue };
+                if began.elapsed() > PREVIEW_TIME_LIMIT || effect.shared.len() > MAX_SHARED_BLOBS {
+                    effect.unexamined += 1;
+                    continue;
+                }
+                let images = self.evaluate(&name, self.check(text)?).await?;
+                if !images.is_empty() {
+                    check(&name)?;
+                    let view = self.view.load();
+                    effect = self.host.blocking.run(move || effect.with(&view, name, &images)).await?;
+                }
+            }
+        }
+        Ok(effect)
+    }
+
+    async fn change_repositories(
+        &self,
+        permit: Permit<'_>,
+        policy: &PrefixPolicy,
+        check: Check<'_>,
+    ) -> Result<(), ServiceError> {
+        let mut after = None;
+        while let Some(page) = self.next_page(&policy.prefix, &mut after).await? {
+            let mut proposals = Vec::new();
+            for Repository { name, settings, .. } in page {
+                if policy.changes(&name, &settings) {
+                    check(&name)?;
+                    let op = Op::PutLifecyclePolicy { name, policy: policy.text.clone() };
+                    proposals.push(self.proposer.propose_without_key(permit, op));
+                }
+            }
+            for outcome in join_all(proposals).await {
+                match outcome {
+                    Ok(_) | Err(ServiceError::Refused(Refusal::NoRepository(_) | Refusal::NoLifecyclePolicy(_))) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the next repositories below `prefix` and advances `after`, or returns `None` at the end.
+    async fn next_page(
+        &self,
+        prefix: &Prefix,
+        after: &mut Option<Name>,
+    ) -> Result<Option<Vec<Repository>>, StoreError> {
+        tokio::task::yield_now().await;
+        let page = self.view.load().tables().repositories_below(prefix, after.as_ref(), PAGE_SIZE)?;
+        *after = page.last().map(|last| last.name.clone());
+        Ok(after.is_some().then_some(page))
+    }
+}
+
+impl PrefixEffect {
+    pub fn shared_bytes(&self) -> u64 {
+        self.shared.values().map(|(size, _)| size).sum()
+    }
+
+    /// Adds the affected images of one repository.
+    fn with(mut self, view: &View, name: Name, images: &[AffectedImage]) -> Result<Self, StoreError> {
+        let mut expired = 0;
+        for image in images.iter().filter(|image| image.decision.action == LifecycleAction::Expire) {
+            expired += 1;
+            self.release_blobs(view, &name, &image.digest)?;
+        }
+        let all = images.len() as u64;
+        self.counts.expired += expired;
+        self.counts.archived += all - expired;
+        self.affected_count += 1;
+        let at = self.affected.partition_point(|(_, other)| other.expired + other.archived >= all);
+        self.affected.insert(at, (name, LifecycleCounts { expired, archived: all - expired }));
+        self.affected.truncate(MAX_NAMED);
+        Ok(self)
+    }
+
+    /// Counts each of an image's blobs as freed once all images that name it, in any repository, have expired.
+    fn release_blobs(&mut self, view: &View, name: &Name, image: &Digest) -> Result<(), StoreError> {
+        let tables = view.tables();
+        let Some(record) = tables.image(name, image)? else { return Ok(()) };
+        let Some(manifest) = tables.parsed_manifest(&record)? else { return Ok(()) };
+        for digest in BTreeSet::from_iter(tables.blobs_of(name, &manifest)?.iter().map(|blob| blob.digest)) {
+            let Some(blob) = tables.blob(&digest)? else { continue };
+            // A blob without a size was never fetched.
+            let Some(size) = blob.size else { continue };
+            let released = self.shared.remove(&digest).map_or(0, |(_, released)| released) + 1;
+            if released < blob.cached_references + blob.pushed_references {
+                self.shared.insert(digest, (size.0, released));
+            } else {
+                self.freed_bytes += size.0;
+                self.cached_bytes += if blob.is_durable() { 0 } else { size.0 };
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the ways in which repositories can come about below `prefix`, the most likely one first.
+fn expected_scenarios(view: &View, prefix: &Prefix) -> Vec<Scenario> {
+    let (own, rules) = (prefix.beginning(), Vec::from_iter(view.rules.iter().map(|rule| rule.prefix.beginning())));
+    let scenarios = [
+        (Scenario::PullThroughCache, rules.iter().any(|rule| own.starts_with(rule))),
+        (Scenario::CreateOnPush, true),
+        (Scenario::CreateRepository, true),
+        (Scenario::PullThroughCache, rules.iter().any(|rule| rule.starts_with(&own))),
+        // Only the registry's policy can let another account replicate.
+        (Scenario::Replication, view.documents.only::<RegistryPolicy>().is_some()),
+    ];
+    scenarios.into_iter().filter_map(|(scenario, can_occur)| can_occur.then_some(scenario)).collect()
+}
+
+fn template_op(change: TemplateChange) -> Op {
+    match change {
+        TemplateChange::Create(template) => Op::CreateTemplate(Box::new(template)),
+        TemplateChange::Update(template) => Op::UpdateTemplate(Box::new(TemplateUpdate {
+            prefix: template.prefix,
+            description: None,
+            settings: TemplateSettingsUpdate { lifecycle: Some(template.settings.lifecycle), ..Default::default() },
+            applied_for: Some(template.applied_for),
+            custom_role_arn: None,
+        })),
+        TemplateChange::Delete(prefix) => Op::DeleteTemplate { prefix },
+    }
+}
