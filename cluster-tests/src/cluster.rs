@@ -446,14 +446,17 @@ impl Cluster {
     /// If the process cannot be spawned.
     #[track_caller]
     pub fn spawn_again(&self, index: usize) -> std::process::Child {
-        let file = self.folder.path().join(format!("{}.toml", self.node_specs[index].name));
         let mut command = std::process::Command::new(&self.builder.program);
-        command.arg("serve").arg("--config").arg(file);
+        command.arg("serve").arg("--config").arg(self.config_file(index));
         command
             .stdin(std::process::Stdio::null())
             .stdout(std::process::Stdio::null())
             .stderr(std::process::Stdio::null());
         command.spawn().expect("the program starts")
+    }
+
+    pub fn config_file(&self, index: usize) -> PathBuf {
+        self.folder.path().join(format!("{}.toml", self.node_specs[index].name))
     }
 
     /// Returns the sum of a metric over all nodes that accept connections.

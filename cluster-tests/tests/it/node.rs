@@ -5,6 +5,7 @@ pub(crate) mod full_disk;
 pub(crate) mod listeners;
 pub(crate) mod memory;
 pub(crate) mod readiness;
+pub(crate) mod reload;
 pub(crate) mod serve;
 pub(crate) mod start_checks;
 pub(crate) mod start_stop;

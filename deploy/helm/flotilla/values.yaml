@@ -111,7 +111,8 @@ region:
   peerDomain: ""
 
 # Any key of `flotilla config default`, such as {storage: {max_bytes: 40 GiB}}. It overrides what the chart sets, and
-# goes into a ConfigMap: pass secrets through extraEnv or extraVolumes.
+# goes into a ConfigMap: pass secrets through extraEnv or extraVolumes. A change restarts the pods, except in
+# rules.allowed_upstreams, upstream.hosts, access.oidc, limits and backup.
 config: {}
 
 service:

@@ -63,6 +63,7 @@ impl Admin {
             work: OnceLock::new(),
             integrity: OnceLock::new(),
             conversion: OnceLock::new(),
+            unapplied_config: Default::default(),
         });
         let caches = Arc::new(Caches {
             node,

@@ -5,6 +5,7 @@ mod backlog;
 mod backup_status;
 mod bucket;
 mod cache;
+mod config_warnings;
 mod conversion;
 mod fence;
 mod integrity;
@@ -29,6 +30,7 @@ pub use backup_status::BackupStatus;
 pub use bucket::BucketOverview;
 use bucket::{GetBucketNotes, GetHeldBack};
 pub use cache::{CacheReport, Caches, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
+use config_warnings::GetConfigWarnings;
 use conversion::GetConversionReport;
 pub use conversion::{ConversionReport, ConversionSource};
 pub use fence::{Fence, RecoveryUpdate};
@@ -64,6 +66,7 @@ impl Admin {
             .mount::<GetNodeReport>(&self.reports)
             .mount::<GetDiskHealth>(&self.reports)
             .mount::<GetHalt>(&self.reports)
+            .mount::<GetConfigWarnings>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
             .mount::<GetBucketNotes>(&self.reports)
             .mount::<GetHeldBack>(&self.reports)

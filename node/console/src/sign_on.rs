@@ -24,7 +24,7 @@ const FLOW_COOKIE: &str = "flotilla_sign_on";
 /// The node's side of single sign-on. `flow` is the value of the cookie that [`SignOn::begin`] returned.
 pub trait SignOn: Sync {
     /// Returns the issuers at which people sign in. One may be listed several times.
-    fn issuers(&self) -> Vec<&str>;
+    fn issuers(&self) -> Vec<String>;
 
     fn begin<'a>(
         &'a self,
@@ -85,15 +85,15 @@ struct Roles<'a> {
 /// Returns the text and the address of a link for each provider.
 pub(crate) fn links(cx: &Context<'_>) -> Vec<(String, String)> {
     let issuers = issuers(cx);
-    let link = |issuer: &&str| {
-        let name = issuer.split_once("://").map_or(*issuer, |(_, name)| name);
+    let link = |issuer: &String| {
+        let name = issuer.split_once("://").map_or(issuer.as_str(), |(_, name)| name);
         let at = if issuers.len() > 1 { format!(" at {name}") } else { String::new() };
         (format!("Sign in with single sign-on{at}"), url("/sso", &[("issuer", issuer), ("next", cx.query.get("next"))]))
     };
     issuers.iter().map(link).collect()
 }
 
-fn issuers<'a>(cx: &Context<'a>) -> Vec<&'a str> {
+fn issuers(cx: &Context<'_>) -> Vec<String> {
     let mut issuers = cx.backend.sign_on().issuers();
     issuers.sort_unstable();
     issuers.dedup();
@@ -114,8 +114,9 @@ pub(crate) async fn serve(cx: &Context<'_>, headers: &HeaderMap) -> Reply {
 
 async fn begin(cx: &Context<'_>) -> Reply {
     let next = Some(cx.query.get("next")).filter(|next| session::is_console_url(next)).unwrap_or_default();
-    let issuer = match (cx.query.get("issuer"), issuers(cx).as_slice()) {
-        ("", [only]) => *only,
+    let issuers = issuers(cx);
+    let issuer = match (cx.query.get("issuer"), issuers.as_slice()) {
+        ("", [only]) => only.as_str(),
         ("", [_, ..]) => return Ok(Outcome::redirect(url("/sign-in", &[("next", next)]))),
         (issuer, _) => issuer,
     };

@@ -22,8 +22,8 @@ use flotilla_jobs::{
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn};
-use flotilla_runtime::{Host, OpenBucket, Publisher};
-use flotilla_service::{DataKeys, LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
+use flotilla_runtime::{Host, Publisher};
+use flotilla_service::{DataKeys, NodeIdentity, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
 use flotilla_transfer::{EvictionPolicy, Origins, Transfer};
@@ -55,8 +55,7 @@ pub struct AssembledNode {
     pub rejoin: Option<Rejoin>,
     pub registry: Registry,
     pub storage_max: ByteLen,
-    /// Opens the bucket of `backup.to`.
-    pub backup_buckets: OpenBucket,
+    pub upstreams: Upstreams,
     /// Whether this start created the cluster.
     pub founded: bool,
 }
@@ -175,7 +174,6 @@ pub async fn assemble(
     let transfer = Transfer::new(parts, &mut registry);
     // A node without `bucket.url` needs this too: the state may name a bucket that still holds blobs.
     transfer.use_buckets(upstreams.buckets(config.bucket.access()));
-    let backup_buckets = upstreams.buckets(config.backup_access());
     transfer.confirm_handovers(handovers);
     evict_once_caught_up(host, &consensus, &blobs);
     let limiter = Arc::new(CrossRegionLimiter::new(node, view.clone(), &config.replication));
@@ -233,7 +231,7 @@ pub async fn assemble(
         consensus: consensus.clone(),
         transfer: transfer.clone(),
         origins,
-        upstreams,
+        upstreams: upstreams.clone(),
         blobs: blobs.clone(),
         keyring,
         keys: keys.clone(),
@@ -242,7 +240,7 @@ pub async fn assemble(
     };
     let services_config = ServicesConfig {
         access: config.access.clone(),
-        limits: limits(config),
+        limits: config.rate_limits(),
         pull: config.pull.clone(),
         rules: config.rules.clone(),
         audit: config.audit.clone(),
@@ -320,18 +318,7 @@ pub async fn assemble(
         upkeep.notify_lost_nodes(port);
         upkeep.rejoin(config.peer.transport(), admin.authorities.clone())
     });
-    Ok(AssembledNode {
-        consensus,
-        services,
-        admin,
-        blobs,
-        port,
-        rejoin,
-        registry,
-        storage_max,
-        backup_buckets,
-        founded,
-    })
+    Ok(AssembledNode { consensus, services, admin, blobs, port, rejoin, registry, storage_max, upstreams, founded })
 }
 
 /// Spawns a task that waits until this node has caught up with the Raft log. It then makes eviction check the blobs
@@ -461,15 +448,6 @@ pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> R
     consensus.propose(&PrincipalArn::system(), None, raise).await.map_err(StartError::Raise)?;
     tracing::info!(from = view.meta.level, to, "raised the level of the replicated state");
     Ok(())
-}
-
-/// Returns the rate limits. `access.anonymous.misses_per_minute`, if set, overrides `[limits.anonymous]`.
-fn limits(config: &Config) -> LimitsConfig {
-    let mut limits = config.limits.clone();
-    if let Some(misses) = config.access.anonymous.misses_per_minute {
-        limits.anonymous.misses_per_minute = Rate::PerMinute(misses.into());
-    }
-    limits
 }
 
 /// Returns the `[upstream]` section with these additions:

@@ -1,7 +1,7 @@
 //! `flotilla chart`: the steps that the Helm chart's containers cannot do in a shell. It is not for people, and changes
 //! together with the chart.
 
-use std::{fs, io, process::ExitCode};
+use std::{fs, io, path::Path, process::ExitCode};
 
 use clap::Subcommand;
 use flotilla_base::{causes, terminal::escape};
@@ -13,6 +13,8 @@ use crate::{Config, config::variables::config_file, member};
 pub(crate) enum ChartCommand {
     /// Print `yes` if this seed must restore the cluster before it starts, and otherwise `no`
     NeedsRestore,
+    /// Check the values of the configuration on standard input, but not the files that it names
+    CheckConfig,
     #[command(flatten)]
     Job(flotilla_cli::ChartCommand),
 }
@@ -22,6 +24,10 @@ pub(crate) fn run(command: ChartCommand) -> ExitCode {
     let step = async {
         match command {
             ChartCommand::Job(step) => return step.run().await.map_err(|error| error.chain()),
+            ChartCommand::CheckConfig => {
+                let checked = Config::read(Some(Path::new("/dev/stdin")));
+                return checked.map(drop).map_err(|error| causes(&error).replace("/dev/stdin", "the value `config`"));
+            }
             ChartCommand::NeedsRestore => {}
         }
         let objection = objection_to_restore(|reason| eprintln!("waiting to restore: {}", escape(reason))).await?;

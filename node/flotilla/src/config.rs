@@ -6,6 +6,7 @@ mod load;
 mod paths;
 pub(crate) mod reload;
 pub(crate) mod toml_error;
+mod values;
 pub(crate) mod variables;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
@@ -15,13 +16,15 @@ use flotilla_base::{ByteLen, readable_size};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
-use flotilla_recovery::BackupConfig;
+use flotilla_recovery::{BackupConfig, BackupSettings};
 use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
-use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, RulesConfig};
+use flotilla_service::{
+    AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, Rate, RulesConfig,
+};
 use flotilla_storage::Watermarks;
 use flotilla_upstream::{
-    AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, ServerSideEncryption, UpstreamConfig,
+    AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, ServerSideEncryption, UpstreamConfig, Upstreams,
 };
 use serde::{Deserialize, Deserializer};
 
@@ -365,6 +368,19 @@ impl Config {
             // Once the next backup is due, a failure that `status` shows is worth more than further waiting.
             patience: JOB_PATIENCE.min(Duration::from_secs(own.every_seconds)),
         }
+    }
+
+    pub(crate) fn backup_settings(&self, upstreams: &Upstreams) -> BackupSettings {
+        BackupSettings { config: self.backup.clone(), buckets: upstreams.buckets(self.backup_access()) }
+    }
+
+    /// Returns the rate limits. `access.anonymous.misses_per_minute`, if set, overrides `[limits.anonymous]`.
+    pub(crate) fn rate_limits(&self) -> LimitsConfig {
+        let mut limits = self.limits.clone();
+        if let Some(misses) = self.access.anonymous.misses_per_minute {
+            limits.anonymous.misses_per_minute = Rate::PerMinute(misses.into());
+        }
+        limits
     }
 
     pub(crate) fn tcp_addresses(&self) -> Vec<SocketAddr> {

@@ -21,19 +21,20 @@ use flotilla_dev::{DevError, LocalNode};
 use flotilla_peer::{EnrolError, PeerRefusal};
 use flotilla_recovery::{Schedule, ScheduleParts, divergence_point};
 use flotilla_runtime::{
-    Host,
+    Host, Publisher,
     signals::{SignalRequest, Signals},
 };
 use flotilla_service::Services;
 use flotilla_storage::data_folder::{DataFolder, FolderError};
 use flotilla_upstream::EnvironmentProxies;
+use futures_util::future::OptionFuture;
 use rustix::process::DumpableBehavior;
 
 pub(crate) use self::embedded::start_for_drill;
 use self::shutdown::{StopOutcome, close_listeners, shut_down, until_restart};
 use crate::{
     Addresses, AssembledNode, Config, ConfigError, MemberError, ProcessContext, StartError, StartOptions, assemble,
-    config::reload::Reloader,
+    config::reload::{LiveParts, Reloader},
     member,
     member::{MembershipOptions, maintenance},
     passphrase,
@@ -298,8 +299,7 @@ async fn run_node(
     };
     let start_options = StartOptions { credentials: &credentials, init, membership };
     let assembled = assemble(&config, host, folder, start_options, context).await?;
-    let AssembledNode { consensus, services, admin, port, rejoin, registry, storage_max, backup_buckets, .. } =
-        assembled;
+    let AssembledNode { consensus, services, admin, port, rejoin, registry, storage_max, upstreams, .. } = assembled;
     let mut restart = Box::pin(until_restart(&consensus, port.as_ref().zip(rejoin.as_ref())));
     let state_received = async {
         if port.is_some() {
@@ -338,14 +338,16 @@ async fn run_node(
         %storage_max,
         "serving"
     );
+    let (backup, settings) = Publisher::new(config.backup_settings(&upstreams));
+    let live =
+        LiveParts { host, server: &server, level, services: &services, admin: &admin, upstreams: &upstreams, backup };
     let schedule = Schedule::start(ScheduleParts {
         node: folder.record.node,
         host: host.clone(),
         consensus: consensus.clone(),
         backups: admin.backups.clone(),
-        buckets: backup_buckets,
         data: folder.path().to_owned(),
-        config: config.backup.clone(),
+        settings,
     });
     let ready_node = ReadyNode {
         addresses: server.addresses(),
@@ -363,6 +365,7 @@ async fn run_node(
     let mut outcome = loop {
         let request = tokio::select! {
             request = signals.next() => request,
+            Some(()) = OptionFuture::from(reloader.as_mut().map(|it| it.until_replaced(host))) => SignalRequest::Reload,
             () = until_ready(&consensus), if announce.is_some() => {
                 if let Some(ready_node) = announce.take() {
                     ready.call(ready_node).await?;
@@ -384,7 +387,7 @@ async fn run_node(
             SignalRequest::Reload => {
                 systemd::reloading();
                 if let Some(reloader) = &mut reloader {
-                    reloader.reload(host, &server, level).await;
+                    Box::pin(reloader.reload(&live)).await;
                 }
                 if announce.is_none() {
                     systemd::ready();

@@ -56,7 +56,7 @@ pub struct ServeArguments {
 pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> {
     let variables = if arguments.file_only { Variables::default() } else { Variables::from_env()? };
     let file = config_file(arguments.config.clone());
-    let (mut config, keys) = Config::load(file.as_deref(), &variables)?;
+    let (mut config, reloader) = Reloader::load(file, variables)?;
     for address in &arguments.join {
         config.cluster.join.push(address.clone());
     }
@@ -65,7 +65,7 @@ pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> 
     }
     config.check_joining().map_err(|reason| ConfigError::Value { key: "--join", reason })?;
     let plan = RunOptions {
-        reloader: Some(Reloader::new(file, variables, keys)),
+        reloader: Some(reloader),
         until_stdin_ends: arguments.until_stdin_ends,
         ..run_options(config, arguments.init, arguments.credentials.clone(), max_level)?
     };

@@ -19,6 +19,8 @@ pub struct Signals {
     /// The SIGHUP handler, if one was requested. `flotilla dev` installs none, so that closing the terminal ends the
     /// process.
     hangup: Option<Signal>,
+    /// Whether a SIGHUP arrived during [`Signals::next_stop`].
+    is_reload_due: bool,
     terminate: Signal,
     interrupt: Signal,
     /// The pipe from the parent process. It is closed when the parent exits.
@@ -36,6 +38,7 @@ impl Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             input: None,
+            is_reload_due: false,
         })
     }
 
@@ -51,6 +54,10 @@ impl Signals {
 
     /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) -> SignalRequest {
+        if std::mem::take(&mut self.is_reload_due) { SignalRequest::Reload } else { self.receive().await }
+    }
+
+    async fn receive(&mut self) -> SignalRequest {
         let hangup = async {
             match &mut self.hangup {
                 Some(hangup) => hangup.recv().await,
@@ -76,11 +83,12 @@ impl Signals {
         }
     }
 
-    /// Like [`Signals::next`], but ignores reload requests. Cancel safe.
+    /// Like [`Signals::next`], but leaves a reload request for a later call of that. Cancel safe.
     pub async fn next_stop(&mut self) -> &'static str {
         loop {
-            if let SignalRequest::Stop(signal) = self.next().await {
-                return signal;
+            match self.receive().await {
+                SignalRequest::Stop(signal) => return signal,
+                SignalRequest::Reload => self.is_reload_due = true,
             }
         }
     }

@@ -25,6 +25,7 @@ use std::{
 };
 
 use flotilla_base::ByteLen;
+use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
@@ -52,7 +53,7 @@ pub(crate) struct Limited {
 }
 
 pub(crate) struct Limits {
-    config: LimitsConfig,
+    config: RwLock<LimitsConfig>,
     begun: Instant,
     networks: Table,
     principals: Table,
@@ -65,7 +66,7 @@ impl Limits {
     pub(crate) fn new(config: LimitsConfig, registry: &mut Registry) -> Self {
         let metrics = Metrics::register(registry);
         Self {
-            config,
+            config: RwLock::new(config),
             begun: Instant::now(),
             networks: Table::new(MAX_NETWORKS, metrics.entries_of("anonymous")),
             principals: Table::new(MAX_PRINCIPALS, metrics.entries_of("principal")),
@@ -74,9 +75,18 @@ impl Limits {
         }
     }
 
+    /// Replaces the rates. A change refills all buckets, so that a debt from a low rate does not outlast that rate.
+    pub(crate) fn set_config(&self, config: &LimitsConfig) {
+        let old = std::mem::replace(&mut *self.config.write(), config.clone());
+        if old != *config {
+            self.networks.clear();
+            self.principals.clear();
+        }
+    }
+
     /// Returns the principal or network that is charged for this caller's requests.
     pub(crate) fn payer(&self, caller: &Caller) -> Payer {
-        Payer::of(caller, &self.config)
+        Payer::of(caller, &self.config.read())
     }
 
     /// Charges for one cache miss and, if `makes_repository`, for the new repository.
@@ -140,7 +150,7 @@ impl Limits {
     }
 
     pub(crate) fn allows_anonymous_misses(&self) -> bool {
-        let CallerLimits { misses_per_minute, upstream_bytes_per_minute, .. } = self.config.anonymous;
+        let CallerLimits { misses_per_minute, upstream_bytes_per_minute, .. } = self.config.read().anonymous;
         ![misses_per_minute, upstream_bytes_per_minute].contains(&Rate::PerMinute(0))
     }
 
@@ -157,7 +167,8 @@ impl Limits {
     }
 
     fn rate(&self, payer: &Payer, what: Limit) -> Rate {
-        let limits = if payer.is_anonymous() { &self.config.anonymous } else { &self.config.principal };
+        let config = self.config.read();
+        let limits = if payer.is_anonymous() { &config.anonymous } else { &config.principal };
         match what {
             Limit::Misses => limits.misses_per_minute,
             Limit::NewRepositories => limits.new_repositories_per_minute,

@@ -144,6 +144,12 @@ impl Services {
         })
     }
 
+    /// Applies a reloaded configuration to new requests.
+    pub fn reconfigure(&self, rules: RulesConfig, limits: &LimitsConfig) {
+        self.rules.set_config(rules);
+        self.pull.limits().set_config(limits);
+    }
+
     /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
         let router = self.pull_log.mount(router);

@@ -87,7 +87,7 @@ pub struct UpstreamConfig {
 }
 
 /// Settings for one upstream host.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HostConfig {
     /// The URL to connect to instead of `https://HOST`. It may start with `http://`. If it has a path, that path goes

@@ -17,6 +17,7 @@ mod aws;
 mod bucket;
 mod config;
 mod error;
+mod hosts;
 mod key_service;
 mod limits;
 mod lru_map;
@@ -48,6 +49,7 @@ pub use bucket::{
 pub use config::{HostConfig, UpstreamConfig, UpstreamConfigError};
 pub use error::{AuthFailure, CREDENTIAL_FAILURE_STATUS, HttpError, UpstreamError};
 pub use flotilla_aws::sigv4::Credentials as AwsKeys;
+pub use hosts::Hosts;
 pub use key_service::{KeyService, KeyServiceError};
 pub use limits::{
     breaker::Reachability,

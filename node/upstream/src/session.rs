@@ -68,7 +68,7 @@ pub(crate) struct SharedState {
     pub(crate) realm_allow: Vec<String>,
     /// The upstream hosts that are named in the configuration, each with its scheme and port. The operator chose these
     /// hosts, so redirects to them are allowed even if they have private addresses.
-    pub(crate) listed: Vec<UrlOrigin>,
+    pub(crate) listed: Mutex<Vec<UrlOrigin>>,
     /// The blocked destinations that were logged recently, so that the warning is not repeated for every request.
     logged_blocks: TtlCache<(Arc<str>, Arc<str>, &'static str), ()>,
     numbers: AtomicU64,
@@ -92,7 +92,7 @@ impl SharedState {
             head_timeout: config.head_timeout,
             token_timeout: config.connect_timeout + config.head_timeout + config.progress_timeout,
             realm_allow: config.realm_allow.clone(),
-            listed,
+            listed: Mutex::new(listed),
             numbers: AtomicU64::new(0),
         })
     }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
@@ -9,10 +9,9 @@ use prometheus_client::{
     registry::Registry,
 };
 use rustls::ClientConfig;
-use url::Url;
 
 use crate::{
-    Account, AwsConfig, AwsIdentity, AwsRole, HostConfig, KeyService, Upstream, UpstreamConfig, UpstreamConfigError,
+    Account, AwsConfig, AwsIdentity, AwsRole, Hosts, KeyService, Upstream, UpstreamConfig, UpstreamConfigError,
     Webhooks, Writer,
     auth::ecr::EcrEndpoint,
     aws::fetch::Fetcher,
@@ -24,11 +23,7 @@ use crate::{
     },
     lru_map::LruMap,
     metrics::Metrics,
-    net::{
-        http_client::ClientProfile,
-        origin::{UrlOrigin, authority},
-        tls::TrustedRoots,
-    },
+    net::{http_client::ClientProfile, tls::TrustedRoots},
     requests::download::RangeHistory,
     session::{HostState, Purpose, SharedState, UpstreamSession},
 };
@@ -52,10 +47,9 @@ pub struct Upstreams(Arc<Inner>);
 
 struct Inner {
     shared: Arc<SharedState>,
+    /// The configuration without its hosts, which are in [`Clients`].
     config: UpstreamConfig,
-    /// The TLS configurations of the hosts that have their own CA file.
-    tls: BTreeMap<String, Arc<ClientConfig>>,
-    system_tls: Arc<ClientConfig>,
+    trust: TrustedRoots,
     metrics: Metrics,
     clients: Mutex<Clients>,
     fetcher: Arc<Fetcher>,
@@ -64,6 +58,7 @@ struct Inner {
 }
 
 struct Clients {
+    hosts: Hosts,
     sites: LruMap<String, Arc<HostState>>,
     accounts: LruMap<AccountKey, Arc<Upstream>>,
     /// The hosts and clients of migrations and remotes. A node copies with all of a host's `concurrency`, and reports
@@ -131,16 +126,10 @@ impl Upstreams {
     /// # Errors
     /// Fails if the configuration is invalid. The error names the offending key.
     pub fn new(host: Host, config: UpstreamConfig, registry: &mut Registry) -> Result<Self, UpstreamConfigError> {
-        let config = config.checked()?;
+        let mut config = config.checked()?;
         let trust = TrustedRoots::load(config.ca_file.as_deref())?;
-        let mut tls = BTreeMap::new();
-        for (name, host) in &config.hosts {
-            if let Some(path) = &host.ca_file {
-                tls.insert(name.clone(), trust.with_ca(name, path)?);
-            }
-        }
-        let listed = config.hosts.iter().filter_map(|(name, host)| base(name, Some(host))).map(|(_, origin)| origin);
-        let shared = Arc::new(SharedState::new(&host, &config, trust.system.clone(), listed.collect())?);
+        let hosts = Hosts::load(std::mem::take(&mut config.hosts), &trust)?;
+        let shared = Arc::new(SharedState::new(&host, &config, trust.system.clone(), hosts.origins())?);
         let fetcher = Arc::new(Fetcher {
             shared: shared.clone(),
             profile: unmetered_profile(&shared, trust.system.clone()),
@@ -149,6 +138,7 @@ impl Upstreams {
             session_name: format!("flotilla-{}", config.hop_header_id).trim_end_matches('-').to_owned(),
         });
         let clients = Clients {
+            hosts,
             sites: LruMap::new(MAX_ACCOUNTS),
             accounts: LruMap::new(MAX_ACCOUNTS),
             copying_sites: LruMap::new(MAX_ACCOUNTS),
@@ -158,14 +148,38 @@ impl Upstreams {
         };
         Ok(Self(Arc::new(Inner {
             shared,
-            tls,
-            system_tls: trust.system,
+            trust,
             metrics: Metrics::register(registry),
             clients: Mutex::new(clients),
             config,
             own_identity: AwsIdentity::own(fetcher.clone(), None),
             fetcher,
         })))
+    }
+
+    /// Prepares the hosts of `config` for [`Upstreams::set_hosts`]. Does blocking I/O.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, or a CA file cannot be used.
+    pub fn load_hosts(&self, config: UpstreamConfig) -> Result<Hosts, UpstreamConfigError> {
+        Hosts::load(config.checked()?.hosts, &self.0.trust)
+    }
+
+    /// Replaces the settings of all hosts. A changed host gets new clients, which share no connection or token with its
+    /// old ones. Requests that are already running continue.
+    pub fn set_hosts(&self, new: Hosts) {
+        let mut clients = self.0.clients.lock();
+        let Clients { hosts, sites, accounts, copying_sites, copying, .. } = &mut *clients;
+        let is_kept = |host: &str| hosts.agree_on(&new, host);
+        for site in sites.values().filter(|site| !is_kept(&site.name)) {
+            site.profile.metrics.circuit_open.set(0);
+        }
+        sites.retain(|host| is_kept(host));
+        accounts.retain(|account| is_kept(&account.host));
+        copying_sites.retain(|(host, _)| is_kept(host));
+        copying.retain(|(account, _)| is_kept(&account.host));
+        *self.0.shared.listed.lock() = new.origins();
+        *hosts = new;
     }
 
     /// Returns the client for `account`, creating it on first use. Accounts of one host share its limits and its
@@ -204,7 +218,7 @@ impl Upstreams {
         }
         let site_key = (key.0.host.clone(), key.1.clone());
         let site = clients.copying_sites.get(&site_key).cloned();
-        let site = site.unwrap_or_else(|| self.new_site(&key.0.host, key.1.clone(), 1));
+        let site = site.unwrap_or_else(|| self.new_site(&clients.hosts, &key.0.host, key.1.clone(), 1));
         clients.copying_sites.insert(site_key, site.clone());
         let (shared, credential) = (&self.0.shared, account.credential.clone());
         let session = UpstreamSession::new(shared.clone(), site, shared.next_number(), credential, Arc::default());
@@ -244,7 +258,7 @@ impl Upstreams {
     /// Returns what a client of buckets needs. A bucket is no upstream, so its requests appear in no exported metric.
     pub(crate) fn unmetered(&self) -> (Arc<SharedState>, ClientProfile) {
         let shared = &self.0.shared;
-        (shared.clone(), unmetered_profile(shared, self.0.system_tls.clone()))
+        (shared.clone(), unmetered_profile(shared, self.0.trust.system.clone()))
     }
 
     pub(crate) fn blocking(&self) -> Blocking {
@@ -256,11 +270,11 @@ impl Upstreams {
     }
 
     fn profile(&self, label: &str) -> ClientProfile {
-        let Inner { shared, system_tls, metrics, .. } = &*self.0;
+        let Inner { shared, trust, metrics, .. } = &*self.0;
         let mut metrics = metrics.host(&label.into());
         // The peer is not a registry, so keep its bytes out of the shared total.
         metrics.total_bytes = Counter::default();
-        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics, timeout_factor: 1 }
+        ClientProfile { number: shared.next_number(), tls: trust.system.clone(), metrics, timeout_factor: 1 }
     }
 
     /// Exports the metrics of `host`, even if it has not been contacted yet.
@@ -348,15 +362,15 @@ impl Upstreams {
         if let Some(site) = clients.sites.get(host) {
             return site.clone();
         }
-        let site = self.new_site(host, Purpose::Cache, clients.nodes);
+        let site = self.new_site(&clients.hosts, host, Purpose::Cache, clients.nodes);
         clients.sites.insert(host.to_owned(), site.clone());
         site
     }
 
-    fn new_site(&self, host: &str, purpose: Purpose, nodes: usize) -> Arc<HostState> {
-        let Inner { shared, config, tls, system_tls, metrics, .. } = &*self.0;
-        let host_config = config.hosts.get(host);
-        let (name, base): (Arc<str>, _) = (host.into(), base(host, host_config));
+    fn new_site(&self, hosts: &Hosts, host: &str, purpose: Purpose, nodes: usize) -> Arc<HostState> {
+        let Inner { shared, config, trust, metrics, .. } = &*self.0;
+        let host_config = hosts.configs.get(host);
+        let (name, base): (Arc<str>, _) = (host.into(), hosts.base(host));
         let mut metrics = metrics.host(&name);
         let concurrency = host_config.and_then(|host_config| host_config.concurrency).unwrap_or(config.concurrency);
         let mut ecr = EcrEndpoint::of(host, host_config.and_then(|host_config| host_config.ecr_endpoint.as_ref()));
@@ -377,7 +391,7 @@ impl Upstreams {
             profile: ClientProfile {
                 timeout_factor: 1,
                 number: shared.next_number(),
-                tls: tls.get(host).unwrap_or(system_tls).clone(),
+                tls: hosts.tls.get(host).unwrap_or(&trust.system).clone(),
                 metrics,
             },
             name,
@@ -392,14 +406,4 @@ fn unmetered_profile(shared: &SharedState, tls: Arc<ClientConfig>) -> ClientProf
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Returns the base URL and origin for requests to `host`.
-fn base(host: &str, host_config: Option<&HostConfig>) -> Option<(Url, UrlOrigin)> {
-    let url = match host_config.and_then(|host_config| host_config.base_url.clone()) {
-        Some(url) => url,
-        None => Url::parse(&format!("https://{}/", authority(host)?)).ok()?,
-    };
-    let origin = UrlOrigin::of(&url)?;
-    Some((url, origin))
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::login::create_role;
 use crate::{
-    node::serve::ServeFixture,
+    node::{reload::reload, serve::ServeFixture},
     support::common::{APP, DOCKER_HUB, client, create_rule, manifest_path},
 };
 
@@ -43,11 +43,13 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
     let [x, y] = [1..33, 33..65].map(|part| BASE64_URL.encode(&key.public_key().as_ref()[part]));
     fs::write(&keys_file, json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y}]}).to_string())
         .unwrap();
-    let site = ServeFixture::new(&format!(
+    let site = ServeFixture::new("");
+    let node = site.builder().arg("--init").start();
+    site.write(&format!(
         "[[access.oidc]]\nissuer = '{ISSUER}'\naudience = 'flotilla'\njwks_file = '{}'",
         keys_file.display()
     ));
-    let node = site.builder().arg("--init").start();
+    reload(&node);
     create_rule(&Aws::root(&node), "docker-hub", DOCKER_HUB);
     create_role(&node, "web", ISSUER, ("sub", "system:serviceaccount:shop:web"));
     let ask_with = |token: String, annotations: Value| -> Result<Value, String> {
@@ -79,4 +81,9 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
         let error = ask(token.clone()).unwrap_err();
         assert!(error.contains(cause) && !error.contains(&token), "{error}");
     }
+
+    site.write("");
+    reload(&node);
+    let error = ask(token(&key, "web", "flotilla")).unwrap_err();
+    assert!(error.contains("InvalidIdentityToken"), "a removed issuer must admit nobody: {error}");
 }

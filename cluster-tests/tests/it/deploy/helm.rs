@@ -172,12 +172,47 @@ fn config_values_keep_their_types_and_override_the_chart() {
 }
 
 #[test]
-fn only_a_change_of_the_configuration_restarts_the_pods() {
+fn only_a_change_that_is_not_routine_restarts_the_pods() {
     let Some(tool) = required(installed("helm"), "helm") else { return };
     let pod = |values| rendered(&tool, values, "statefulset.yaml").split_once("  template:").unwrap().1.to_owned();
     let default = pod("{}");
     for values in ["replicas: 1", "replicas: 5", "rules: {quay: {offline: true}}", "agent: {enabled: true}"] {
         assert_eq!(pod(values), default, "{values}");
     }
-    assert_ne!(pod("config: {log: {level: debug}}"), default);
+    assert_eq!(pod(ROUTINE), default);
+    assert_eq!(pod("backup: {passphraseSecret: a, to: 's3://abc/d', keep: 3}"), pod("backup: {passphraseSecret: a}"));
+    for values in [
+        "config: {log: {level: debug}}",
+        "config: {upstream: {concurrency: 9}}",
+        "config: {access: {anonymous: {create_repositories: false}}}",
+    ] {
+        assert_ne!(pod(values), default, "{values}");
+    }
+}
+
+/// Values for all keys that nodes take from the ConfigMap.
+const ROUTINE: &str = "
+    config:
+      rules: {allowed_upstreams: [a.example]}
+      upstream: {hosts: {a.example: {ca_file: /only/in/the/nodes}}}
+      limits: {principal: {misses_per_minute: 5}}
+      access: {anonymous: {misses_per_minute: 0}, oidc: [{issuer: 'https://a.example', audience: b}]}
+      backup: {keep: 3}
+";
+
+#[test]
+fn an_upgrade_checks_the_keys_that_restart_no_pod() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    for (values, code) in [(ROUTINE.to_owned(), 0), (ROUTINE.replace("keep: 3", "keep: 0"), 2)] {
+        let job = rendered(&tool, &values, "hook-scale.yaml");
+        let line = job.lines().skip_while(|line| !line.ends_with("name: LIVE_CONFIG")).nth(1).unwrap();
+        let live: String = serde_json::from_str(line.split_once("value: ").unwrap().1).unwrap();
+        let home = TempDir::new().unwrap();
+        let mut step = Command::new("/bin/sh");
+        step.arg(chart().join("files/hooks.sh")).arg("drain").current_dir(home.path()).env_clear();
+        step.env("PATH", Path::new(crate::FLOTILLA).parent().unwrap()).env("FLOTILLA_ENDPOINT", "not a URL");
+        let output = step.env("LIVE_CONFIG", live).env("IS_SHRINKING", "false").output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), error.contains("backup.keep")), (Some(code), code == 2), "{error}");
+    }
 }

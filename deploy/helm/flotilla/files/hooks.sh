@@ -78,7 +78,14 @@ drain_surplus() {
     done
 }
 
+# No pod restarts for these keys, so a mistake in them would pass the upgrade, and stop the next pod that starts.
+check_live_config() {
+    [ -z "${LIVE_CONFIG-}" ] && return
+    printf '%s\nnode.data_dir = "/"\n' "$LIVE_CONFIG" | flotilla chart check-config || exit 2
+}
+
 drain() {
+    check_live_config
     find_surplus
     drain_surplus
 }

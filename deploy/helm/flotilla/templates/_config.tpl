@@ -84,3 +84,25 @@
 {{- end -}}
 {{- mergeOverwrite $config (deepCopy $values.config) | toJson -}}
 {{- end -}}
+
+{{/*
+The configuration in two parts, as JSON. Running nodes take `live` from the ConfigMap, and a change of `rolling`
+replaces the pods. Neither has the keys that only an empty node needs.
+*/}}
+{{- define "flotilla.configParts" -}}
+{{- $config := include "flotilla.config" . | fromJson -}}
+{{- $_ := set $config "cluster" (pick $config.cluster "bootstrap_secret_file") -}}
+{{- $live := dict -}}
+{{- range $key := list
+  "access.anonymous.misses_per_minute" "access.oidc" "backup" "limits" "rules.allowed_upstreams" "upstream.hosts"
+-}}
+  {{- $path := splitList "." $key -}}
+  {{- $table := $config -}}
+  {{- range initial $path }}{{ $table = get $table . | default dict }}{{ end -}}
+  {{- $value := index $table (last $path) -}}
+  {{- if not (kindIs "invalid" $value) }}{{ $_ := set $live $key $value }}{{ end -}}
+  {{- $_ := unset $table (last $path) -}}
+{{- end -}}
+{{- range $name, $table := $config }}{{ if not $table }}{{ $_ := unset $config $name }}{{ end }}{{ end -}}
+{{- dict "live" $live "rolling" $config | toJson -}}
+{{- end -}}

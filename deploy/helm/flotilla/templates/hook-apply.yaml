@@ -53,7 +53,7 @@
   "LOGINS" (join "\n" $loginLines)
   "RULE_OPTIONS" (join "\n" $optionLines)
 }}
-{{- /* The retries cover a rule that needs a change of the configuration, which reaches the pods one by one. */}}
+{{- /* The retries cover a rule that needs a change of the configuration, which takes a while to reach the pods. */}}
 {{ include "flotilla.hook" (dict
   "root" . "step" "apply" "events" "post-install,post-upgrade,post-rollback" "weight" 2
   "retries" (ternary 6 4 (empty (include "flotilla.isHelm" .)))

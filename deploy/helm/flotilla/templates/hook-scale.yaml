@@ -7,7 +7,12 @@ IS_SHRINKING only decides whether an upgrade may go on when the cluster does not
 {{- $env := include "flotilla.nodesEnv" . | fromJson }}
 {{- $_ := set $env "IS_SHRINKING" (gt (int $running) (int .Values.replicas)) }}
 {{- $hook := dict "root" . "weight" 1 "retries" 2 }}
-{{ include "flotilla.hook" (merge (dict "step" "drain" "events" "pre-upgrade,pre-rollback" "env" $env) $hook) }}
+{{- $live := "" }}
+{{- range $key, $value := (include "flotilla.configParts" . | fromJson).live }}
+  {{- $live = printf "%s%s = %s\n" $live $key (include "flotilla.toml" $value) }}
+{{- end }}
+{{- $drainEnv := set (deepCopy $env) "LIVE_CONFIG" $live }}
+{{ include "flotilla.hook" (merge (dict "step" "drain" "events" "pre-upgrade,pre-rollback" "env" $drainEnv) $hook) }}
 ---
 {{- if not (include "flotilla.isHelm" .) }}{{ $_ := set $env "STATEFUL_SET" $name }}{{ end }}
 {{- $remove := dict "step" "remove" "events" "post-upgrade,post-rollback" "env" $env "usesApi" true }}

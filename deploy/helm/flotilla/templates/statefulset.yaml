@@ -18,8 +18,7 @@ spec:
       labels:
         {{- include "flotilla.podLabels" (list . "node") | nindent 8 }}
       annotations:
-        {{- /* [cluster] matters only to an empty node, so a change of the seeds restarts no pod. */}}
-        checksum/config: {{ omit $config "cluster" | toJson | sha256sum | quote }}
+        checksum/config: {{ (include "flotilla.configParts" . | fromJson).rolling | toJson | sha256sum | quote }}
         {{- /* A cloud gives a pod the identity that these annotations name only when the pod is created. */}}
         {{- with (.Values.serviceAccount).annotations }}
         checksum/service-account: {{ toJson . | sha256sum | quote }}

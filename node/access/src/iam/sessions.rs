@@ -110,6 +110,11 @@ impl Sessions {
         }
     }
 
+    /// Replaces the issuers, and forgets their keys and endpoints. Sessions that have begun stay valid.
+    pub fn set_issuers(&self, issuers: Vec<OidcIssuer>) {
+        self.issuers.replace(issuers);
+    }
+
     /// Issues temporary credentials of a role to the caller. A person keeps their name in the new session.
     ///
     /// # Errors

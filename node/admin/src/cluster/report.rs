@@ -41,6 +41,7 @@ pub struct Reports {
     pub(crate) work: OnceLock<BacklogSource>,
     pub(crate) integrity: OnceLock<Arc<dyn Integrity>>,
     pub(crate) conversion: OnceLock<ConversionSource>,
+    pub(crate) unapplied_config: parking_lot::Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Debug)]

@@ -22,8 +22,8 @@ impl Node<'_> {
 }
 
 impl SignOn for Node<'_> {
-    fn issuers(&self) -> Vec<&str> {
-        self.app.services.sessions.providers().map(|(provider, _)| provider.issuer.as_str()).collect()
+    fn issuers(&self) -> Vec<String> {
+        self.app.services.sessions.providers().map(|(provider, _)| provider.issuer.clone()).collect()
     }
 
     fn begin<'a>(

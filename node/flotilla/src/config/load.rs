@@ -6,7 +6,7 @@ use flotilla_base::text;
 use flotilla_cli::check_path;
 use toml::Table;
 
-use super::{Config, ConfigError, FILE_LIMIT, reload::ConfigValues, toml_error, variables::Variables};
+use super::{Config, ConfigError, FILE_LIMIT, toml_error, values::ConfigValues, variables::Variables};
 
 /// The file in which Linux shows this machine's host name.
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
@@ -21,7 +21,7 @@ impl Config {
         Self::load(file, &Variables::from_env()?).map(|(config, _)| config)
     }
 
-    /// Like [`Config::read`], but also returns the flattened keys, which a reload compares to find changes.
+    /// Like [`Config::read`], but also returns the written values, which a reload compares to find changes.
     pub(crate) fn load(file: Option<&Path>, variables: &Variables) -> Result<(Self, ConfigValues), ConfigError> {
         if file.is_none() && variables.set.is_empty() {
             return Err(ConfigError::NotGiven);
@@ -64,7 +64,7 @@ impl Config {
             }
             _ => invalid(error.to_string()),
         })?;
-        Ok((config, ConfigValues::of(table)))
+        Ok((config, ConfigValues(table)))
     }
 
     /// Derives the node's name and peer address from the host name, so that all nodes can share one configuration.

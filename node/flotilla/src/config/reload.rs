@@ -1,21 +1,35 @@
-//! Reloads the configuration file on SIGHUP, and applies the settings that can change while the node runs. An invalid
-//! file changes nothing.
+//! Reloads the configuration on SIGHUP, or when Kubernetes replaces its file.
+//!
+//! A reload first does all that can fail, and then applies every live key. A file that it refuses changes nothing.
+//! Whatever it leaves unapplied is a warning of the cluster until a later reload or a restart.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
-
-use flotilla_api::{BindError, Server};
-use flotilla_base::causes;
-use flotilla_runtime::Host;
-use toml::{Table, Value};
-
-use crate::{
-    Config, ConfigError,
-    config::{DEFAULT_FILE, variables::Variables},
-    process::telemetry::{InvalidLogLevel, LogLevel},
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
 };
 
-/// The keys that a reload applies. All others need a restart.
-pub const LIVE_KEYS: [&str; 13] = [
+use flotilla_admin::Admin;
+use flotilla_api::{ListenersConfig, Server};
+use flotilla_base::causes;
+use flotilla_recovery::BackupSettings;
+use flotilla_runtime::{Host, Publisher};
+use flotilla_service::Services;
+use flotilla_upstream::{Hosts, Upstreams};
+use tokio::{
+    runtime::Handle,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Config, values::ConfigValues, variables::Variables};
+use crate::process::telemetry::LogLevel;
+
+/// The keys and whole tables that a reload applies.
+pub const LIVE_KEYS: [&str; 19] = [
+    "access.anonymous.misses_per_minute",
+    "access.oidc",
+    "backup",
     "http.allowed_hosts",
     "http.ecr_hosts",
     "http.header_read_timeout_seconds",
@@ -27,151 +41,177 @@ pub const LIVE_KEYS: [&str; 13] = [
     "http.tls.key_file",
     "http.trusted_proxies",
     "http.write_stall_timeout_seconds",
+    "limits",
     "log.level",
     "mirror.hosts",
+    "rules.allowed_upstreams",
+    "upstream.hosts",
 ];
 
-#[derive(Debug, thiserror::Error)]
-enum ReloadError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error("[http]")]
-    Http(#[from] BindError),
-    #[error("log.level")]
-    Level(#[from] InvalidLogLevel),
+/// The keys that the cluster records when a node joins, so that not even a restart changes them.
+const FIXED_KEYS: [&str; 4] = ["node.dr", "node.name", "node.region", "node.zone"];
+
+/// Time limit for reading the files, during which the node handles no other signal.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a refused ConfigMap is tried again. A Secret that it names may arrive later.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum length of the reason for a refusal, in characters.
+const MAX_REASON_CHARS: usize = 1000;
+
+/// The parts of a running node that a reload changes.
+pub(crate) struct LiveParts<'a> {
+    pub host: &'a Host,
+    pub server: &'a Server,
+    pub level: &'a LogLevel,
+    pub services: &'a Services,
+    pub admin: &'a Admin,
+    pub upstreams: &'a Upstreams,
+    pub backup: Publisher<BackupSettings>,
 }
 
-/// Maps each configuration key, such as `log.level`, to its value. Keys that the file omits have their default value.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ConfigValues(BTreeMap<String, Value>);
-
-impl ConfigValues {
-    /// Flattens a valid configuration, on top of the defaults.
-    pub(super) fn of(table: Table) -> Self {
-        let mut keys = BTreeMap::new();
-        flatten(&mut keys, "", DEFAULT_FILE.parse().expect("a test parses the default file"));
-        flatten(&mut keys, "", table);
-        Self(keys)
-    }
-
-    /// Returns the sorted names of the keys whose values differ.
-    fn changed(&self, other: &Self) -> Vec<String> {
-        let mut names: Vec<&String> = self.0.keys().chain(other.0.keys()).collect();
-        names.sort_unstable();
-        names.dedup();
-        names.into_iter().filter(|name| self.0.get(*name) != other.0.get(*name)).cloned().collect()
-    }
+/// A valid configuration, parsed and as it was written.
+struct Loaded {
+    config: Config,
+    values: ConfigValues,
 }
 
-fn flatten(keys: &mut BTreeMap<String, Value>, prefix: &str, table: Table) {
-    for (name, value) in table {
-        let name = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
-        match value {
-            Value::Table(table) => flatten(keys, &name, table),
-            value => {
-                keys.insert(name, value);
-            }
-        }
-    }
-}
-
-/// Reloads the configuration file while the node runs. It remembers the values in use, so that it can tell which ones
-/// have changed.
+#[derive(Clone)]
 pub struct Reloader {
     path: Option<PathBuf>,
     /// The environment's variables as they were at the start. They still override the file.
     variables: Arc<Variables>,
-    running: ConfigValues,
-}
-
-/// The changed keys of a reload, split by whether they were applied.
-#[derive(Debug, PartialEq, Eq)]
-struct Outcome {
-    applied: Vec<String>,
-    needs_restart: Vec<String>,
+    started: Arc<Loaded>,
+    /// The last configuration that was not refused. The node has its live keys, and the others of `started`.
+    accepted: Arc<Loaded>,
+    /// The [`volume_version`] at the last reading.
+    version: Option<PathBuf>,
+    retry_at: Option<Instant>,
 }
 
 impl Reloader {
-    pub fn new(path: Option<PathBuf>, variables: Variables, running: ConfigValues) -> Self {
-        Self { path, variables: Arc::new(variables), running }
+    /// Reads the configuration with which a node starts.
+    pub(crate) fn load(path: Option<PathBuf>, variables: Variables) -> Result<(Config, Self), super::ConfigError> {
+        let version = volume_version(path.as_deref());
+        let (config, values) = Config::load(path.as_deref(), &variables)?;
+        let (started, variables) = (Arc::new(Loaded { config: config.clone(), values }), Arc::new(variables));
+        Ok((config, Self { path, variables, accepted: started.clone(), started, version, retry_at: None }))
     }
 
-    /// Reads and applies the file, and logs the outcome.
-    pub async fn reload(&mut self, host: &Host, server: &Server, level: &LogLevel) {
-        match self.apply(host, server, level).await {
-            Ok(Outcome { applied, needs_restart }) => {
-                tracing::info!(applied = ?applied, "reloaded the configuration");
-                if !needs_restart.is_empty() {
-                    tracing::warn!(keys = ?needs_restart, "needs a restart: the node keeps the old values until then");
-                }
+    /// Waits until Kubernetes has replaced the file. Other files are not watched, because a half-written one may be
+    /// valid. Cancel safe.
+    pub(crate) async fn until_replaced(&mut self, host: &Host) {
+        while self.version.is_some() {
+            sleep(WATCH_INTERVAL).await;
+            let path = self.path.clone();
+            let Some(version) = host.blocking.run(move || volume_version(path.as_deref())).await else { continue };
+            let before = self.version.replace(version);
+            if before != self.version || self.retry_at.is_some_and(|at| at <= Instant::now()) {
+                return;
             }
-            Err(error) => {
-                tracing::warn!(error = causes(&error), "configuration cannot be used: nothing was changed");
-            }
+        }
+        std::future::pending().await
+    }
+
+    /// Reads and applies the file, and reports the outcome in the log and the cluster's status.
+    pub(crate) async fn reload(&mut self, node: &LiveParts<'_>) {
+        let outcome = self.apply(node).await;
+        self.retry_at = outcome.is_err().then(|| Instant::now() + RETRY_INTERVAL);
+        let warnings = match &outcome {
+            Ok(_) => self.unapplied(),
+            Err(reason) => vec![format!("cannot use its new configuration, so nothing was changed: {}", shown(reason))],
+        };
+        node.admin.reports.set_config_warnings(warnings.clone());
+        if let Ok(applied) = outcome {
+            tracing::info!(?applied, "reloaded the configuration");
+        }
+        for warning in warnings {
+            tracing::warn!("this node {warning}");
         }
     }
 
-    async fn apply(&mut self, host: &Host, server: &Server, level: &LogLevel) -> Result<Outcome, ReloadError> {
-        let (path, variables) = (self.path.clone(), self.variables.clone());
-        let (config, keys) = host.blocking.run(move || Config::load(path.as_deref(), &variables)).await?;
-        server.reload(&config.api_config()).await?;
-        level.set(&config.log.level)?;
-        Ok(self.record_applied(keys))
+    /// Returns the keys that have changed in the node.
+    async fn apply(&mut self, node: &LiveParts<'_>) -> Result<Vec<String>, String> {
+        let (reloader, upstreams, runtime) = (self.clone(), node.upstreams.clone(), Handle::current());
+        let prepare = async {
+            let (new, listeners, hosts) = node.host.blocking.run(move || reloader.read(&upstreams, &runtime)).await?;
+            // The listeners change first, because they alone can still refuse.
+            node.server.reload(&listeners).await.map_err(|error| format!("http: {}", causes(&error)))?;
+            Ok::<_, String>((new, hosts))
+        };
+        let too_slow = |_| format!("its files could not be read within {} s", READ_TIMEOUT.as_secs());
+        let (new, hosts) = timeout(READ_TIMEOUT, prepare).await.map_err(too_slow)??;
+        let (config, old) = (&new.config, std::mem::replace(&mut self.accepted, new.clone()));
+        if let Err(error) = node.level.set(&config.log.level) {
+            tracing::warn!(%error, "failed to change the log level");
+        }
+        node.upstreams.set_hosts(hosts);
+        node.services.reconfigure(config.rules.clone(), &config.rate_limits());
+        node.services.sessions.set_issuers(config.access.oidc.clone());
+        // `[backup]` takes its defaults from the new `[bucket]`, so that no backup goes to a mixture of two files.
+        if old.values.changed(&new.values).iter().any(|key| key.starts_with("backup.") || key.starts_with("bucket.")) {
+            node.backup.publish(config.backup_settings(node.upstreams));
+        }
+        Ok(self.running_with(&old).changed(&self.running_with(&new)))
     }
 
-    fn record_applied(&mut self, new: ConfigValues) -> Outcome {
-        let (applied, needs_restart) =
-            self.running.changed(&new).into_iter().partition(|key| LIVE_KEYS.contains(&key.as_str()));
-        let ConfigValues(mut new) = new;
-        for name in &applied {
-            let name: &String = name;
-            match new.remove(name) {
-                Some(value) => self.running.0.insert(name.clone(), value),
-                None => self.running.0.remove(name),
-            };
+    /// Reads and checks the configuration and the files that it names. Blocks.
+    fn read(&self, upstreams: &Upstreams, runtime: &Handle) -> Result<(Arc<Loaded>, ListenersConfig, Hosts), String> {
+        // A pipe would now be empty, which with variables is a valid configuration.
+        if let Some(path) = self.path.as_ref().filter(|path| fs::metadata(path).is_ok_and(|found| !found.is_file())) {
+            return Err(format!("{} is not a regular file, so it cannot be read again", path.display()));
         }
-        Outcome { applied, needs_restart }
+        let (config, values) = Config::load(self.path.as_deref(), &self.variables).map_err(|error| causes(&error))?;
+        let mut problems = runtime.block_on(config.problems());
+        if !problems.is_empty() {
+            // A problem that the node already lives with must not hold up an urgent change of another key.
+            let known = runtime.block_on(self.accepted.config.problems());
+            problems.retain(|problem| known.iter().all(|known| known.text != problem.text));
+        }
+        if !problems.is_empty() {
+            return Err(Vec::from_iter(problems.into_iter().map(|problem| problem.text)).join("; "));
+        }
+        let hosts = upstreams.load_hosts(config.upstream_with_plain_hosts());
+        let hosts = hosts.map_err(|error| format!("upstream: {}", causes(&error)))?;
+        let new = Arc::new(Loaded { config, values });
+        let listeners = self.running_with(&new).parse()?.api_config();
+        listeners.check().map_err(|error| format!("these changes of [http] need a restart: {}", causes(&error)))?;
+        Ok((new, listeners, hosts))
+    }
+
+    fn running_with(&self, file: &Loaded) -> ConfigValues {
+        self.started.values.with_live_keys_of(&file.values)
+    }
+
+    /// Returns the warnings about the keys in which the node differs from the accepted configuration.
+    fn unapplied(&self) -> Vec<String> {
+        let keys = self.running_with(&self.accepted).changed(&self.accepted.values);
+        let (fixed, mut later): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| FIXED_KEYS.contains(&key.as_str()));
+        let (old, new) = (&self.started.config, &self.accepted.config);
+        if !old.peer.listen.is_empty() && new.http.advertise.is_empty() && old.http.public_url != new.http.public_url {
+            later.push("http.public_url as the default of http.advertise".to_owned());
+        }
+        let mut warnings = Vec::new();
+        if !later.is_empty() {
+            warnings.push(format!("needs a restart to apply {}", later.join(", ")));
+        }
+        if !fixed.is_empty() {
+            let keys = fixed.join(", ");
+            warnings.push(format!("keeps the {keys} that it joined with: to change that, drain it and join it again"));
+        }
+        warnings
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns the version of the Kubernetes volume that holds `file`, if one does. kubelet writes each version of a
+/// ConfigMap or a Secret to a new folder, and then points the link `..data` at it.
+fn volume_version(file: Option<&Path>) -> Option<PathBuf> {
+    fs::read_link(file?.with_file_name("..data")).ok()
+}
 
-    const NODE: &str = "[node]\ndata_dir = \"/x\"\n";
-
-    fn keys(more: &str) -> ConfigValues {
-        ConfigValues::of(format!("{NODE}{more}").parse().unwrap())
-    }
-
-    #[test]
-    fn every_reloadable_key_exists_and_is_documented() {
-        let all = ConfigValues::of(crate::config::default_file_with_examples().parse().unwrap());
-        let document = include_str!("../../../../docs/configuration.md");
-        for key in LIVE_KEYS {
-            assert!(all.0.contains_key(key), "{key}");
-            assert!(document.contains(&format!("`{key}`")), "{key} is not in the document");
-        }
-    }
-
-    #[test]
-    fn changes_are_applied_or_reported_as_needing_a_restart_until_reverted() {
-        let mut reloader = Reloader::new(None, Variables::default(), keys("[http]\nallowed_hosts = [\"a\"]\n"));
-        let outcome = |applied: &[&str], needs_restart: &[&str]| Outcome {
-            applied: applied.iter().map(|&key| key.to_owned()).collect(),
-            needs_restart: needs_restart.iter().map(|&key| key.to_owned()).collect(),
-        };
-        let both = "[http]\nallowed_hosts = [\"b\"]\nmax_headers = 7\ntls = { cert_file = \"c\", key_file = \"k\" }\n";
-        let live = ["http.allowed_hosts", "http.tls.cert_file", "http.tls.key_file"];
-        assert_eq!(reloader.record_applied(keys(both)), outcome(&live, &["http.max_headers"]));
-        assert_eq!(
-            reloader.record_applied(keys(both)),
-            outcome(&[], &["http.max_headers"]),
-            "a key that needs a restart must be reported at every reload"
-        );
-        // Writing a default value explicitly does not count as a change.
-        let back = "[http]\nmax_headers = 100\n[log]\nlevel = \"debug\"\n[upstream.hosts.\"r:5\"]\nconcurrency = 3\n";
-        let live = ["http.allowed_hosts", "http.tls.cert_file", "http.tls.key_file", "log.level"];
-        assert_eq!(reloader.record_applied(keys(back)), outcome(&live, &["upstream.hosts.r:5.concurrency"]));
-    }
+/// Shortens a reason, and removes the login from any address that it quotes.
+fn shown(reason: &str) -> String {
+    let without_login = |part: &str| part.rsplit_once('@').map_or(part.to_owned(), |(_, host)| format!("…@{host}"));
+    let words = Vec::from_iter(reason.split_whitespace().map(without_login));
+    words.join(" ").chars().take(MAX_REASON_CHARS).collect()
 }

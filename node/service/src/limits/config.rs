@@ -3,7 +3,7 @@ use serde::{Deserialize, Deserializer, de};
 
 /// The `[limits]` section of the configuration: rate limits on the upstream work that callers cause. Cached content is
 /// never limited.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
     /// IPv4 callers in the same network share their rate limits. This is the prefix length of such a network. Default:
@@ -22,7 +22,7 @@ pub struct LimitsConfig {
 }
 
 /// The per-minute limits of one caller. A caller may use a whole minute's allowance at once.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CallerLimits {
     /// Maximum number of upstream requests for manifests and blobs that one caller may cause. For scale, pulling 200

@@ -75,6 +75,13 @@ impl Table {
         changed
     }
 
+    pub(super) fn clear(&self) {
+        for shard in &self.shards {
+            let old = std::mem::take(&mut *shard.lock());
+            self.entries.dec_by(i64::try_from(old.own.len()).unwrap_or(0));
+        }
+    }
+
     fn lock(&self, key: u64) -> MutexGuard<'_, Shard> {
         let shard = usize::try_from(key).unwrap_or(0) % self.shards.len();
         self.shards[shard].lock()

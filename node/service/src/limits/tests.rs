@@ -22,6 +22,21 @@ fn from(address: &str) -> Caller {
 }
 
 #[tokio::test]
+async fn only_changed_rates_refill_the_buckets() {
+    let config = |bytes| LimitsConfig {
+        anonymous: CallerLimits { upstream_bytes_per_minute: Rate::PerMinute(bytes), ..CallerLimits::default() },
+        ..LimitsConfig::default()
+    };
+    let limits = limits(config(1).anonymous);
+    let payer = limits.payer(&from("192.0.2.1"));
+    limits.charge_bytes(&payer, ByteLen(100));
+    for (bytes, is_allowed) in [(1, false), (1000, true), (0, false)] {
+        limits.set_config(&config(bytes));
+        assert_eq!(limits.charge_miss(&payer, false).is_ok(), is_allowed, "{bytes}");
+    }
+}
+
+#[tokio::test]
 async fn addresses_of_one_network_share_a_bucket() {
     let limits = limits(one_miss());
     let key = |address| limits.payer(&from(address)).to_string();

@@ -21,6 +21,7 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{CacheRuleUpdate, Op, Outcome, View};
 use flotilla_transfer::{CredentialError, Origins};
+use parking_lot::RwLock;
 use serde::Deserialize;
 
 pub use self::content::CacheRuleContentUpdate;
@@ -96,14 +97,18 @@ pub struct NameResolution {
 pub struct Rules {
     view: Published<View>,
     origins: Arc<Origins>,
-    config: RulesConfig,
+    config: RwLock<RulesConfig>,
     pub(crate) access: Arc<Access>,
     proposer: Proposer,
 }
 
 impl Rules {
     pub(crate) fn new(parts: &Parts, config: RulesConfig, access: Arc<Access>, proposer: Proposer) -> Self {
-        Self { view: parts.view.clone(), origins: parts.origins.clone(), config, access, proposer }
+        Self { view: parts.view.clone(), origins: parts.origins.clone(), config: RwLock::new(config), access, proposer }
+    }
+
+    pub(crate) fn set_config(&self, config: RulesConfig) {
+        *self.config.write() = config;
     }
 
     /// Creates a cache rule.
@@ -412,6 +417,7 @@ impl Rules {
     fn allows(&self, url: &upstream::UpstreamUrl) -> bool {
         let listed = |plain: bool| {
             self.config
+                .read()
                 .allowed_upstreams
                 .iter()
                 .filter_map(|entry| upstream::parse_url(entry).ok())

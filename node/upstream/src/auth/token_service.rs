@@ -107,7 +107,7 @@ impl UpstreamSession {
             // The token service is not trusted with credentials, but this request has none, so go ahead. Note whether
             // the operator or the upstream chose the service's host. That decides which IP addresses this node may
             // connect to.
-            Err(_) if self.shared.listed.contains(&origin) => NamedBy::Operator,
+            Err(_) if self.shared.listed.lock().contains(&origin) => NamedBy::Operator,
             Err(_) => NamedBy::Upstream { from_loopback },
         };
         Ok(Hop { url, origin, named_by, redirects: 0, gets_credential: with_credential })

@@ -84,7 +84,7 @@ impl UpstreamSession {
             return Err(blocked(BlockReason::TooManyRedirects));
         }
         let (host, base) = (&self.site.name, &self.base()?.1);
-        let named_by = if origin == *base || self.shared.listed.contains(&origin) {
+        let named_by = if origin == *base || self.shared.listed.lock().contains(&origin) {
             NamedBy::Operator
         } else if origin == from.origin {
             from.named_by

@@ -11,8 +11,9 @@ use crate::{Caller, Permit};
 impl Sessions {
     /// Compares the statements about issuers with this node's configuration.
     pub fn trust_warnings(&self, _: Permit<'_>, policy: &Policy) -> Vec<String> {
+        let all = self.issuers.all();
         let warning = |trusted: TrustedIssuer<'_>| {
-            let entries = Vec::from_iter(self.issuers.all().filter(|entry| entry.name() == trusted.name));
+            let entries = Vec::from_iter(all.iter().map(|it| &*it.config).filter(|entry| entry.name() == trusted.name));
             Some(format!("statement '{}' {}", trusted.statement, mismatch(&trusted, &entries)?))
         };
         policy.issuers().filter_map(warning).collect()

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_runtime::Host;
 use flotilla_upstream::Upstreams;
+use parking_lot::RwLock;
 use serde_json::{Map, Value};
 use url::Url;
 
@@ -22,7 +23,11 @@ use crate::AccessParts;
 
 const DISCOVERY_LIMIT: ByteLen = ByteLen::kib(64);
 
-pub(super) struct Issuers(Vec<Issuer>);
+pub(super) struct Issuers {
+    host: Host,
+    upstreams: Upstreams,
+    entries: RwLock<Vec<Arc<Issuer>>>,
+}
 
 pub(super) struct Issuer {
     pub(super) config: Arc<OidcIssuer>,
@@ -33,26 +38,32 @@ pub(super) struct Issuer {
 }
 
 impl Issuers {
-    pub(super) fn new(parts: &AccessParts, mut configured: Vec<OidcIssuer>) -> Self {
+    pub(super) fn new(parts: &AccessParts, configured: Vec<OidcIssuer>) -> Self {
+        let issuers = Self { host: parts.host.clone(), upstreams: parts.upstreams.clone(), entries: RwLock::default() };
+        issuers.replace(configured);
+        issuers
+    }
+
+    pub(super) fn replace(&self, mut configured: Vec<OidcIssuer>) {
         // People come first. If a workload's entry had the same audience, they could otherwise choose their names.
         configured.sort_by_key(|config| config.client_id.is_none());
         let issuer = |config| Issuer {
             config: Arc::new(config),
-            host: parts.host.clone(),
-            upstreams: parts.upstreams.clone(),
+            host: self.host.clone(),
+            upstreams: self.upstreams.clone(),
             keys: Cached::new(),
             endpoints: Cached::new(),
         };
-        Self(configured.into_iter().map(issuer).collect())
+        *self.entries.write() = configured.into_iter().map(issuer).map(Arc::new).collect();
     }
 
     /// Returns the entries at which people sign in, each with its client id.
-    pub(super) fn for_people(&self) -> impl Iterator<Item = (&Issuer, &str)> {
-        self.0.iter().filter_map(|issuer| Some((issuer, issuer.config.client_id.as_deref()?)))
+    pub(super) fn for_people(&self) -> impl Iterator<Item = (Arc<Issuer>, String)> {
+        self.all().into_iter().filter_map(|issuer| issuer.config.client_id.clone().map(|id| (issuer, id)))
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &OidcIssuer> {
-        self.0.iter().map(|issuer| &*issuer.config)
+    pub(super) fn all(&self) -> Vec<Arc<Issuer>> {
+        self.entries.read().clone()
     }
 
     /// Verifies an OIDC token and returns the identity that it asserts. With `access_token`, the userinfo endpoint
@@ -68,10 +79,10 @@ impl Issuers {
         now: Timestamp,
     ) -> Result<WebIdentity, WebIdentityError> {
         let token = Unverified::parse(token)?;
-        let claims = &token.claims;
+        let (claims, all) = (&token.claims, self.all());
         // The same issuer may be configured several times, with different audiences.
-        let issuer = self.0.iter().find(|issuer| issuer.accepts(claims));
-        let issuer = issuer.ok_or_else(|| match self.0.iter().any(|issuer| issuer.is_addressed_by(claims)) {
+        let issuer = all.iter().find(|issuer| issuer.accepts(claims));
+        let issuer = issuer.ok_or_else(|| match all.iter().any(|issuer| issuer.is_addressed_by(claims)) {
             true => WebIdentityError::NoPerson,
             false => WebIdentityError::Issuer(claims.iss.chars().take(200).collect()),
         })?;

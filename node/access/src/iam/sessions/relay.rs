@@ -22,7 +22,7 @@ impl Sessions {
         endpoint: &str,
         form: &str,
     ) -> Result<(u16, Bytes), SignOnError> {
-        let found = self.issuers.for_people().find(|(it, id)| (it.config.issuer.as_str(), *id) == client);
+        let found = self.issuers.for_people().find(|(it, id)| (it.config.issuer.as_str(), id.as_str()) == client);
         let (issuer, client_id) = found.ok_or(SignOnError::NotConfigured)?;
         let pairs = Vec::from_iter(form_urlencoded::parse(form.as_bytes()));
         let pairs = Vec::from_iter(pairs.iter().map(|(name, value)| (&**name, &**value)));
@@ -30,7 +30,7 @@ impl Sessions {
             return Err(ServiceError::Invalid { member: "form", why: "is no step of the device flow".into() }.into());
         }
         let attempt = self.attempts.begin(permit.caller().source_ip).map_err(SignOnError::TooManyAttempts)?;
-        let reply = issuer.post(client_id, endpoint, &pairs).await;
+        let reply = issuer.post(&client_id, endpoint, &pairs).await;
         // Only a wrong code or token counts as a failed attempt.
         if !reply.as_ref().is_ok_and(|(_, body)| String::from_utf8_lossy(body).contains("invalid_grant")) {
             self.attempts.give_back(attempt);

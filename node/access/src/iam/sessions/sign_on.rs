@@ -7,7 +7,7 @@
 //!
 //! No node stores anything, so each step can run on another node, and none needs a majority.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -43,7 +43,7 @@ pub enum SignOnError {
     Token(#[from] WebIdentityError),
     #[error("the role was changed or deleted a moment ago")]
     RoleChanged,
-    #[error("too many attempts have failed; try again in {} seconds", .0.as_secs() + 1)]
+    #[error("too many attempts have failed; try again in {}", flotilla_base::count(.0.as_secs() + 1, "second"))]
     TooManyAttempts(Duration),
     #[error(transparent)]
     Service(#[from] ServiceError),
@@ -146,7 +146,7 @@ impl Sessions {
         };
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
-            ("client_id", client_id),
+            ("client_id", &client_id),
             ("redirect_uri", redirect_uri),
             ("scope", &provider.config.scopes().join(" ")),
             ("state", &flow.state),
@@ -233,7 +233,7 @@ impl Sessions {
             ("redirect_uri", &flow.redirect_uri),
             ("code_verifier", &flow.verifier),
         ];
-        let (token, access_token) = provider.exchange(client_id, &grant).await?;
+        let (token, access_token) = provider.exchange(&client_id, &grant).await?;
         let identity = self.identity_of(&token, access_token.as_deref()).await?;
         let is_expected = identity.provider.issuer == flow.issuer
             && identity.audience == client_id
@@ -242,7 +242,7 @@ impl Sessions {
     }
 
     /// Returns the first entry of `issuer` that has a client id. Further ones serve the command line.
-    fn provider(&self, issuer: &str) -> Result<(&Issuer, &str), SignOnError> {
+    fn provider(&self, issuer: &str) -> Result<(Arc<Issuer>, String), SignOnError> {
         self.issuers.for_people().find(|(known, _)| known.config.issuer == issuer).ok_or(SignOnError::NotConfigured)
     }
 

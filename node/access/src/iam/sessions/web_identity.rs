@@ -1,5 +1,7 @@
 //! Gives roles to the holders of identity tokens, and audits that.
 
+use std::sync::Arc;
+
 use flotilla_aws::flotilla::PERSON_MARK;
 use flotilla_registry::{
     access::{Action, PrincipalArn, Resource},
@@ -13,8 +15,8 @@ use crate::{AuditOutcome, Caller, Permit, ServiceError};
 
 impl Sessions {
     /// Returns the issuers at which people sign in, each with its client id.
-    pub fn providers(&self) -> impl Iterator<Item = (&OidcIssuer, &str)> {
-        self.issuers.for_people().map(|(issuer, client_id)| (&*issuer.config, client_id))
+    pub fn providers(&self) -> impl Iterator<Item = (Arc<OidcIssuer>, String)> {
+        self.issuers.for_people().map(|(issuer, client_id)| (issuer.config.clone(), client_id))
     }
 
     /// Issues temporary credentials for a role in exchange for an OIDC identity token. A person's session has the

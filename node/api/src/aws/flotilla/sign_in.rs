@@ -30,7 +30,7 @@ impl Handle for DescribeSignIn {
             issuer: provider.issuer.clone(),
             provider_arn: provider.arn(&call.app.account_id()),
             condition_prefix: provider.name().to_owned(),
-            client_id: client_id.to_owned(),
+            client_id,
             has_secret: provider.client_secret_file.is_some(),
             scopes: provider.scopes(),
             claims: provider.claims(),
