@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{NodeId, causes};
 use flotilla_consensus::ProposeError;
 use flotilla_oci::Digest;
-use flotilla_registry::Refusal;
+use flotilla_registry::{
+    Refusal,
+    document::{ScanType, Scanning},
+};
 use flotilla_scanner::{DatabaseKind, Scanner};
 use flotilla_state::{Op, ScanFailure, ScanPriority, ScanTask, ScannerRecord, View};
 use tokio::time::Instant;
@@ -122,12 +125,17 @@ impl Worker {
         let Some(Ok(scanner)) = &mut self.scanner else { return Ok(()) };
         let mut outcome = Box::pin(task::run(&self.parts, scanner, &self.metrics, claim)).await;
         if let Ok(TaskEnd::NeedsJavaIndex) = outcome {
-            self.wants_java = true;
-            self.java.refresh(&self.parts, scanner, true).await;
+            if uses_java_index(&self.parts.view.load()) {
+                self.wants_java = true;
+                self.java.refresh(&self.parts, scanner, true).await;
+            }
             outcome = Box::pin(task::run(&self.parts, scanner, &self.metrics, Claim { has_jars: true, ..claim })).await;
         }
         // If this fails, the next scan empties the workspace.
         let _ = scanner.clean_up().await;
+        // The scan may have reused an analysis from the time of basic scanning.
+        let details = self.parts.view.load().tables().scan_details(&claim.digest)?;
+        self.wants_java |= details.is_some_and(|details| details.has_unchecked_jars);
         outcome.map(drop)
     }
 
@@ -138,6 +146,11 @@ impl Worker {
         let is_used = view.documents.has_findings_gates() || !view.tables().image_scans(None, 1)?.is_empty();
         let (Some(Ok(scanner)), true) = (&mut self.scanner, is_used) else { return Ok(()) };
         self.vulnerabilities.refresh(parts, scanner, view.tables().queued_scans()? > 0).await;
+        if !uses_java_index(&view) {
+            // This also ends a download, and forgets its problem.
+            (self.java, self.jars_sought) = (DatabaseSource::new(DatabaseKind::Java), None);
+            return Ok(());
+        }
         if self.wants_java || self.java.tagged(parts).is_some() {
             self.java.refresh(parts, scanner, false).await;
         }
@@ -250,4 +263,9 @@ impl Worker {
         tokio::time::sleep(Duration::from_millis(half + parts.host.entropy.u64() % half)).await;
         Ok(parts.view.load().tables().scan(digest)?.and_then(|record| record.task).as_ref() != Some(task))
     }
+}
+
+/// Returns whether scans show findings in JARs. Basic scanning covers only the operating system.
+fn uses_java_index(view: &View) -> bool {
+    view.documents.only::<Scanning>().is_some_and(|scanning| scanning.scan_type == ScanType::Enhanced)
 }
