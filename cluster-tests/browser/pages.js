@@ -10,7 +10,8 @@ const encoded = encodeURIComponent(markup);
 
 /** The pages that must show the markup as text, each with the least number of places. */
 const SHOWS_MARKUP = {
-  [`/console/image?${image}`]: 5,
+  [`/console/image?${image}`]: 8,
+  [`/console/image/manifest?${image}`]: 2,
   [`/console/image/findings?${image}`]: 1,
   "/console/repositories/blocks": 1,
   "/console/registry/templates": 1,
@@ -99,6 +100,7 @@ await run({
       [`/console/repository?name=${repository}`, "Search images", "Search"],
       [`/console/image/findings?${image}`, "Filter findings", "Filter"],
       ["/console/findings", "Search by CVE", "Search"],
+      ["/console/findings/packages", "Package", "Search"],
       ["/console/audit", "Principal", "Filter"],
       ["/console/explain", "Image name", "Explain"],
       ["/console/registry/permissions", "Policy (JSON)", "Save policy"],
@@ -129,6 +131,8 @@ await run({
       "/console/registry/signing/profiles/show?name=release",
       "/console/findings",
       "/console/findings?id=CVE-2023-4911",
+      "/console/findings/packages?package=libc6",
+      "/console/findings/scan?package=libc6",
       "/console/registry/cache-rules/create",
       "/console/registry/cache-rules/create?upstream=quay",
     ];

@@ -29,6 +29,7 @@ mod malformed_pushes;
 mod mirror;
 mod oci;
 mod operations;
+mod packages;
 mod paging;
 mod policies;
 mod prefix_lifecycle;

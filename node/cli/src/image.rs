@@ -1,5 +1,6 @@
 //! `flotilla image`: lists, scans, blocks, deletes and restores images, and copies them to and from archives.
 
+mod affected;
 mod archive;
 mod blocks;
 mod delete;
@@ -20,6 +21,7 @@ mod registry;
 #[cfg(test)]
 mod round_trip;
 mod scan;
+mod show;
 mod tar;
 mod vex;
 
@@ -43,6 +45,8 @@ pub enum ImageCommand {
         /// Name of the repository
         repository: String,
     },
+    /// Show an image's user, entry point, environment, ports, layers, history and packages
+    Show(show::ShowOptions),
     /// Scan an image for vulnerabilities, and show its findings
     Scan(ScanOptions),
     /// Print the list of packages in a scanned image, as a CycloneDX document
@@ -51,12 +55,8 @@ pub enum ImageCommand {
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
         image: String,
     },
-    /// List the scanned images that have a vulnerability, and when they were last pulled
-    #[command(after_help = "Example:\n  flotilla image affected CVE-2023-4911")]
-    Affected {
-        /// Id of the vulnerability
-        id: String,
-    },
+    /// List the images that have a vulnerability or a package, and where they run
+    Affected(affected::AffectedOptions),
     /// Manage the OpenVEX documents that suppress findings
     #[command(subcommand)]
     Vex(vex::VexCommand),
@@ -127,7 +127,8 @@ pub(crate) async fn run(
         ImageCommand::List { repository } => list::run(repository, session).await,
         ImageCommand::Scan(options) => scan::run(options, session).await,
         ImageCommand::Sbom { image } => packages::sbom(&image, session).await,
-        ImageCommand::Affected { id } => packages::affected(id, session).await,
+        ImageCommand::Show(options) => Box::pin(show::run(options, session)).await,
+        ImageCommand::Affected(options) => Box::pin(affected::run(options, session)).await,
         ImageCommand::Vex(command) => vex::run(command, session).await,
         ImageCommand::Export(options) => export::run(options, session, environment).await,
         ImageCommand::Import(options) => import::run(options, session, environment).await,

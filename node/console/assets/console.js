@@ -2,11 +2,15 @@
 "use strict";
 
 const UPDATE_INTERVAL_MS = 4000;
+/** The shorter interval of the page of rollouts, many of which take only seconds. */
+const ROLLOUT_INTERVAL_MS = 1500;
 const REQUEST_TIMEOUT_MS = 30000;
 /** The time after a form's submission in which another click counts as part of a double click. */
 const DOUBLE_CLICK_MS = 3000;
 /** The pause in typing after which a form's command is fetched again. */
 const TYPING_PAUSE_MS = 250;
+/** The number of rows at which a search stops continuing by itself. */
+const MAX_ANSWER_ROWS = 1000;
 
 /**
  * Fetches a page of the console. Its scripts do not run.
@@ -57,8 +61,9 @@ function updateChildren(shown, fresh) {
  */
 async function keepUpdating(toggle) {
   const label = toggle.nextSibling;
+  const interval = location.pathname.endsWith("/rollouts") ? ROLLOUT_INTERVAL_MS : UPDATE_INTERVAL_MS;
   for (;;) {
-    await new Promise((resolve) => setTimeout(resolve, UPDATE_INTERVAL_MS));
+    await new Promise((resolve) => setTimeout(resolve, interval));
     if (!toggle.checked || document.hidden) continue;
     const page = await fetchPage(location.href).catch(() => null);
     // The session has ended, so the server answered with the sign-in form.
@@ -68,6 +73,7 @@ async function keepUpdating(toggle) {
       const [shown, fresh] = [document.getElementById(id), page?.getElementById(id)];
       if (shown && fresh) updateChildren(shown, fresh);
     }
+    await Promise.all([...document.querySelectorAll(".answer")].map(continueSearch));
   }
 }
 
@@ -111,6 +117,26 @@ function submitOnce(form) {
     else submittedAt = event.timeStamp;
   });
 }
+
+/**
+ * Follows an unfinished search through its pages, and gathers their rows. After a failure, its link stays.
+ * @param {Element} answer
+ * @returns {Promise<void>}
+ */
+async function continueSearch(answer) {
+  for (;;) {
+    const [next, rows] = [answer.querySelector(".pager a"), answer.querySelectorAll("tbody tr")];
+    if (!(next instanceof HTMLAnchorElement) || rows.length >= MAX_ANSWER_ROWS) return;
+    const fresh = (await fetchPage(next.href).catch(() => null))?.querySelector(".answer");
+    if (!fresh) return;
+    const table = answer.querySelector("table");
+    table?.tBodies[0].append(...fresh.querySelectorAll("tbody tr"));
+    if (table) fresh.querySelector("table, .empty")?.replaceWith(table);
+    answer.replaceChildren(...fresh.children);
+  }
+}
+
+document.querySelectorAll(".answer").forEach(continueSearch);
 
 document.addEventListener("click", async ({ target }) => {
   const text = target instanceof HTMLElement && target.matches("[data-copy]") && target.previousElementSibling;

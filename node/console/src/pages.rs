@@ -1,5 +1,6 @@
 //! The pages, one module for each subject. `routes.rs` has their paths.
 
+pub(crate) mod affected;
 mod agents;
 pub(crate) mod audit;
 pub(crate) mod backups;
@@ -14,6 +15,7 @@ pub(crate) mod findings;
 pub(crate) mod gates;
 pub(crate) mod identities;
 pub(crate) mod image;
+pub(crate) mod image_content;
 mod image_signatures;
 mod image_uses;
 pub(crate) mod images;

@@ -87,6 +87,11 @@ pub(crate) fn columns(items: Vec<Html>) -> Html {
     Html::of(&Widget::Group { class: "columns", items })
 }
 
+/// Places elements in the layout that `class` names in the style sheet.
+pub(crate) fn group(class: &str, items: Vec<Html>) -> Html {
+    Html::of(&Widget::Group { class, items })
+}
+
 /// Returns links of which one is selected.
 pub(crate) fn choice(label: &str, links: Vec<Link>) -> Html {
     Html::of(&Widget::Choice { label, links })

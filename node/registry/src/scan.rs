@@ -4,6 +4,7 @@
 
 mod inspector;
 mod report;
+mod versions;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     inspector::{FindingContext, inspector_date},
     report::{MAX_FINDINGS, Report, Texts},
+    versions::{InvalidVersions, Versions},
 };
 use crate::document::ScanType;
 

@@ -47,7 +47,7 @@ pub use agents::Agents;
 pub use content::{
     image_uses::{FoundUse, ImageUses, PodImage, PodImageName, Reported, UsePage},
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
-    inspect::{InspectedChild, InspectedImage, Inspector},
+    inspect::{InspectedChild, InspectedImage, InspectionRights, Inspector},
     layers::StoredLayer,
     lifecycle::{
         AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy,
@@ -92,7 +92,7 @@ pub use scans::{
     findings::{ImageFinding, ImageFindings, ScannedImage},
     listing::{ScanSummary, ScanSummaryPage},
     overview::ScanningOverview,
-    search::{AffectedByVulnerability, SearchPage},
+    search::{ImageQuery, SearchHit, SearchPosition, Sought},
     status::{ScanState, ScanStatus},
 };
 pub use served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation};

@@ -3,11 +3,12 @@
 
 pub(crate) mod blobs;
 pub(crate) mod findings;
-
 pub(crate) mod listing;
 pub(crate) mod overview;
+pub(crate) mod packages;
 pub(crate) mod search;
 pub(crate) mod status;
+mod unsearched;
 
 use std::{sync::Arc, time::Duration};
 

@@ -55,8 +55,11 @@ pub fn user(cluster: &Cluster, name: &str, actions: &[&str], resource: &str) -> 
 
 /// Returns a Linux image that has `labels` both as its labels and as its manifest's annotations.
 pub fn labelled(architecture: &str, labels: &Value, layers: Vec<Content>) -> Image {
+    // The first label's value also fills the other texts that an image's page shows.
+    let text = labels.as_object().and_then(|labels| labels.values().next()?.as_str()).unwrap_or_default();
     let config = document(&json!({
-        "architecture": architecture, "os": "linux", "config": {"Labels": labels},
+        "architecture": architecture, "os": "linux", "history": vec![json!({"created_by": text}); layers.len()],
+        "config": {"Labels": labels, "WorkingDir": text, "Env": [format!("NOTE={text}")]},
         "rootfs": {"type": "layers", "diff_ids": layers.iter().map(Content::digest).collect::<Vec<_>>()},
     }));
     let listed: Vec<_> = layers.iter().map(|it| descriptor("application/vnd.oci.image.layer.v1.tar", it)).collect();

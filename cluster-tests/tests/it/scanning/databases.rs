@@ -87,6 +87,27 @@ index.commit()
 "#;
 
 #[test]
+fn only_enhanced_scanning_fetches_the_java_index() {
+    let Some(python) = required(Python::find(), "the aws command line and boto3") else { return };
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    run(Command::new(python.programs().join("python3")).args(["-c", JAVA_FILES]).current_dir(folder.path()));
+    let read = |name: &str| std::fs::read(folder.path().join(name)).unwrap();
+    fixture.publisher.put("aquasecurity/trivy-java-db", "1", &artifact("trivy-java.db", read("trivy-java.db"), 1, 1));
+    let jars = Content::files(&["named.jar", "bare.jar"].map(|name| (name, 0o644, read(name).into())));
+    fixture.aws().ecr("CreateRepository", &json!({"repositoryName": "manual"}));
+    fixture.push("manual", &Image::of_layers(1, vec![images::debian("12.1", &[images::OLD_GLIBC]), jars]));
+    let search = "image affected --package org.apache.logging.log4j:log4j-core --exact --scan --wait";
+    let text = fixture.must(search);
+    assert!(text.contains("2.14.0") && text.contains("1 image not searched") && text.contains("Java index"), "{text}");
+    assert_eq!(status(&ended(&fixture.aws(), "manual")), "COMPLETE");
+    assert_eq!(fixture.publisher.count("GET", "trivy-java-db/manifests/1"), 0);
+
+    fixture.use_enhanced("CONTINUOUS_SCAN");
+    wait_for("the bare JAR to be recognised", WAIT_TIMEOUT, || fixture.must(search).contains("2.13.0"));
+}
+
+#[test]
 fn a_site_without_a_network_pushes_the_database_and_may_add_the_java_index() {
     let Some(python) = required(Python::find(), "the aws command line and boto3") else { return };
     let Some(mut fixture) = Fixture::start(1, "") else { return };

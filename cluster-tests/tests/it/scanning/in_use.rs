@@ -26,8 +26,11 @@ fn a_finding_in_a_child_runs_where_its_index_runs() {
     let reported = details();
     assert!(reported["inUseCount"] == 1 && reported["lastInUseAt"].is_number(), "{reported}");
     let cookie = cookie(&sign_in(&node, &aws));
-    let page = node.with("Cookie", &cookie).get("/console/findings?id=CVE-2023-4911").text();
-    for text in [fixture.must("image affected CVE-2023-4911"), page] {
+    let browser = node.with("Cookie", &cookie);
+    let pages = ["?id=CVE-2023-4911", "/packages?package=libc6"].map(|rest| format!("/console/findings{rest}"));
+    let commands = ["image show team/app", "image affected CVE-2023-4911", "image affected --package glibc --wait"];
+    let texts = commands.map(|line| fixture.must(line));
+    for text in texts.into_iter().chain(pages.map(|path| browser.get(&path).text())) {
         assert!(text.contains("prod: shop/Deployment/web"), "{text}");
     }
 }

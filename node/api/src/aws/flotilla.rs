@@ -12,6 +12,7 @@ mod image_uses;
 pub(crate) mod images;
 mod keys;
 mod migrations;
+mod packages;
 mod prefix_lifecycle;
 mod pulls;
 pub(super) mod quotas;

@@ -92,6 +92,7 @@ async fn an_image_is_described_as_far_as_the_caller_may_see_it() {
     let mut expected = json!({
         "children": [], "blobs": [blob(CONFIG, json!(["n1"])), blob(b"layer", json!(["n1"]))], "truncated": false,
         "annotations": { "long": "é".repeat(1_024) + "…" }, "labels": { "owner": "team" }, "platform": "linux/arm64/v8",
+        "manifest": str::from_utf8(&image).unwrap(), "omissions": [],
     });
     assert_eq!(describe(ROOT).await.unwrap(), expected);
 
@@ -120,6 +121,34 @@ async fn an_image_is_described_as_far_as_the_caller_may_see_it() {
         world.refusal(Flotilla, "DescribeImageContent", tagged("own/app", "v2")).await,
         "ImageNotFoundException"
     );
+}
+
+#[tokio::test]
+async fn an_environment_is_shown_only_to_those_who_could_download_it() {
+    let world = World::for_pushes().await;
+    let config = json!({ "User": "app", "Env": ["A=hush"], "Entrypoint": ["hush"], "Cmd": ["hush"] });
+    let config = json!({ "config": config, "history": [{ "created_by": "RUN hush" }] }).to_string().into_bytes();
+    let media_type = "application/vnd.oci.image.config.v1+json";
+    let descriptor = json!({ "mediaType": media_type, "digest": sha256(&config), "size": config.len() });
+    push(&world, "own/app", "v1", &[&config, b"layer"], json!({ "config": descriptor })).await;
+    let describe = async |key| {
+        let content = world.json_as(key, Flotilla, "DescribeImageContent", tagged("own/app", "v1")).await.unwrap();
+        (content.to_string().matches("hush").count(), content)
+    };
+    let puller = allowed(&world, "puller", &["ecr:*"], "own/*").await;
+    let (secrets, content) = describe(puller.pair()).await;
+    assert_eq!((secrets, &content["configuration"]["history"][0]["layerDigest"]), (4, &json!(sha256(b"layer"))));
+    let without_blobs = allowed(&world, "manifests", &["ecr:BatchGetImage"], "own/*").await;
+    let (secrets, content) = describe(without_blobs.pair()).await;
+    assert!(secrets == 0 && content["omissions"].to_string().contains("ecr:GetDownloadUrlForLayer"), "{content}");
+
+    world
+        .json(Flotilla, "BlockImage", json!({ "repositoryName": "own/app", "imageTag": "v1", "reason": "leak" }))
+        .await;
+    let (secrets, content) = describe(puller.pair()).await;
+    assert_eq!((secrets, &content["configuration"]["user"], content.get("manifest")), (0, &json!("app"), None));
+    let (secrets, content) = describe(ROOT).await;
+    assert!(secrets == 4 && content["manifest"].is_string(), "{content}");
 }
 
 #[tokio::test]

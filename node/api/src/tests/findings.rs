@@ -27,12 +27,12 @@ fn finding(id: &str, severity: Severity, name: &str, fixed_version: Option<&str>
     Finding { id: id.into(), severity, description: "A flaw.".into(), cvss, package, ..Finding::default() }
 }
 
-async fn propose(world: &World, op: Op) {
+pub(super) async fn propose(world: &World, op: Op) {
     world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
 }
 
 /// Starts a node that counts as a scanner, and whose repositories `team/app` and `own/db` have the blob `{}`.
-async fn start() -> World {
+pub(super) async fn start() -> World {
     let world = World::for_pushes().await;
     for repository in ["team/app", "own/db"] {
         world.push_blob(repository, b"{}").await;
@@ -43,7 +43,7 @@ async fn start() -> World {
 }
 
 /// Pushes an image that differs for each `tag`, and returns its descriptor.
-async fn push(world: &World, repository: &str, tag: &str) -> Value {
+pub(super) async fn push(world: &World, repository: &str, tag: &str) -> Value {
     let config = json!({ "mediaType": "application/vnd.oci.image.config.v1+json", "digest": sha256(b"{}"), "size": 2 });
     let image = manifest(&[b"{}"], json!({ "config": config, "annotations": { "tag": tag } }));
     assert_eq!(world.push_manifest(repository, tag, &image).await.status, 201);
@@ -51,7 +51,7 @@ async fn push(world: &World, repository: &str, tag: &str) -> Value {
 }
 
 /// Stores a report of the [`findings`], without the first `skipped`.
-async fn result(world: &World, skipped: usize) -> ScanResult {
+pub(super) async fn result(world: &World, skipped: usize) -> ScanResult {
     let report = Report { findings: findings().split_off(skipped), ..Report::default() };
     let json = serde_json::to_vec(&report).unwrap();
     let (blob, _) = world.services.scan_inputs.blobs.write(json, Vec::new()).await.unwrap();
@@ -69,12 +69,13 @@ async fn result(world: &World, skipped: usize) -> ScanResult {
 }
 
 /// Requests the scan of an image, and ends it with `result`.
-async fn scan(world: &World, repository: &str, image: &Value, result: ScanResult) {
+pub(super) async fn scan(world: &World, repository: &str, image: &Value, result: ScanResult) {
     let (repository, digest): (Name, _) =
         (repository.parse().unwrap(), image["digest"].as_str().unwrap().parse().unwrap());
     propose(world, Op::StartScan { repository: repository.clone(), digest }).await;
     let node = world.admin.local.node();
-    let (home, copies) = (node.region.clone(), vec![(result.report.digest, vec![node.node])]);
+    let (home, copies) =
+        (node.region.clone(), [result.report, result.sbom].map(|it| (it.digest, vec![node.node])).into());
     let (result, repositories) = (Some(result), vec![(repository, None)]);
     let finish = FinishScan { digest, attempts: 0, database: None, result, home, copies, repositories };
     propose(world, Op::FinishScanWithDetails(Box::new(finish), Box::default())).await;

@@ -324,6 +324,7 @@ async fn every_operation_fails_without_its_permission() {
             "CreateConsoleLink",
             "DescribeSignIn",
             "ListScannedImages",
+            "ScanImages",
             "ReviewPolicy",
         ]
         .contains(&name)

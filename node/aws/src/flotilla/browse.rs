@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_base::shell_quote;
+
 use crate::{
     ecr::{DescribeRepositoriesOutput, ImageInput},
     operation::operation,
@@ -45,6 +47,32 @@ shapes! {
         refusal: String,
         + /// The message with which a gate that only reports would refuse them.
         gate_report: String,
+        + configuration: ImageConfiguration,
+        + /// The manifest as it is stored.
+        manifest: String,
+        /// Sentences that say why the manifest, the configuration or parts of it are absent.
+        omissions: Vec<String>,
+    }
+
+    /// How a container of the image starts, and how the image was built. A very long text ends with an ellipsis.
+    ImageConfiguration {
+        entrypoint: Vec<String>,
+        command: Vec<String>,
+        /// The variables, as `NAME=value`.
+        environment: Vec<String>,
+        ports: Vec<String>,
+        volumes: Vec<String>,
+        /// The steps of the build, oldest first.
+        history: Vec<BuildStep>,
+        + user: String,
+        + working_directory: String,
+        + created_at: f64,
+    }
+
+    BuildStep {
+        created_by: String,
+        + /// The layer that the step made. Absent if it made none, or if the history does not fit the layers.
+        layer_digest: String,
     }
 
     ChildImage {
@@ -66,6 +94,23 @@ shapes! {
         node_names: Vec<String>,
         /// Whether the bucket has an intact object of the blob. `copies` does not count it.
         in_bucket: bool,
+    }
+}
+
+impl ImageContent {
+    /// Returns the steps of the build with their layers, and then the layers that no step names.
+    pub fn steps_and_layers(&self) -> Vec<(Option<&BuildStep>, Option<&ImageBlob>)> {
+        let (steps, layers) = (|| self.configuration.iter().flat_map(|it| &it.history), || self.blobs.iter().skip(1));
+        let made = |step: &BuildStep, layer: &ImageBlob| step.layer_digest.as_ref() == Some(&layer.digest);
+        let others = layers().filter(|layer| !steps().any(|step| made(step, layer))).map(|layer| (None, Some(layer)));
+        steps().map(|step| (Some(step), layers().find(|layer| made(step, layer)))).chain(others).collect()
+    }
+}
+
+impl ImageConfiguration {
+    /// Joins words as a shell would read them. Returns `None` if there are none.
+    pub fn command_line(words: &[String]) -> Option<String> {
+        (!words.is_empty()).then(|| Vec::from_iter(words.iter().map(|word| shell_quote(word))).join(" "))
     }
 }
 

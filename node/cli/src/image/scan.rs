@@ -13,9 +13,9 @@ use flotilla_aws::{
 };
 use serde_json::Value;
 
-use super::name::ImageName;
 use crate::{
     error::CliError,
+    names,
     output::{age, plain, table},
     session::{Paged, Report, Session},
 };
@@ -83,16 +83,16 @@ impl Paged for DescribeImageScanFindings {
     }
 }
 
-/// Parses an image name. Without a tag or a digest, it means the tag `latest`.
-pub(super) fn image_input(image: &str, session: &Session) -> Result<ImageInput, CliError> {
-    let name = ImageName::parse(image, session.client.endpoint().authority())?;
+/// Resolves an image name. Without a tag or a digest, it means the tag `latest`.
+pub(super) async fn image_input(image: &str, session: &Session) -> Result<ImageInput, CliError> {
+    let name = names::image(image, session).await?;
     let image_tag = name.digest.is_none().then(|| name.reference());
     let image_id = Some(ImageIdentifier { image_digest: name.digest.map(|digest| digest.to_string()), image_tag });
     Ok(ImageInput { repository_name: name.repository, image_id, registry_id: None })
 }
 
 pub(super) async fn run(options: ScanOptions, session: &Session) -> Result<Report, CliError> {
-    let image = image_input(&options.image, session)?;
+    let image = image_input(&options.image, session).await?;
     // These refusals are expected if the image already has a scan, so they are reported only if it has none.
     let expected =
         [ErrorCode::LIMIT_EXCEEDED, ErrorCode::VALIDATION, ErrorCode::ACCESS_DENIED].map(|code| Some(code.0));

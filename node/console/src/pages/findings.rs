@@ -1,10 +1,10 @@
-//! The findings of vulnerability scans: by image, and by vulnerability.
+//! The findings of vulnerability scans: of one image, and of all.
 
 use std::collections::BTreeMap;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::{image, image_uses, prelude::*};
+use super::{affected, image, prelude::*};
 
 /// The severities, most severe first. Enhanced scans say `UNTRIAGED` where basic ones say `UNDEFINED`.
 const SEVERITIES: [(&str, Tone); 7] = [
@@ -133,40 +133,31 @@ fn finding_row(finding: &ListedFinding) -> [Html; 5] {
         link(id, &url("/findings", &[("id", id)])) + advisory + detail(description),
         severity_badge(&finding.severity) + finding.exemption.as_ref().map(detail),
         finding.score.map(|score| text(format!("{score:.1}"))).unwrap_or_default(),
-        text(&finding.package_name) + detail(&finding.package_version) + finding.file_path.as_ref().map(detail),
+        affected::package_link(&finding.package_name)
+            + detail(&finding.package_version)
+            + finding.file_path.as_ref().map(detail),
         fixed_version(finding.fixed_in_version.as_deref()),
     ]
 }
 
-fn fixed_version(version: Option<&str>) -> Html {
+pub(super) fn fixed_version(version: Option<&str>) -> Html {
     version.map_or_else(|| muted("No fix yet"), |version| badge(Tone::Good, version))
 }
 
-pub(crate) async fn search(cx: &Context<'_>) -> Reply {
-    let inputs = vec![Field::text("id", "Search by CVE").placeholder("CVE-2024-3094")];
-    let page = Page::new("Findings").intro("Known vulnerabilities in the scanned images of all repositories.");
-    let page = page.add(filter(cx, inputs, "Search"));
-    Ok(match cx.query.get("id") {
-        "" => scanned_images(cx, page).await?,
-        id => affected_images(cx, page, id).await?,
-    }
-    .into())
-}
-
-/// Links to an image's findings, filtered by `search`.
-fn image_cell(repository: &str, digest: &str, tags: &[String], search: &str) -> Html {
-    let href = url("/image/findings", &[("name", repository), ("digest", digest), ("q", search)]);
+/// Links to an image's page at `path`, filtered by `search`.
+pub(super) fn image_cell(path: &str, repository: &str, digest: &str, tags: &[String], search: &str) -> Html {
+    let href = url(path, &[("name", repository), ("digest", digest), ("q", search)]);
     let name = tags.first().map_or_else(|| repository.to_owned(), |tag| format!("{repository}:{tag}"));
     link(name, &href) + detail(short_digest(digest))
 }
 
-async fn scanned_images(cx: &Context<'_>, page: Page) -> Result<Page, ApiError> {
+pub(super) async fn scanned_images(cx: &Context<'_>, page: Page) -> Result<Page, ApiError> {
     let input =
         ListScannedImagesInput { severity: cx.query.optional("severity"), next_token: cx.query.optional("after") };
     let found = cx.call::<ListScannedImages>(&input).await?;
     let rows = found.images.iter().map(|image| {
         [
-            image_cell(&image.repository_name, &image.image_digest, &image.image_tags, ""),
+            image_cell("/image/findings", &image.repository_name, &image.image_digest, &image.image_tags, ""),
             count_badges(|severity| image.severity_counts.get(severity).copied()),
             ago(cx, image.completed_at),
         ]
@@ -179,38 +170,6 @@ async fn scanned_images(cx: &Context<'_>, page: Page) -> Result<Page, ApiError> 
     let table = table(["Image", "Findings", "Scanned"], rows, nothing);
     let list = card("Images with findings", muted(format!("{} checked", count(found.scanned, "scanned image"))), table);
     Ok(page.live().add(severity_choice(cx, None)).add(list).add(pager(cx, found.next_token.as_deref())))
-}
-
-async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page, ApiError> {
-    let input = FindVulnerableImagesInput { vulnerability_id: id.to_owned(), next_token: cx.query.optional("after") };
-    let mut found = match cx.call::<FindVulnerableImages>(&input).await {
-        Ok(found) => found,
-        Err(error) => return Ok(page.failed(&error)),
-    };
-    found.images.sort_by(|a, b| (&a.repository_name, &a.image_tags).cmp(&(&b.repository_name, &b.image_tags)));
-    let rows = found.images.iter().flat_map(|image| image.packages.iter().map(move |package| (image, package)));
-    let rows = rows.map(|(image, package)| {
-        [
-            image_cell(&image.repository_name, &image.image_digest, &image.image_tags, id)
-                + image.platform.as_ref().map(detail)
-                + image.operating_system.as_ref().map(detail),
-            severity_badge(&image.severity),
-            text(&package.name) + detail(&package.version) + package.file_path.as_ref().map(detail),
-            fixed_version(package.fixed_in_version.as_deref()),
-            image_uses::cell(image.uses.as_deref()),
-            image.last_recorded_pull_time.map_or_else(|| muted("Never"), |at| ago(cx, at)),
-        ]
-    });
-    let nothing = match found.next_token {
-        Some(_) => "Nothing was found so far. The search continues on the next page.",
-        None => "None of the searched images has this vulnerability.",
-    };
-    let table = table(["Image", "Severity", "Package", "Fixed in", "Where it runs", "Last pulled"], rows, nothing);
-    let unknown = format!("The search had to skip {} without a usable scan.", count(found.unknown, "image"));
-    Ok(page
-        .add((found.unknown > 0).then(|| notice(Tone::Warning, unknown)))
-        .add(card("Affected images", muted(format!("{} searched", count(found.searched, "image"))), table))
-        .add(pager(cx, found.next_token.as_deref())))
 }
 
 pub(crate) async fn start_scan(cx: &Context<'_>) -> Reply {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_oci::{AttachmentKind, Digest};
 use futures_util::future::join_all;
 
-use super::{findings, image_signatures, image_uses, prelude::*, replication, repositories};
+use super::{findings, image_content, image_signatures, image_uses, prelude::*, replication, repositories};
 
 /// Looks up the image that the URL names by its digest or tag.
 pub(super) async fn describe(cx: &Context<'_>) -> Result<ImageDetail, ApiError> {
@@ -79,6 +79,8 @@ pub(super) fn image_page(cx: &Context<'_>, image: &ImageDetail) -> Page {
     let scope = Scope::Repository(name);
     let tabs = [
         ("Findings", "/findings", cx.allows::<DescribeImageScanFindings>(scope)),
+        ("Packages", "/packages", cx.allows::<DescribeImageScanFindings>(scope)),
+        ("Manifest", "/manifest", cx.allows::<BatchGetImage>(scope)),
         ("Pulls", "/pulls", cx.allows::<ListPulls>(scope)),
     ];
     let allowed = tabs.into_iter().filter(|(.., is_allowed)| *is_allowed);
@@ -97,8 +99,10 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let action = |is_allowed: bool, tone, text, page| {
         is_allowed.then(|| button(tone, text, &image_url(page, repository, digest)))
     };
+    let warm = button(Tone::Plain, "Warm", &url("/rollouts/warm", &[("image", &name(&image))]));
     let page = image_page(cx, &image)
         .live()
+        .action(cx.allows::<WarmImage>(scope).then_some(warm))
         .action(action(cx.allows::<BlockImage>(Scope::Registry), Tone::Plain, "Block", "/block"))
         .action(action(cx.allows::<BatchDeleteImage>(scope), Tone::Bad, "Delete", "/delete"));
     // A disabled key hides the content, but the rest of the page is still of use.
@@ -117,7 +121,10 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         .add(image_signatures::of_image(cx, &image).await)
         .add(image_uses::of_image(cx, repository, digest).await?)
         .add(platforms(repository, &content.children))
-        .add(layers(&content.blobs))
+        .add((!content.omissions.is_empty()).then(|| notice(Tone::Plain, content.omissions.join(" "))))
+        .add(content.configuration.as_ref().map(image_content::configuration))
+        .add(content.configuration.as_ref().and_then(image_content::environment))
+        .add(image_content::layers(&content))
         .add(cx.allows::<BatchGetImage>(scope).then_some(artifacts))
         .add(pairs("Labels", &content.labels))
         .add(pairs("Annotations", &content.annotations))
@@ -134,12 +141,15 @@ async fn summary(cx: &Context<'_>, image: &ImageDetail, content: &ImageContent) 
         _ => badge(Tone::Warning, "Incomplete") + detail("Some of its parts are on no reachable node."),
     };
     let subject = image.subject_manifest_digest.as_ref().map(|it| digest_link(it, &image_url("", repository, it)));
+    // A reproducible build gives the start of 1970 as its time.
+    let built_at = content.configuration.as_ref().and_then(|config| config.created_at).filter(|at| *at > 0.0);
     Ok(facts(vec![
         ("Tags", tags(image).iter().map(|tag| badge(Tone::Accent, tag)).collect::<Html>().or("None")),
         ("Type", text(kind(image)) + content.platform.as_ref().map(muted)),
         ("Belongs to", subject.unwrap_or_default()),
         ("Size", image.image_size_in_bytes.map(|size| text(bytes(size))).unwrap_or_default()),
         ("Stored", stored),
+        ("Built", built_at.map(|at| ago(cx, at)).unwrap_or_default()),
         ("Added", ago(cx, image.image_pushed_at)),
         ("Last pulled", image.last_recorded_pull_time.map_or_else(|| muted("Never"), |at| ago(cx, at))),
         ("Findings", findings::summary(image).or("Not scanned")),
@@ -157,22 +167,8 @@ fn platforms(repository: &str, children: &[ChildImage]) -> Option<Html> {
             size_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
         ]
     });
-    (!children.is_empty()).then(|| card("Platforms", None, table(["Platform", "Digest", "State", "Size"], rows, "")))
-}
-
-fn layers(blobs: &[ImageBlob]) -> Option<Html> {
-    let rows = blobs.iter().enumerate().map(|(at, blob)| {
-        let copies = match blob.copies {
-            0 if blob.in_bucket => Html::default(),
-            0 => badge(Tone::Warning, "No copy"),
-            copies if blob.node_names.is_empty() => text(count(copies, "copy")),
-            _ => blob.node_names.iter().map(|node| badge(Tone::Plain, node)).collect(),
-        };
-        let copies = copies + blob.in_bucket.then(|| badge(Tone::Accent, "Bucket"));
-        let part = if at == 0 { "Configuration".to_owned() } else { format!("Layer {at}") };
-        [text(part) + detail(&blob.media_type), code(short_digest(&blob.digest)), copies, text(bytes(blob.size_bytes))]
-    });
-    (!blobs.is_empty()).then(|| card("Layers", None, table(["Part", "Digest", "Copies", "Size"], rows, "")))
+    let hint = muted("Choose one to see its configuration and layers");
+    (!children.is_empty()).then(|| card("Platforms", hint, table(["Platform", "Digest", "State", "Size"], rows, "")))
 }
 
 /// Lists the signatures, SBOMs and other artifacts that belong to an image.

@@ -1,12 +1,15 @@
 //! Describes what a stored image consists of, and which nodes store its blobs. This is not a pull: it asks no upstream
 //! and records nothing.
 
+mod config;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
 
+use flotilla_aws::flotilla::ImageConfiguration;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Descriptor, Digest, Manifest, Name, Platform};
 use flotilla_peer::Health;
@@ -17,6 +20,7 @@ use flotilla_transfer::{Blob, BlobRequest, Transfer};
 use flotilla_upstream::Priority;
 use futures_util::future::join_all;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{Parts, Permit, ServiceError, servable::Servable};
@@ -32,6 +36,14 @@ const CONFIG_LIMIT: ByteLen = ByteLen::mib(1);
 
 /// How long a node may take to report its copies, or to deliver the configuration blob.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const NOT_PERMITTED: &str = "The configuration needs the permission ecr:GetDownloadUrlForLayer.";
+const NOT_STORED: &str =
+    "The configuration is on no reachable node. A cached image gets it with its next pull or scan.";
+const NOT_READABLE: &str = "The configuration is not shown, because it is no JSON or exceeds 1 MiB.";
+const BLOCKED: &str = "The image is blocked, so its commands, environment, history and manifest need the permission \
+                       flotilla:UnblockImage.";
+const EMBEDS_LAYER: &str = "The manifest is not shown, because it embeds a layer that a gate refuses.";
 
 pub struct Inspector {
     view: Published<View>,
@@ -56,6 +68,17 @@ pub struct InspectedImage {
     pub refusal: Option<String>,
     /// Why a gate that only reports would refuse them.
     pub gate_report: Option<String>,
+    pub configuration: Option<ImageConfiguration>,
+    pub manifest: Option<String>,
+    /// Why the manifest, the configuration or parts of it are absent.
+    pub omissions: Vec<&'static str>,
+}
+
+/// The caller's permissions that decide how much of an image is described.
+#[derive(Clone, Copy)]
+pub struct InspectionRights {
+    pub reads_blobs: bool,
+    pub lifts_blocks: bool,
 }
 
 pub struct InspectedChild {
@@ -65,20 +88,19 @@ pub struct InspectedChild {
     pub size: Option<ByteLen>,
 }
 
-#[derive(Deserialize)]
-struct Annotated {
-    annotations: BTreeMap<String, String>,
-}
-
-#[derive(Deserialize)]
-struct ImageConfig {
-    config: Labelled,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Labelled {
-    labels: BTreeMap<String, String>,
+impl InspectedImage {
+    fn add_config(&mut self, json: &Value, layers: &[Value], is_of_container: bool) {
+        self.platform = Platform::deserialize(json).ok().as_ref().and_then(if_valid);
+        if let Ok(labels) = BTreeMap::deserialize(&json["config"]["Labels"]) {
+            self.is_truncated |= labels.len() > MAX_ENTRIES;
+            self.labels = shortened(labels);
+        }
+        if is_of_container {
+            let (configuration, is_truncated) = config::describe(json, layers);
+            self.is_truncated |= is_truncated;
+            self.configuration = Some(configuration);
+        }
+    }
 }
 
 impl Inspector {
@@ -86,8 +108,8 @@ impl Inspector {
         Self { view: parts.view.clone(), health: parts.health.clone(), transfer: parts.transfer.clone(), servable }
     }
 
-    /// Describes an image. The labels and the platform come from its configuration blob, which is read only if
-    /// `may_read_blobs` is set.
+    /// Describes an image. A block may be there because the image leaks a secret, so the parts that can hold one are
+    /// then shown only to a caller who could lift the block.
     ///
     /// # Errors
     /// `Refused(NoImage)` if the repository does not have the image. Also fails if the repository's key closes it.
@@ -96,7 +118,7 @@ impl Inspector {
         _: Permit<'_>,
         repository: &Name,
         digest: &Digest,
-        may_read_blobs: bool,
+        rights: InspectionRights,
     ) -> Result<InspectedImage, ServiceError> {
         self.servable.check_open(repository).await?;
         let view = self.view.load();
@@ -107,17 +129,27 @@ impl Inspector {
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
         let (mut blobs, mut children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
         let decision = self.servable.gates.decide(repository, digest).await?;
-        let refusal = match self.servable.check_manifest(repository, None, Some(digest)).await {
+        let block = match self.servable.check_manifest(repository, None, Some(digest)).await {
             Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
-            checked => checked.map(|()| decision.refusal.map(|objection| objection.reason))?,
+            checked => checked.map(|()| None)?,
         };
+        let (hides_secrets, is_gated) = (block.is_some() && !rights.lifts_blocks, decision.refusal.is_some());
         let mut image = InspectedImage {
             is_truncated: blobs.len().max(children.len()) > MAX_ENTRIES,
-            refusal,
+            refusal: block.or(decision.refusal.map(|objection| objection.reason)),
             gate_report: decision.report.map(|objection| objection.reason),
             ..InspectedImage::default()
         };
-        if let Ok(Annotated { annotations }) = serde_json::from_slice(&bytes) {
+        let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let layers = config::items(&document["layers"]);
+        if hides_secrets {
+            image.omissions.push(BLOCKED);
+        } else if is_gated && layers.iter().any(|layer| !config::member(layer, "data").is_null()) {
+            image.omissions.push(EMBEDS_LAYER);
+        } else {
+            image.manifest = Some(String::from_utf8_lossy(&bytes).into_owned());
+        }
+        if let Ok(annotations) = BTreeMap::deserialize(&document["annotations"]) {
             image.is_truncated |= annotations.len() > MAX_ENTRIES;
             image.annotations = shortened(annotations);
         }
@@ -132,16 +164,15 @@ impl Inspector {
         }
         let holders = self.holders(&view, &linked).await;
         image.in_bucket = linked.keys().copied().filter(|digest| view.is_in_bucket(digest)).collect();
-        let config = blobs.first().and_then(|config| linked.get_key_value(&config.digest));
-        if let Some((digest, len)) = config.filter(|(_, len)| may_read_blobs && **len <= CONFIG_LIMIT)
-            && (holders.contains_key(digest) || image.in_bucket.contains(digest))
-            && let Ok(Some(json)) = timeout(NODE_TIMEOUT, Box::pin(self.read(digest, *len))).await
-        {
-            image.platform = serde_json::from_slice(&json).ok().as_ref().and_then(if_valid);
-            if let Ok(ImageConfig { config: Labelled { labels } }) = serde_json::from_slice(&json) {
-                image.is_truncated |= labels.len() > MAX_ENTRIES;
-                image.labels = shortened(labels);
+        if let Some(Descriptor { digest, media_type, .. }) = blobs.first() {
+            let len = linked.get(digest).filter(|_| holders.contains_key(digest) || image.in_bucket.contains(digest));
+            match self.read_config(digest, len.copied(), rights).await {
+                Ok(json) => image.add_config(&json, layers, media_type.is_image_config()),
+                Err(why) => image.omissions.extend(media_type.is_image_config().then_some(why)),
             }
+        }
+        if hides_secrets {
+            image.configuration = image.configuration.take().map(config::without_secrets);
         }
         for blob in blobs {
             let names = holders.get(&blob.digest).into_iter().flatten().cloned().collect();
@@ -195,6 +226,22 @@ impl Inspector {
         holders
     }
 
+    /// Reads a configuration blob, which has a `len` if the repository stores it. The error is a sentence for users.
+    async fn read_config(
+        &self,
+        digest: &Digest,
+        len: Option<ByteLen>,
+        rights: InspectionRights,
+    ) -> Result<Value, &'static str> {
+        let json = match len {
+            _ if !rights.reads_blobs => return Err(NOT_PERMITTED),
+            Some(len) if len > CONFIG_LIMIT => return Err(NOT_READABLE),
+            Some(len) => timeout(NODE_TIMEOUT, Box::pin(self.read(digest, len))).await.ok().flatten(),
+            None => None,
+        };
+        serde_json::from_slice(&json.ok_or(NOT_STORED)?).map_err(|_| NOT_READABLE)
+    }
+
     /// Reads a blob from a node or the bucket. The request has no origin, so it cannot reach an upstream.
     async fn read(&self, digest: &Digest, len: ByteLen) -> Option<Vec<u8>> {
         let wanted = BlobRequest {
@@ -237,11 +284,13 @@ fn if_valid(platform: &Platform) -> Option<Platform> {
     platform.to_string().parse().ok()
 }
 
-/// Returns the first entries of `map`. A text that is too long is cut, and ends with an ellipsis.
+/// Returns the first entries of `map`, with long texts cut.
 fn shortened(map: BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let cut = |text: String| match text.char_indices().nth(MAX_TEXT_CHARS) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text,
-    };
-    map.into_iter().take(MAX_ENTRIES).map(|(name, value)| (cut(name), cut(value))).collect()
+    let entries = map.into_iter().take(MAX_ENTRIES);
+    entries.map(|(name, value)| (cut(&name, MAX_TEXT_CHARS), cut(&value, MAX_TEXT_CHARS))).collect()
+}
+
+/// Returns the text, or its beginning with an ellipsis if it is too long.
+fn cut(text: &str, max_chars: usize) -> String {
+    text.char_indices().nth(max_chars).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
 }

@@ -8,6 +8,7 @@ use std::{
 
 use aws_lc_rs::digest::{SHA256, digest};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use flotilla_aws::flotilla::ImagePackage;
 use flotilla_base::{ByteLen, NodeId, text};
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_registry::{kms::PublicKey, scan::Report};
@@ -18,6 +19,7 @@ use flotilla_transfer::{BlobRequest, Transfer};
 use flotilla_upstream::Priority;
 use tokio::sync::Semaphore;
 
+use super::packages;
 use crate::{Parts, PushError, ServiceError};
 
 /// Maximum size of an SBOM or an analysis before compression.
@@ -29,7 +31,7 @@ const DECODING: &str = "decoding a scan's result";
 const CACHED_REPORTS: usize = 8;
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum number of reports that are read at once.
+/// Maximum number of reports and SBOMs that are read at once.
 const MAX_READS: usize = 4;
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -38,6 +40,7 @@ pub struct ScanBlobs {
     store: BlobStore,
     transfer: Arc<Transfer>,
     reports: TtlCache<Digest, Arc<Report>>,
+    packages: TtlCache<Digest, Arc<[ImagePackage]>>,
     reads: Semaphore,
 }
 
@@ -48,6 +51,7 @@ impl ScanBlobs {
             store: parts.blobs.clone(),
             transfer: parts.transfer.clone(),
             reports: TtlCache::new(CACHED_REPORTS),
+            packages: TtlCache::new(CACHED_REPORTS),
             reads: Semaphore::new(MAX_READS),
         }
     }
@@ -136,6 +140,20 @@ impl ScanBlobs {
         let report = self.blocking.run(move || Report::decode(&bytes, id.as_deref())).await;
         let report = report.map_err(|_| ServiceError::Unexpected(DECODING))?.map(Arc::new);
         Ok(report.inspect(|report| self.reports.put(blob.digest, report.clone(), CACHE_TTL)))
+    }
+
+    /// Returns the packages in an SBOM.
+    pub(super) async fn packages(&self, sbom: &ScanBlob) -> Result<Arc<[ImagePackage]>, ServiceError> {
+        if let Some(packages) = self.packages.get(&sbom.digest) {
+            return Ok(packages);
+        }
+        let slot = tokio::time::timeout(READ_TIMEOUT, self.reads.acquire()).await;
+        let _slot = slot.map_err(|_| ServiceError::Busy { retry_after: None })?;
+        let json = self.content(sbom).await?;
+        let parsed = self.blocking.run(move || packages::parse(&json)).await;
+        let packages: Arc<[ImagePackage]> = parsed.map_err(|_| ServiceError::Unexpected(DECODING))?.into();
+        self.packages.put(sbom.digest, packages.clone(), CACHE_TTL);
+        Ok(packages)
     }
 
     /// Returns a blob as it is stored, from this node or another.

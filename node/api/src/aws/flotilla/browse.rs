@@ -5,12 +5,12 @@ use flotilla_aws::{
     ecr::{BatchGetImage, DescribeRepositories, DescribeRepositoriesOutput, GetDownloadUrlForLayer, ImageInput},
     flotilla::{
         ChildImage, DescribeImageContent, ImageBlob, ImageContent, ListNodes, SearchRepositories,
-        SearchRepositoriesInput,
+        SearchRepositoriesInput, UnblockImage,
     },
     validate::InvalidParameter,
 };
 use flotilla_registry::access::{Action, Resource};
-use flotilla_service::InspectedChild;
+use flotilla_service::{InspectedChild, InspectionRights};
 
 use crate::aws::{
     Call, Failure, Handle, OpenTo,
@@ -57,10 +57,13 @@ impl Handle for DescribeImageContent {
     async fn handle(call: Call<'_>, input: ImageInput) -> Result<ImageContent, Failure> {
         let on = Self::resource(&input)?;
         let (services, caller) = (call.services(), call.permit.caller());
-        let may_read_blobs = services.access.would_allow(caller, GetDownloadUrlForLayer::ACTION, &on);
+        let rights = InspectionRights {
+            reads_blobs: services.access.would_allow(caller, GetDownloadUrlForLayer::ACTION, &on),
+            lifts_blocks: services.access.would_allow(caller, UnblockImage::ACTION, &Resource::Registry),
+        };
         let may_see_nodes = services.access.would_allow(caller, ListNodes::ACTION, &Resource::Cluster);
         let found = call.image(input).await?;
-        let image = services.inspector.inspect(call.permit, &found.repository, &found.digest, may_read_blobs).await?;
+        let image = services.inspector.inspect(call.permit, &found.repository, &found.digest, rights).await?;
         let children = image.children.into_iter().map(child_shape);
         let blobs = image.blobs.into_iter().map(|(blob, node_names)| ImageBlob {
             digest: blob.digest.to_string(),
@@ -79,6 +82,9 @@ impl Handle for DescribeImageContent {
             platform: image.platform.map(|platform| platform.to_string()),
             refusal: image.refusal,
             gate_report: image.gate_report,
+            configuration: image.configuration,
+            manifest: image.manifest,
+            omissions: image.omissions.into_iter().map(str::to_owned).collect(),
         })
     }
 }

@@ -9,10 +9,11 @@ use flotilla_aws::{
 };
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
+    Prefix,
     access::{Action, Resource},
     document::ScanType,
 };
-use flotilla_service::{AffectedByVulnerability, ScanningOverview};
+use flotilla_service::{ImageQuery, ScanningOverview, SearchHit, SearchPosition, Sought};
 
 use super::image_uses::use_shape;
 use crate::aws::{
@@ -50,13 +51,15 @@ impl Handle for FindVulnerableImages {
     }
 
     async fn handle(call: Call<'_>, input: FindVulnerableImagesInput) -> Result<FindVulnerableImagesOutput, Failure> {
-        let after = read_position::<Self>(call, input.next_token.as_deref())?;
-        let page = call.services().scans.search(call.permit, &input.vulnerability_id, after).await?;
+        let mut position = SearchPosition::among_scans(read_position::<Self>(call, input.next_token.as_deref())?);
+        let sought = Sought::Vulnerability(input.vulnerability_id);
+        let query = ImageQuery { sought, prefix: Prefix::Root, is_quick: false };
+        let hits = call.services().scans.search(call.permit, &query, &mut position).await?;
         Ok(FindVulnerableImagesOutput {
-            images: page.images.into_iter().map(|image| image_shape(call, image)).collect::<Result<_, _>>()?,
-            searched: page.searched,
-            unknown: page.unknown,
-            next_token: position_token::<Self>(call, page.next)?,
+            images: hits.into_iter().map(|hit| image_shape(call, hit)).collect::<Result<_, _>>()?,
+            searched: position.coverage().searched,
+            unknown: position.unknown,
+            next_token: position_token::<Self>(call, position.scans.after().cloned())?,
         })
     }
 }
@@ -80,24 +83,17 @@ pub(super) fn position_token<O: Operation>(
     Ok(position.map(|(digest, name)| token::<O>(call, &format!("{digest} {name}"))).transpose()?)
 }
 
-fn image_shape(call: Call<'_>, image: AffectedByVulnerability) -> Result<VulnerableImage, Failure> {
+pub(super) fn image_shape(call: Call<'_>, image: SearchHit) -> Result<VulnerableImage, Failure> {
     let uses = call.services().image_uses.visible(call.permit, &image.repository, &image.digest, MAX_USES)?;
-    let severity = image.findings.iter().map(|finding| finding.severity).max().unwrap_or_default();
-    let packages = image.findings.into_iter().map(|finding| VulnerablePackage {
-        name: finding.package.name,
-        version: finding.package.version,
-        fixed_in_version: finding.package.fixed_version,
-        file_path: finding.package.path,
-    });
     Ok(VulnerableImage {
         repository_name: image.repository.to_string(),
         image_digest: image.digest.to_string(),
         image_tags: image.tags.iter().map(ToString::to_string).collect(),
-        severity: severity.name(ScanType::Basic).to_owned(),
-        packages: packages.collect(),
-        platform: image.platform,
+        severity: image.matches.severity.map_or("", |severity| severity.name(ScanType::Basic)).to_owned(),
+        packages: image.matches.packages,
+        platform: image.matches.platform,
         uses: uses.map(|uses| uses.into_iter().map(use_shape).collect()),
-        operating_system: image.os,
+        operating_system: image.matches.os,
         last_recorded_pull_time: image.last_pulled_at.map(|at| at.seconds()),
     })
 }

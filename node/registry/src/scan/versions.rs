@@ -1,0 +1,129 @@
+//! Selects versions of packages. One order serves all package managers, so it only approximates each one's own.
+
+use std::{cmp::Ordering, str::FromStr};
+
+/// The words that mark a version as earlier than its release.
+const PRERELEASES: [&str; 8] = ["alpha", "beta", "canary", "dev", "pre", "preview", "rc", "snapshot"];
+
+/// Conditions that a version must all meet, such as `2.14` or `>=2.0,<2.17.1`. The default has none.
+#[derive(Clone, Debug, Default)]
+pub struct Versions(Vec<(&'static str, Vec<Part>)>);
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be a version such as 2.14.1, or a range such as '<2.17.1' or '>=2.0,<2.17.1'")]
+pub struct InvalidVersions;
+
+/// A part of a version. The variants are in ascending order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Prerelease(String),
+    End,
+    /// The `-` or `+` before a distribution's revision.
+    Revision,
+    Word(String),
+    Number(u128),
+}
+
+impl FromStr for Versions {
+    type Err = InvalidVersions;
+
+    fn from_str(text: &str) -> Result<Self, InvalidVersions> {
+        let condition = |text: &str| {
+            let text = text.trim();
+            let operator = ["<=", ">=", "==", "<", ">", "="].into_iter().find(|it| text.starts_with(it)).unwrap_or("");
+            let version = text[operator.len()..].trim().trim_end_matches(".*").trim_end_matches(".x");
+            let is_valid = version.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && !version.contains("..")
+                && version.chars().all(|c| c.is_ascii_alphanumeric() || ".-+~_:^!".contains(c));
+            is_valid.then(|| (operator, parts(version))).ok_or(InvalidVersions)
+        };
+        let conditions = text.split(',').map(condition).collect::<Result<Vec<_>, _>>()?;
+        // No version is both 1.0 and 1.1, so such a list would find nothing and look like good news.
+        let is_list = conditions.len() > 1 && conditions.iter().any(|(operator, _)| !operator.starts_with(['<', '>']));
+        if is_list || conditions.len() > 2 { Err(InvalidVersions) } else { Ok(Self(conditions)) }
+    }
+}
+
+impl Versions {
+    /// Returns whether `version` meets the conditions. A version without a number cannot be ruled out, so it does.
+    pub fn contains(&self, version: &str) -> bool {
+        let installed = parts(version);
+        let meets = |(operator, given): &(&str, Vec<Part>)| {
+            let order = compare(&installed, given);
+            let is_same = order.is_eq() || installed.starts_with(given);
+            match *operator {
+                "<" => order.is_lt(),
+                ">" => order.is_gt(),
+                "<=" => order.is_lt() || is_same,
+                ">=" => order.is_gt() || is_same,
+                _ => is_same,
+            }
+        };
+        !version.contains(|c: char| c.is_ascii_digit()) || self.0.iter().all(meets)
+    }
+}
+
+/// Splits a version. Its epoch and a leading `v` are dropped, because advisories seldom name them.
+fn parts(version: &str) -> Vec<Part> {
+    let version = version.split_once(':').map_or(version, |(_, rest)| rest).to_ascii_lowercase();
+    let is_same_kind =
+        |a: &u8, b: &u8| a.is_ascii_digit() && b.is_ascii_digit() || a.is_ascii_alphabetic() && b.is_ascii_alphabetic();
+    let mut runs = version.trim_start_matches('v').as_bytes().chunk_by(is_same_kind).peekable();
+    let mut parts = Vec::new();
+    while let Some(run) = runs.next() {
+        let text = String::from_utf8_lossy(run).into_owned();
+        // Python's 1.0b1 precedes 1.0, whereas OpenSSL's 1.1.1b follows 1.1.1.
+        let is_short = matches!(run, b"a" | b"b" | b"m") && runs.peek().is_some_and(|next| next[0].is_ascii_digit());
+        match run[0] {
+            first if first == b'~' || is_short || PRERELEASES.contains(&text.as_str()) => {
+                parts.pop_if(|last| *last == Part::Revision);
+                parts.push(Part::Prerelease(text));
+            }
+            b'0'..=b'9' => parts.push(Part::Number(text.parse().unwrap_or(u128::MAX))),
+            b'a'..=b'z' => parts.push(Part::Word(text)),
+            b'-' | b'+' => parts.push(Part::Revision),
+            _ => {}
+        }
+    }
+    parts
+}
+
+fn compare(mut left: &[Part], mut right: &[Part]) -> Ordering {
+    let end = Part::End;
+    loop {
+        match (left.first().unwrap_or(&end), right.first().unwrap_or(&end)) {
+            (Part::End, Part::End) => return Ordering::Equal,
+            (a, b) if a == b => (left, right) = (&left[1..], &right[1..]),
+            (Part::Number(a), Part::Number(b)) => return a.cmp(b),
+            // 2.17.0 equals 2.17.
+            (Part::Number(0), _) => left = &left[1..],
+            (_, Part::Number(0)) => right = &right[1..],
+            (a, b) => return a.cmp(b),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_selected_as_advisories_name_them() {
+        for (wanted, within, outside) in [
+            ("2.14", "2.14 2.14.1 v2.14.0 1:2.14-3 (devel)", "2.1 2.140 12.14"),
+            ("2.14.x", "2.14.1", "2.15.0"),
+            ("1:2.36-9", "1:2.36-9 2.36-9+deb12u1", "2.36-10 2.36.9"),
+            ("<2.17.0", "2.9 2.17.0-rc1 2.17~1 2.17b1", "2.17 2.17.0-1 2.100"),
+            ("<2.36.1", "2.36-9 2.36-r9", "2.36.1-r0"),
+            (">= 5.6.0, <=5.6.1", "5.6.0-0.2 5.6.1-1", "5.4.5 5.6.2"),
+            (">1.1.1,<1.1.1n", "1.1.1b 1.1.1m-1", "1.1.1 1.1.1n-0 3.0.2"),
+        ] {
+            let versions: Versions = wanted.parse().unwrap();
+            within.split(' ').for_each(|version| assert!(versions.contains(version), "{wanted} has {version}"));
+            outside.split(' ').for_each(|version| assert!(!versions.contains(version), "{wanted} lacks {version}"));
+        }
+        for invalid in ["", "<", "^1.2", "!=1", ">=1 <2", "5.6.0,5.6.1", "1..2", "1,", ">1,<2,>3,<4", "é"] {
+            assert!(invalid.parse::<Versions>().is_err(), "{invalid}");
+        }
+    }
+}
