@@ -175,7 +175,7 @@ impl Caches {
             rules.push(RuleCache { held, budget: budget_of(&view, &rule), rule });
         }
         let usage = self.blobs.usage();
-        Ok(CacheReport { holdings, used_bytes: usage.used.0, max_bytes: usage.max.0, rules })
+        Ok(CacheReport { holdings, used_bytes: usage.used.0, max_bytes: usage.capacity.0, rules })
     }
 
     async fn evict_locally(&self, order: EvictCacheRequest) -> Result<EvictionOutcome, ServiceError> {

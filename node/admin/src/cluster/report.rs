@@ -190,7 +190,7 @@ impl Reports {
     }
 
     fn report(&self) -> NodeReport {
-        let BlobUsage { used, max, free, blobs, quarantined, .. } = self.blobs.usage();
+        let BlobUsage { used, capacity, free, blobs, quarantined, .. } = self.blobs.usage();
         NodeReport {
             version: self.local.node().version.to_owned(),
             started_at: self.started_at,
@@ -198,7 +198,7 @@ impl Reports {
             ready: self.local.ready().is_ok(),
             applied: self.view.load().applied,
             used_bytes: used.0,
-            max_bytes: max.0,
+            max_bytes: capacity.0,
             free_bytes: free.0,
             blobs,
             quarantined,

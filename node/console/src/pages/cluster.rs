@@ -102,7 +102,9 @@ fn node_facts(node: &ClusterNode) -> Html {
     let of_report = |show: fn(&NodeReport) -> Html| node.report.as_ref().map(show).unwrap_or_default();
     let disk = of_report(|NodeReport { storage, .. }| {
         let used = format!("{} of {}", bytes(storage.used_bytes), bytes(storage.max_bytes));
-        text(used) + meter(storage.used_bytes as f64 / storage.max_bytes.max(1) as f64, Tone::Accent)
+        // A disk without any room is full, although it may hold no blob.
+        let share = if storage.max_bytes == 0 { 1.0 } else { storage.used_bytes as f64 / storage.max_bytes as f64 };
+        text(used) + meter(share, Tone::Accent) + detail(format!("{} free on the disk", bytes(storage.free_bytes)))
     });
     facts(vec![
         ("Disk", disk.or("Unknown")),

@@ -256,7 +256,7 @@ impl Inner {
         let mut space = self.space();
         space.free_bytes = usage.free_bytes;
         space.report(&self.metrics);
-        self.metrics.set_capacity(space.capacity_bytes(&self.config, usage));
+        self.metrics.set_capacity(space.capacity_bytes(&self.config, usage.free_bytes));
         let high = self.config.watermarks.high_percent;
         Ok(high < 100 && space.bytes_above(high, &self.config, usage) > 0)
     }

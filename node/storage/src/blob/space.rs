@@ -102,27 +102,29 @@ impl Space {
     /// copies it back.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
-        let room =
-            percent_of(self.capacity_bytes(config, usage), config.watermarks.low_percent.min(MAX_REPLICA_FILL_PERCENT));
+        let room = percent_of(
+            self.capacity_bytes(config, usage.free_bytes),
+            config.watermarks.low_percent.min(MAX_REPLICA_FILL_PERCENT),
+        );
         let over = self.used_bytes().saturating_add(len).saturating_sub(room);
         Shortfall { bytes: need.bytes.max(over), ..need }
     }
 
     /// Returns the store's current capacity: `max_bytes`, or less if the file system cannot provide that much.
-    pub(super) fn capacity_bytes(&self, config: &BlobConfig, usage: DiskUsage) -> u64 {
-        let of_disk = self.used_bytes().saturating_add(usage.free_bytes);
+    pub(super) fn capacity_bytes(&self, config: &BlobConfig, free_bytes: u64) -> u64 {
+        let of_disk = self.used_bytes().saturating_add(free_bytes);
         let kept = config.reserve.0.saturating_add(self.unwritten_bytes);
         of_disk.saturating_sub(kept).min(config.max_bytes.0)
     }
 
     /// Returns the bytes that may still be added before blobs take `percent` of the capacity.
     pub(super) fn room_below(&self, percent: u8, config: &BlobConfig, usage: DiskUsage) -> u64 {
-        percent_of(self.capacity_bytes(config, usage), percent).saturating_sub(self.used_bytes())
+        percent_of(self.capacity_bytes(config, usage.free_bytes), percent).saturating_sub(self.used_bytes())
     }
 
     /// Returns the bytes by which usage exceeds `percent` of the capacity.
     pub(super) fn bytes_above(&self, percent: u8, config: &BlobConfig, usage: DiskUsage) -> u64 {
-        self.used_bytes().saturating_sub(percent_of(self.capacity_bytes(config, usage), percent))
+        self.used_bytes().saturating_sub(percent_of(self.capacity_bytes(config, usage.free_bytes), percent))
     }
 
     fn shortfall(

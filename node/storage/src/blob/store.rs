@@ -127,7 +127,10 @@ enum Loaded {
 pub struct BlobUsage {
     /// Total size of complete, partial and quarantined blobs, including the space reserved for active writers.
     pub used: ByteLen,
+    /// The configured limit.
     pub max: ByteLen,
+    /// What blobs can take: the limit, or less if the disk would reach its reserve first.
+    pub capacity: ByteLen,
     /// Free space on the file system, as measured when a blob was last started, published or removed.
     pub free: ByteLen,
     /// Number of complete blobs.
@@ -268,6 +271,7 @@ impl BlobStore {
         BlobUsage {
             used: ByteLen(space.used_bytes()),
             max: self.0.config.max_bytes,
+            capacity: ByteLen(space.capacity_bytes(&self.0.config, space.free_bytes)),
             free: ByteLen(space.free_bytes),
             blobs: space.blobs,
             quarantined: space.quarantined,
