@@ -529,7 +529,7 @@ impl Access {
     }
 
     /// Records a denial in the log and the audit log, and returns the error for the caller.
-    fn denied(&self, caller: &Caller, action: Action, denial: &decision::Denial, on: &Resource) -> ServiceError {
+    fn denied(&self, caller: &Caller, action: Action, denial: &Denial, on: &Resource) -> ServiceError {
         let action = self.missing_action(caller, action, on);
         self.proposer.audit_denial(caller, action, on);
         let Caller { principal, request, .. } = caller;

@@ -1,6 +1,7 @@
 //! Flotilla's own operations, which AWS does not have. They use the same JSON protocol as ECR.
 
 mod agents;
+mod attention;
 mod audit;
 mod backup;
 mod blocks;
@@ -48,6 +49,7 @@ mod usage;
 mod warming;
 
 pub use agents::*;
+pub use attention::*;
 pub use audit::*;
 pub use backup::*;
 pub use blocks::*;

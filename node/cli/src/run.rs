@@ -52,7 +52,7 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
         },
         command => (command, options.clone()),
     };
-    if let ClientCommand::Status(StatusOptions { watch: true, every }) = command {
+    if let ClientCommand::Status(StatusOptions { watch: true, every, .. }) = command {
         let mut session = Session::new(&options, &environment)?;
         // `watch` clears the screen, and escapes the rest itself.
         let (is_terminal, out) = (terminal::stdout().is_terminal(), terminal::stdout().unescaped());
@@ -131,7 +131,7 @@ pub(crate) async fn execute(
         ClientCommand::Login(command) => Box::pin(sign_on::login(&command, options, environment)).await,
         ClientCommand::Logout => Box::pin(sign_on::logout(options, environment)).await,
         ClientCommand::LoginPassword => login::run(&session()?).await,
-        ClientCommand::Status(_) => status::run(&session()?).await,
+        ClientCommand::Status(options) => status::run(&options, &session()?).await,
         ClientCommand::Ready => ready::run(options, environment).await,
         ClientCommand::Node(command) => node::run(command, &session()?).await,
         ClientCommand::Scrub(options) => scrub::run(&options, &session()?).await,

@@ -385,7 +385,7 @@ impl Pull {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         };
-        if served.as_ref().is_ok_and(|blob| !matches!(blob.source, crate::Source::Local)) {
+        if served.as_ref().is_ok_and(|blob| !matches!(blob.source, Source::Local)) {
             self.recent.note_blob(&target.repository, *digest);
         }
         self.audit_denied_import(permit, target, served.as_ref().err());

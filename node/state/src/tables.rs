@@ -170,7 +170,7 @@ impl<'a> Tables<'a> {
     /// Like [`Tables::repositories`], for those below `prefix`.
     pub fn repositories_below(
         &self,
-        prefix: &flotilla_registry::Prefix,
+        prefix: &Prefix,
         after: Option<&Name>,
         limit: usize,
     ) -> Result<Vec<Repository>, StoreError> {

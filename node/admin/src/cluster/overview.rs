@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use flotilla_base::NodeId;
+use flotilla_base::{NodeId, count};
 use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_service::Permit;
 use flotilla_state::{Cluster, ClusterNode};
@@ -54,12 +54,16 @@ pub struct Overview {
 impl Reports {
     /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
-        let (nodes, integrity, bucket) =
-            tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false), self.bucket());
+        let (nodes, integrity, bucket, unapplied) = tokio::join!(
+            self.list_nodes(permit, false),
+            self.collect_integrity_reports(false),
+            self.bucket(),
+            self.config_warnings()
+        );
         let view = self.view.load();
         let membership = self.nodes.membership();
         let backups = BackupStatus::of(&view, self.host.clock.now());
-        let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat();
+        let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity), unapplied].concat();
         warnings.extend(size::warnings(view.repository_names.counts(), *self.artifacts.load()));
         warnings.extend(self.nodes.review_warning());
         warnings.extend(backups.iter().flat_map(BackupStatus::warnings));
@@ -161,8 +165,8 @@ impl Reports {
                 warnings.push(format!("node '{name}' has no room for blobs that it must keep"));
             }
             if work.lost_blobs > 0 {
-                let lost = work.lost_blobs;
-                warnings.push(format!("{lost} blobs that node '{name}' must keep are not on any reachable node"));
+                let lost = count(work.lost_blobs, "blob");
+                warnings.push(format!("node '{name}' must keep {lost} that no reachable node has"));
             }
         }
         // Skip a node without a certificate, which is marked by `authority == 0`. A node has none if it founded the
@@ -172,8 +176,8 @@ impl Reports {
             if ends_at <= now {
                 warnings.push(format!("the certificate of node '{name}' has expired"));
             } else if ends_at.since(now) < CERTIFICATE_WARNING {
-                let days = ends_at.since(now).as_secs() / 86_400;
-                warnings.push(format!("the certificate of node '{name}' expires in {days} days and was not renewed"));
+                let days = count(ends_at.since(now).as_secs() / 86_400, "day");
+                warnings.push(format!("the certificate of node '{name}' expires in {days} and was not renewed"));
             }
         }
     }

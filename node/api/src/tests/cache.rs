@@ -120,7 +120,7 @@ async fn status_lists_the_largest_repositories_and_rules_on_request() {
         world.push_blob(repository, &vec![7; len]).await;
     }
     world.push_blob("own/b", b"more").await;
-    let status = async |largest| world.call::<GetStatus>(&GetStatusInput { largest }).await.unwrap();
+    let status = async |largest| world.call::<GetStatus>(&GetStatusInput { largest, attention: false }).await.unwrap();
     let (asked, unasked) = (status(true).await, status(false).await);
     let names = |sizes: &[ContentSize]| sizes.iter().map(|size| (size.name.clone(), size.bytes)).collect::<Vec<_>>();
     let largest = [("own/b", 3_004), ("quay/d", 1_000), ("quay/e", 500)].map(|(name, bytes)| (name.to_owned(), bytes));

@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentsStatus, BlobAmount, ClusterNode, EncryptionStatus, NodeIntegrity, ReplicatedRemote, ScanningStatus};
+use super::{
+    AgentsStatus, BlobAmount, ClusterNode, Concern, EncryptionStatus, NodeIntegrity, ReplicatedRemote, ScanningStatus,
+    TrafficPeriod,
+};
 use crate::{operation::operation, shape::shapes};
 
 operation!(
@@ -16,6 +19,8 @@ shapes! {
         /// Whether to also report the largest repositories and rules, and the repositories whose KMS key does not
         /// exist. This takes a second or two with a million layers.
         largest: bool,
+        /// Whether to also report `attention` and `last_day`. That counts the queues of replication.
+        attention: bool,
     }
 
     GetStatusOutput {
@@ -52,8 +57,12 @@ shapes! {
         bucket: BucketStatus,
         /// The lag of each remote to which images are replicated.
         remotes: Vec<ReplicatedRemote>,
-        /// Warnings for the operator, one sentence each.
+        /// The faults of the cluster, one sentence each. Scripts wait for them to end, so lasting risks are left out.
         warnings: Vec<String>,
+        + /// The warnings, and all else that needs attention; absent unless the input asks for it.
+        attention: Vec<Concern>,
+        + /// The traffic of the last 24 hours; absent without `attention`, or if the caller may not read the traffic.
+        last_day: TrafficPeriod,
         /// The repositories with the most content, largest first; empty unless `largest` was set.
         largest_repositories: Vec<ContentSize>,
         /// The cache rules with the most content, named by prefix; empty unless `largest` was set.
@@ -185,7 +194,7 @@ shapes! {
 
     StorageStatus {
         used_bytes: u64,
-        /// The space that blobs may use.
+        /// The space that blobs may use: the configured limit, or less if the disk is too small for it.
         max_bytes: u64,
         /// The free space on the file system.
         free_bytes: u64,

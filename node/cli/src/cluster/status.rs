@@ -1,3 +1,7 @@
+mod check;
+#[cfg(test)]
+mod tests;
+
 use std::{
     io::{self, Write},
     time::Duration,
@@ -6,9 +10,9 @@ use std::{
 use clap::Args;
 use flotilla_aws::flotilla::{
     ClusterStatus, ContentSize, Conversion, EncryptionStatus, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress,
-    ScanningStatus, UpstreamContact, UpstreamStatus,
+    ScanningStatus, TrafficPeriod, UpstreamContact, UpstreamStatus,
 };
-use flotilla_base::{ByteLen, Timestamp};
+use flotilla_base::{ByteLen, Timestamp, count};
 
 use crate::{
     cluster::{agents, durability, node::nodes_table, scrub},
@@ -25,24 +29,38 @@ const LONGEST_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Args, Clone, Debug)]
 pub struct StatusOptions {
     /// Refresh the display until interrupted
-    #[arg(long)]
+    #[arg(long = "follow", alias = "watch", short = 'f')]
     pub watch: bool,
-    /// Seconds between refreshes of --watch
-    #[arg(long, value_name = "SECONDS", default_value_t = 2.0, requires = "watch")]
+    /// Time between refreshes of --follow, such as 10s
+    #[arg(long, value_name = "TIME", default_value = "2s", requires = "watch", value_parser = parse_interval)]
     pub every: f64,
+    /// Exit with 1 if there is a warning
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
+    /// Topics whose warnings do not fail --check
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',', requires = "check")]
+    ignore: Vec<check::Topic>,
 }
 
-pub(crate) async fn run(session: &Session) -> Result<Report, CliError> {
-    status_report(session, true).await
+fn parse_interval(text: &str) -> Result<f64, String> {
+    text.parse()
+        .or_else(|_| crate::time_arg::span(text).map(|seconds| seconds as f64).map_err(|error| error.to_string()))
 }
 
-async fn status_report(session: &Session, largest: bool) -> Result<Report, CliError> {
-    let status = session.call::<GetStatus>(&GetStatusInput { largest }).await?;
-    let mut report = session.report(&status, || text(&status, session));
-    if !session.json {
-        report.text += &status.warnings.iter().map(|text| format!("warning: {}\n", plain(text))).collect::<String>();
+pub(crate) async fn run(options: &StatusOptions, session: &Session) -> Result<Report, CliError> {
+    let (status, mut report) = status_report(session, true).await?;
+    if options.check {
+        report.outcome = check::verdict(&status, &options.ignore);
+        let older = "this node's release does not check for missing backups, disks, findings, upstreams or zones";
+        report.notes.extend(status.attention.is_none().then(|| older.to_owned()));
     }
     Ok(report)
+}
+
+async fn status_report(session: &Session, largest: bool) -> Result<(GetStatusOutput, Report), CliError> {
+    let status = session.call::<GetStatus>(&GetStatusInput { largest, attention: true }).await?;
+    let report = session.report(&status, || text(&status, session));
+    Ok((status, report))
 }
 
 /// Writes the status to `out` repeatedly, until the reader of `out` closes the pipe. A failed call is reported and
@@ -64,7 +82,7 @@ pub(crate) async fn watch(
         // Pass `false` to skip the report on the largest repositories and rules. It changes slowly, and is expensive to
         // compute for a large registry.
         let text = match status_report(session, false).await {
-            Ok(report) => report.text,
+            Ok((_, report)) => report.text,
             Err(error) if error.code() == 2 => return Err(error),
             Err(error) if session.json => {
                 // A failure to write a note must not fail the command.
@@ -142,18 +160,17 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
             )),
         ),
         ("level", (cluster.level > 0).then(|| cluster.level.to_string())),
-        ("ring", is_cluster.then(|| ring(cluster))),
+        ("placement", is_cluster.then(|| placement(cluster).to_owned())),
         ("waiting", (!cluster.ring_waits_for.is_empty()).then(|| cluster.ring_waits_for.join("; "))),
         ("repair", moving(cluster.repair.as_ref())),
         ("rebalance", moving(cluster.rebalance.as_ref())),
-        ("short", cluster.under_replicated_blobs.filter(|count| *count > 0).map(|n| format!("{n} blobs lack copies"))),
         (
             "storage",
             Some(format!(
-                "{} of {} in {} blobs, {} free on disk",
+                "{} of {} in {}, {} free on disk",
                 bytes(storage.used_bytes),
                 bytes(storage.max_bytes),
-                storage.blobs,
+                count(storage.blobs, "blob"),
                 bytes(storage.free_bytes)
             )),
         ),
@@ -162,17 +179,21 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ("scanning", status.scanning.as_ref().map(|scanning| scanning_fact(scanning, session.now))),
         ("encryption", status.encryption.as_ref().map(encryption_fact)),
         ("converting", status.encryption.as_ref().and_then(|encryption| conversions(&encryption.conversions))),
-        ("quarantined", (storage.quarantined > 0).then(|| format!("{} corrupt blobs", storage.quarantined))),
+        ("quarantined", (storage.quarantined > 0).then(|| count(storage.quarantined, "corrupt blob"))),
         (
             "holds",
             Some(format!(
-                "{} rules, {} templates, {} repositories",
-                counts.rules, counts.templates, counts.repositories
+                "{}, {}, {}",
+                count(counts.rules, "rule"),
+                count(counts.templates, "template"),
+                count(counts.repositories, "repository")
             )),
         ),
         ("largest", sizes(&status.largest_repositories)),
         ("by rule", sizes(&status.largest_rules)),
-        ("fills", Some(fills(status, is_cluster))),
+        ("downloads", Some(downloads(status, is_cluster))),
+        ("hit ratio", status.last_day.as_ref().map(hit_ratio)),
+        ("saved", status.last_day.as_ref().map(saved)),
     ];
     let durability = durability::facts(status.backups.as_ref(), status.bucket.as_ref(), session.now);
     let mut text = facts(lines.into_iter().chain(durability).chain(agents::facts(status.agents.as_ref())));
@@ -198,9 +219,11 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         text.push('\n');
         text += &crate::registry::replication::remotes_table(&status.remotes, session.now);
     }
-    if !status.warnings.is_empty() {
+    let concerns = check::concerns(status);
+    if !concerns.is_empty() {
         text.push('\n');
     }
+    text.extend(concerns.iter().map(|concern| format!("warning: {}\n", plain(&concern.message))));
     text
 }
 
@@ -214,7 +237,11 @@ pub(super) fn scanning_fact(scanning: &ScanningStatus, now: Timestamp) -> String
         scanners => format!("{} nodes", scanners.len()),
     };
     let database = scanning.database_updated_at.map(|built_at| format!("database {} old", age(built_at, now)));
-    format!("Trivy on {nodes}, {}, {} images queued", database.as_deref().unwrap_or("no database yet"), scanning.queued)
+    format!(
+        "Trivy on {nodes}, {}, {} queued",
+        database.as_deref().unwrap_or("no database yet"),
+        count(scanning.queued, "image")
+    )
 }
 
 fn encryption_fact(encryption: &EncryptionStatus) -> String {
@@ -231,7 +258,7 @@ fn conversions(conversions: &[Conversion]) -> Option<String> {
     let progress = |node: &Conversion| {
         let is_running = node.bytes_done < node.bytes_total;
         let bytes = is_running.then(|| format!("{} of {}", ByteLen(node.bytes_done), ByteLen(node.bytes_total)));
-        let waiting = (node.blobs_waiting > 0).then(|| format!("{} blobs waiting", node.blobs_waiting));
+        let waiting = (node.blobs_waiting > 0).then(|| count(node.blobs_waiting, "blob") + " waiting");
         let parts: Vec<String> = bytes.into_iter().chain(waiting).collect();
         format!("{}: {}", node.node_name, if parts.is_empty() { "checking its blobs".into() } else { parts.join(", ") })
     };
@@ -244,26 +271,38 @@ fn sizes(largest: &[ContentSize]) -> Option<String> {
     (!sizes.is_empty()).then(|| sizes.join(", "))
 }
 
-fn fills(status: &GetStatusOutput, is_cluster: bool) -> String {
+fn downloads(status: &GetStatusOutput, is_cluster: bool) -> String {
     match is_cluster {
-        true => {
-            format!("{} in flight here, {} in the cluster", status.fills_in_flight, status.cluster.fills_in_flight)
-        }
-        false => format!("{} in flight", status.fills_in_flight),
+        true => format!("{} running here, {} in the cluster", status.fills_in_flight, status.cluster.fills_in_flight),
+        false => format!("{} running", status.fills_in_flight),
     }
 }
 
-fn ring(cluster: &ClusterStatus) -> String {
-    match cluster.unsettled_epochs.len() {
-        0 => format!("epoch {}, settled", cluster.ring_epoch),
-        count => format!("epoch {}, {count} not settled: blobs are being moved", cluster.ring_epoch),
+fn hit_ratio(day: &TrafficPeriod) -> String {
+    let requests = day.hits.saturating_add(day.misses);
+    // The ratio is rounded down, so that only a cache without any miss shows 100 %.
+    match day.hits.saturating_mul(1_000).checked_div(requests) {
+        Some(permille) => format!("{} % of {} in 24 hours", permille as f64 / 10.0, count(requests, "request")),
+        None => "no requests for cached images in 24 hours".to_owned(),
+    }
+}
+
+fn saved(day: &TrafficPeriod) -> String {
+    let (served, fetched) = (ByteLen(day.served_bytes), ByteLen(day.upstream_bytes));
+    format!("{} in 24 hours: {served} served, {fetched} downloaded", ByteLen(served.0.saturating_sub(fetched.0)))
+}
+
+fn placement(cluster: &ClusterStatus) -> &'static str {
+    match cluster.unsettled_epochs.is_empty() {
+        true => "the last change of nodes is complete",
+        false => "blobs are moving after a change of nodes",
     }
 }
 
 fn moving(progress: Option<&MoveProgress>) -> Option<String> {
     let progress = progress.filter(|progress| progress.blobs_left > 0)?;
     let left = progress.seconds_left.map_or_else(String::new, |seconds| format!(", {} left", duration(seconds)));
-    Some(format!("{} in {} blobs to move{left}", ByteLen(progress.bytes_left), progress.blobs_left))
+    Some(format!("{} in {} to move{left}", ByteLen(progress.bytes_left), count(progress.blobs_left, "blob")))
 }
 
 fn state(upstream: &UpstreamStatus) -> String {
@@ -277,158 +316,5 @@ fn state(upstream: &UpstreamStatus) -> String {
             UpstreamContact::Unknown => "unknown",
         }
         .to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::{fake_node::FakeNode, run::tests::execute_line};
-
-    const REPLY: &str = r#"{"version": "0.1.0", "nodeId": "00ff", "nodeName": "n1", "clusterId": "0c", "region": "us-east-1",
-        "endpoint": "http://127.0.0.1:5000", "uptimeSeconds": 7300, "ready": true,
-        "raft": {"leader": "00ff", "term": 2, "lastApplied": 41, "state": "Leader"},
-        "storage": {"usedBytes": 1048576, "maxBytes": 21474836480, "freeBytes": 1073741824, "blobs": 3, "quarantined": 1},
-        "counts": {"rules": 7, "templates": 0, "repositories": 1},
-        "upstreams": [{"host": "quay.io", "circuitOpen": true}, {"host": "registry-1.docker.io", "lastRequest": "ANSWERED", "rateLimitRemaining": 98},
-            {"host": "ghcr.io", "lastRequest": "NONE"}, {"host": "gcr.io", "lastRequest": "FAILED"}],
-        "fillsInFlight": 0}"#;
-
-    const CLUSTER: &str = r#"{"version": "0.1.0", "nodeId": "01", "nodeName": "n1", "clusterId": "0c", "region": "eu",
-        "endpoint": "http://127.0.0.1:5000", "uptimeSeconds": 60, "ready": true,
-        "raft": {"leader": "02", "term": 2, "lastApplied": 41, "state": "Follower"},
-        "storage": {"usedBytes": 0, "maxBytes": 1073741824, "freeBytes": 1073741824, "blobs": 0, "quarantined": 0},
-        "counts": {"rules": 0, "templates": 0, "repositories": 0}, "upstreams": [], "fillsInFlight": 1,
-        "cluster": {"voters": ["01", "02"], "learners": [], "isolated": false, "level": 3, "ringEpoch": 4,
-            "unsettledEpochs": [3], "fillsInFlight": 3, "underReplicatedBlobs": 5,
-            "rebalance": {"blobsLeft": 2, "bytesLeft": 1048576, "bytesMoved": 0, "secondsLeft": 30}},
-        "nodes": [
-            {"nodeId": "01", "nodeName": "n1", "region": "eu", "zone": "a", "state": "ACTIVE", "role": "VOTER",
-             "ringShare": 0.5, "weight": 1, "report": {"storage": {"usedBytes": 1048576, "maxBytes": 1073741824},
-             "fillsInFlight": 1}, "appliedLag": 0},
-            {"nodeId": "02", "nodeName": "n2", "region": "eu", "zone": "b", "state": "ACTIVE", "role": "LEADER",
-             "ringShare": 0.5, "weight": 1, "suspect": true, "reportFailure": "it is unreachable"}],
-        "warnings": ["node 'n2' is unreachable"],
-        "largestRepositories": [{"name": "hub/library/app", "bytes": 2048}, {"name": "team/app", "bytes": 1024}],
-        "largestRules": [{"name": "hub", "bytes": 2048}]}"#;
-
-    #[tokio::test]
-    async fn status_shows_node_details_and_upstreams() {
-        let node = FakeNode::start(&[(200, REPLY)]).await;
-        let report = execute_line(&node, &["status"]).await.unwrap();
-        assert_eq!(
-            report.text,
-            "node         n1 (00ff)\n\
-             version      0.1.0\n\
-             endpoint     http://127.0.0.1:5000\n\
-             region       us-east-1\n\
-             cluster      0c\n\
-             ready        yes\n\
-             up           2h\n\
-             raft         Leader, term 2, applied 41, leader 00ff\n\
-             storage      1 MiB of 20 GiB in 3 blobs, 1 GiB free on disk\n\
-             quarantined  1 corrupt blobs\n\
-             holds        7 rules, 0 templates, 1 repositories\n\
-             fills        0 in flight\n\
-             \n\
-             UPSTREAM              STATE                  PULLS LEFT\n\
-             quay.io               paused after failures  -\n\
-             registry-1.docker.io  ok                     98\n\
-             ghcr.io               not contacted yet      -\n\
-             gcr.io                last request failed    -\n"
-        );
-    }
-
-    #[tokio::test]
-    async fn status_says_whether_aes256_is_on_and_how_far_nodes_have_converted() {
-        let converting = r#"{"encryption": {"aes256": true, "keys": 2, "conversions": [
-            {"nodeName": "n1", "bytesDone": 1024, "bytesTotal": 4096}, {"nodeName": "n2", "blobsWaiting": 3}]}}"#;
-        let node = FakeNode::start(&[(200, converting), (200, r#"{"encryption": {"keys": 1}}"#)]).await;
-        let text = execute_line(&node, &["status"]).await.unwrap().text;
-        let lines = "encryption  AES256 is on, but not all blobs are converted yet; 2 KMS keys\n\
-                     converting  n1: 1 KiB of 4 KiB; n2: 3 blobs waiting\n";
-        assert!(text.contains(lines), "{text}");
-        let text = execute_line(&node, &["status"]).await.unwrap().text;
-        let line = "encryption  AES256 is off: repositories without a KMS key are not encrypted; 1 KMS key\nholds";
-        assert!(text.contains(line), "{text}");
-    }
-
-    #[tokio::test]
-    async fn a_clusters_status_has_a_row_for_each_node_and_its_warnings() {
-        let node = FakeNode::start(&[(200, CLUSTER)]).await;
-        let report = execute_line(&node, &["status"]).await.unwrap();
-        assert_eq!(
-            report.text,
-            "node       n1 (01)\n\
-             version    0.1.0\n\
-             endpoint   http://127.0.0.1:5000\n\
-             region     eu\n\
-             cluster    0c\n\
-             ready      yes\n\
-             up         1m\n\
-             raft       Follower, term 2, applied 41, leader n2\n\
-             level      3\n\
-             ring       epoch 4, 1 not settled: blobs are being moved\n\
-             rebalance  1 MiB in 2 blobs to move, 30s left\n\
-             short      5 blobs lack copies\n\
-             storage    0 B of 1 GiB in 0 blobs, 1 GiB free on disk\n\
-             holds      0 rules, 0 templates, 0 repositories\n\
-             largest    hub/library/app 2 KiB, team/app 1 KiB\n\
-             by rule    hub 2 KiB\n\
-             fills      1 in flight here, 3 in the cluster\n\
-             \n\
-             NODE  ROLE    PLACE  STATE              SHARE  DISK            LAG  FILLS  RTT\n\
-             n1    voter   eu/a   active             50 %   1 MiB of 1 GiB  0    1      -\n\
-             n2    leader  eu/b   active, not heard  50 %   -               -    -      -\n\
-             \n\
-             warning: node 'n2' is unreachable\n"
-        );
-    }
-
-    /// An output that records the given number of writes and then fails with a broken pipe.
-    struct ClosingPipe(Vec<String>, usize);
-
-    impl std::io::Write for ClosingPipe {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            if self.0.len() == self.1 {
-                return Err(std::io::ErrorKind::BrokenPipe.into());
-            }
-            self.0.push(String::from_utf8_lossy(bytes).into_owned());
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
-    #[tokio::test]
-    async fn watch_continues_after_failures_until_the_output_closes() {
-        let node = FakeNode::start(&[(200, REPLY), (FakeNode::DISCONNECT, ""), (200, REPLY), (200, REPLY)]).await;
-        let mut session = crate::run::tests::session(&node);
-        let mut reader = ClosingPipe(Vec::new(), 3);
-        super::watch(&mut session, 0.2, &mut reader, std::io::sink(), false).await.unwrap();
-        assert!(reader.0[0].starts_with("node ") && reader.0[2].starts_with("node "), "{:?}", reader.0);
-        assert!(!reader.0[1].starts_with("node "), "{:?}", reader.0[1]);
-    }
-
-    #[tokio::test]
-    async fn watch_with_json_prints_only_json_to_standard_output() {
-        let node = FakeNode::start(&[(200, REPLY), (FakeNode::DISCONNECT, ""), (200, REPLY), (200, REPLY)]).await;
-        let mut session = crate::run::tests::session(&node);
-        session.json = true;
-        let (mut reader, mut notes) = (ClosingPipe(Vec::new(), 2), Vec::new());
-        super::watch(&mut session, 0.2, &mut reader, &mut notes, false).await.unwrap();
-        for status_report in &reader.0 {
-            serde_json::from_str::<serde_json::Value>(status_report).unwrap();
-        }
-        assert!(notes.starts_with(b"note: "), "{}", String::from_utf8_lossy(&notes));
-    }
-
-    #[tokio::test]
-    async fn json_output_is_the_api_response() {
-        let node = FakeNode::start(&[(200, CLUSTER)]).await;
-        let report = execute_line(&node, &["status", "--json"]).await.unwrap();
-        let printed: flotilla_aws::flotilla::GetStatusOutput = serde_json::from_str(&report.text).unwrap();
-        assert_eq!(printed, serde_json::from_str(CLUSTER).unwrap());
     }
 }

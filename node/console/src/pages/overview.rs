@@ -14,17 +14,17 @@ const RANGES: [(&str, &str, u64, u64); 4] = [
 ];
 /// The first level that records traffic.
 const TRAFFIC_LEVEL: u64 = 10;
-/// An upstream needs attention if its rate limit allows fewer pulls than this.
-const FEW_PULLS: u64 = 20;
 
 pub(crate) async fn show(cx: &Context<'_>) -> Reply {
-    let Some(status) = cx.call_if_allowed::<GetStatus>(Scope::Cluster, &GetStatusInput::default()).await? else {
+    let input = GetStatusInput { attention: true, largest: false };
+    let Some(status) = cx.call_if_allowed::<GetStatus>(Scope::Cluster, &input).await? else {
         return Ok(Outcome::redirect(url("/repositories", &[])));
     };
     let upstreams = cx.call_if_allowed::<DescribeUpstreams>(Scope::Cluster, &NoInput {}).await?;
     let upstreams = upstreams.as_ref().map_or(&status.upstreams, |all| &all.upstreams);
-    let problems = problems(cx, &status, upstreams).await?;
+    let problems: Vec<Html> = status.attention.iter().flatten().map(|it| concern(cx, it)).collect();
     let mut page = Page::new("Overview").live().add(health(&status, problems.len()));
+    page.parts.extend((!problems.is_empty()).then(|| card("Needs attention", None, list(problems))));
     if status.counts.repositories == 0 {
         page = page.add(next_step(cx).await?);
     } else if status.cluster.level < TRAFFIC_LEVEL {
@@ -38,8 +38,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         [text(&upstream.host), upstream_badge(upstream), left]
     });
     let upstreams = table(["Registry", "State", "Pulls left"], rows, "There is no pull through cache rule yet.");
-    let attention = if problems.is_empty() { empty("Nothing needs your attention.") } else { list(problems) };
-    page = page.add(columns(vec![card("Upstreams", None, upstreams), card("Needs attention", None, attention)]));
+    page = page.add(card("Upstreams", None, upstreams));
     Ok(page.add(durability::cards(cx, &status)).into())
 }
 
@@ -61,32 +60,21 @@ fn health(status: &GetStatusOutput, problems: usize) -> Html {
     }
 }
 
-async fn problems(
-    cx: &Context<'_>,
-    status: &GetStatusOutput,
-    upstreams: &[UpstreamStatus],
-) -> Result<Vec<Html>, ApiError> {
-    let item = |subject: &str, message: &str| badge(Tone::Warning, subject) + prose(sentence(message));
-    let mut problems: Vec<Html> = status.warnings.iter().map(|warning| item("Cluster", warning)).collect();
-    for UpstreamStatus { host, circuit_open, last_request, credential_failure, rate_limit_remaining } in upstreams {
-        let failing = *circuit_open || *last_request == UpstreamContact::Failed;
-        let messages = [
-            failing.then(|| format!("The registry {host} does not answer. Cached images are still served.")),
-            credential_failure.as_ref().map(|why| format!("The credential for {host} does not work: {why}")),
-            rate_limit_remaining
-                .filter(|left| *left < FEW_PULLS)
-                .map(|left| format!("The rate limit of {host} allows only {} more.", count(left, "pull"))),
-        ];
-        problems.extend(messages.iter().flatten().map(|message| item("Upstream", message)));
-    }
-    let replication = cx.call_if_allowed::<DescribeReplication>(Scope::Registry, &DescribeReplicationInput {}).await?;
-    for ReplicatedRegion { region, failures, .. } in replication.unwrap_or_default().regions {
-        for ReplicationFailures { images, failure_reason, .. } in failures {
-            let message = format!("{} could not be copied to {region}: {failure_reason}", count(images, "image"));
-            problems.push(item("Replication", &message));
+/// Shows a concern with a link to the page that says more, if the user may open that.
+fn concern(cx: &Context<'_>, concern: &Concern) -> Html {
+    let (topic, page, is_allowed) = match concern.topic {
+        ConcernTopic::Cluster => ("Cluster", "/cluster", true),
+        ConcernTopic::Disks => ("Disks", "/cluster", true),
+        ConcernTopic::Zones => ("Zones", "/cluster", true),
+        ConcernTopic::Replication => ("Replication", "/cluster", true),
+        ConcernTopic::Backups => ("Backups", "/cluster/backups", true),
+        ConcernTopic::Findings => ("Findings", "/findings", true),
+        ConcernTopic::Upstreams => {
+            ("Upstreams", "/registry/cache-rules", cx.allows::<DescribePullThroughCacheRules>(Scope::Registry))
         }
-    }
-    Ok(problems)
+    };
+    let topic = if is_allowed { link(topic, &url(page, &[])) } else { text(topic) };
+    topic + prose(sentence(&concern.message))
 }
 
 fn upstream_badge(upstream: &UpstreamStatus) -> Html {

@@ -1,6 +1,7 @@
 //! Operations that administer the cluster: status, membership, keys, upgrades, backups and disaster recovery.
 
 mod agents;
+mod attention;
 pub(super) mod backup;
 mod durability;
 pub(super) mod joining;

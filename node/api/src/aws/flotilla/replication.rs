@@ -6,6 +6,7 @@ use flotilla_aws::flotilla::{
     DescribeReplication, DescribeReplicationInput, DescribeReplicationOutput, ReplicatedRegion, ReplicatedRemote,
     ReplicationFailures, UnservedDestination,
 };
+use flotilla_base::count;
 use flotilla_registry::{
     ReplicationFailure,
     document::{Destination, Remote},
@@ -26,7 +27,7 @@ calls! {
     } repository {}
 }
 
-async fn describe_replication(
+pub(super) async fn describe_replication(
     call: Call<'_>,
     _: DescribeReplicationInput,
 ) -> Result<DescribeReplicationOutput, Failure> {
@@ -65,7 +66,7 @@ pub(super) async fn remote_status(call: Call<'_>) -> Result<(Vec<ReplicatedRemot
 fn warnings(remote: &ReplicatedRemote, now: f64) -> Vec<String> {
     let ReplicatedRemote { name, dropped_deletions, .. } = remote;
     let failed = |it: &ReplicationFailures| {
-        let images = if it.images == 1 { "1 image".to_owned() } else { format!("{} images", it.images) };
+        let images = count(it.images, "image");
         format!("{images} could not be sent to remote '{name}': {}", it.failure_reason)
     };
     let mut warnings: Vec<String> = remote.failures.iter().map(failed).chain(remote.differences()).collect();
@@ -73,8 +74,8 @@ fn warnings(remote: &ReplicatedRemote, now: f64) -> Vec<String> {
         warnings.push(format!("remote '{name}' is more than an hour behind"));
     }
     if *dropped_deletions > 0 {
-        warnings
-            .push(format!("remote '{name}' has missed {dropped_deletions} deletions: it may still have those images"));
+        let deletions = count(*dropped_deletions, "deletion");
+        warnings.push(format!("remote '{name}' has missed {deletions}: it may still have those images"));
     }
     warnings
 }

@@ -17,13 +17,14 @@ use flotilla_upstream::Reachability;
 
 use super::{
     agents::agents_shape,
+    attention,
     durability::{backups_shape, bucket_shape},
     nodes::node_shape,
     scrub::integrity_shapes,
 };
 use crate::aws::{
     Call, Failure, Handle,
-    flotilla::{replication, scans},
+    flotilla::{replication, scans, traffic},
 };
 
 impl Handle for GetStatus {
@@ -62,7 +63,7 @@ impl Handle for GetStatus {
         let (remotes, problems) = replication::remote_status(call).await?;
         warnings.extend(problems);
         let conversions = conversions.into_iter().map(conversion_shape).collect();
-        Ok(GetStatusOutput {
+        let mut output = GetStatusOutput {
             version: status.node.version.to_owned(),
             node_id: status.node.node.to_string(),
             node_name: status.node.name,
@@ -83,7 +84,7 @@ impl Handle for GetStatus {
             },
             storage: StorageStatus {
                 used_bytes: status.storage.used.0,
-                max_bytes: status.storage.max.0,
+                max_bytes: status.storage.capacity.0,
                 free_bytes: status.storage.free.0,
                 blobs: status.storage.blobs,
                 quarantined: status.storage.quarantined,
@@ -120,7 +121,15 @@ impl Handle for GetStatus {
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
-        })
+            attention: None,
+            last_day: None,
+        };
+        if input.attention {
+            let upstreams = Vec::from_iter(admin.reports.upstreams(call.permit).await.into_iter().map(upstream_shape));
+            output.attention = Some(attention::concerns(call, &output, &upstreams).await?);
+            output.last_day = traffic::last_day(call)?;
+        }
+        Ok(output)
     }
 }
 
