@@ -6,6 +6,7 @@ mod demo;
 mod fixture;
 mod forms;
 mod in_use;
+mod incident;
 mod jobs;
 mod onboarding;
 mod opened;

@@ -35,7 +35,18 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     remote_queue(node, model)?;
     [node, &site.through_agent(node)]
         .into_iter()
-        .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))
+        .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))?;
+    refusal(node, model)
+}
+
+/// Checks that a refused pull can be found, or else that the search admits a gap.
+fn refusal(node: &Node, model: &Model<'_>) -> Attempt {
+    let refused = model.state.held().find(|(repository, item)| model.verdict(*repository, *item) != Verdict::Served);
+    let Some((repository, item)) = refused else { return Ok(()) };
+    let (name, digest) = (REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
+    let found = node.flotilla("ListPulls", &json!({"failed": true, "repositoryName": name, "imageDigest": digest}))?;
+    let is_told = found["failures"][0].is_object() || found["gaps"][0].is_object();
+    ensure(is_told, || format!("the refused pull of item {item} in {name} is not listed: {found}"))
 }
 
 /// Checks that every image that its rule covers still waits for the remote, which is down.

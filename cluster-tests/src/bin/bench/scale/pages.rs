@@ -25,9 +25,10 @@ const PAGES: &str = "/ /repositories /repositories?q=absent /repositories?sort=s
     /repositories?sort=worst-finding /repositories/usage /repositories/blocks /pulls /findings /registry/permissions \
     /registry/cache-rules /registry/secrets /registry/templates /registry/replication /registry/migrations \
     /registry/scanning /registry/signing /registry/gates /teams /identities/users /identities/roles \
-    /identities/robots /identities/keys /cluster /cluster/recovery /events /audit";
+    /identities/robots /identities/keys /cluster /cluster/recovery /events /audit /cluster/backups /rollouts \
+    /pulls?failed=on /findings/packages?package=libc6 /repositories/lifecycle";
 const REPOSITORY_PAGES: [&str; 7] = ["", "/settings", "/permissions", "/lifecycle", "/scanning", "/pulls", "/delete"];
-const IMAGE_PAGES: [&str; 4] = ["", "/artifacts", "/findings", "/pulls"];
+const IMAGE_PAGES: [&str; 6] = ["", "/packages", "/manifest", "/artifacts", "/findings", "/pulls"];
 
 /// Measures a question several times with pauses, because one answer may be too short for any push beside it.
 fn measure(registry: &mut Registry, table: &mut Table, title: &str, ask: impl Fn(&Registry)) {
