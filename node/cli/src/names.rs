@@ -27,6 +27,8 @@ pub(crate) const NAME_FORM: &str = "lower-case letters and digits, which `.`, `_
 /// What a command does with a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
+    /// Takes only the repository of that very name, as a script expects that tests for it or deletes it twice.
+    Exact,
     /// Takes the likeliest stored meaning.
     Read,
     /// Takes the repository that a pull would use, even if it does not exist yet.
@@ -47,6 +49,11 @@ pub(crate) async fn image(text: &str, session: &Session) -> Result<ImageName, Cl
 pub(crate) async fn image_for(purpose: Purpose, text: &str, session: &Session) -> Result<ImageName, CliError> {
     let typed = TypedName::parse(text, session.client.endpoint().authority())?;
     let found = typed.ask(purpose, session).await?;
+    if let Some(other) = found.matches.first().filter(|it| it.repository_name != typed.name)
+        && typed.means_only_itself(purpose, &found)
+    {
+        note(&format!("no repository is called {}; did you mean {}?", typed.name, other.repository_name));
+    }
     let image = typed.choose(purpose, &found)?;
     if image.repository != typed.name {
         let others = found.matches.iter().skip(1).filter(|_| purpose == Purpose::Read);
@@ -56,9 +63,9 @@ pub(crate) async fn image_for(purpose: Purpose, text: &str, session: &Session) -
     Ok(image)
 }
 
-/// Resolves a repository for a command that may change it.
+/// Reads the name for a command about a repository itself, rather than about its images.
 pub(crate) async fn repository(text: &str, session: &Session) -> Result<String, CliError> {
-    repository_for(Purpose::Change, text, session).await
+    repository_for(Purpose::Exact, text, session).await
 }
 
 pub(crate) async fn repository_for(purpose: Purpose, text: &str, session: &Session) -> Result<String, CliError> {
@@ -102,7 +109,7 @@ pub(crate) fn prefix(text: &str) -> Result<String, String> {
 }
 
 /// Splits off the first part of a name if docker would take it for a host.
-pub(crate) fn split_host(name: &str) -> Option<(&str, &str)> {
+fn split_host(name: &str) -> Option<(&str, &str)> {
     name.split_once('/').filter(|(host, _)| host.contains(['.', ':']) || *host == "localhost")
 }
 
@@ -154,11 +161,9 @@ impl<'a> TypedName<'a> {
             image_tag: self.tag.clone(),
             image_digest: self.digest.map(|digest| digest.to_string()).or_else(|| self.short_digest.clone()),
             deleted: purpose == Purpose::Restore,
-            consistent: !matches!(purpose, Purpose::Read | Purpose::Fetch),
+            consistent: !matches!(purpose, Purpose::Exact | Purpose::Read | Purpose::Fetch),
         };
         match session.call::<ResolveImageName>(&input).await {
-            // A name behind this registry's own host is never an upstream's.
-            Ok(found) if self.is_at_endpoint && found.upstream_name.is_some() => Ok(ResolvedImageName::default()),
             Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => match self.short_digest {
                 Some(_) => Err(CliError::Usage(format!(
                     "the node is too old for short digests: `flotilla image list {} --json` shows the whole ones",
@@ -172,7 +177,15 @@ impl<'a> TypedName<'a> {
         }
     }
 
+    fn means_only_itself(&self, purpose: Purpose, found: &ResolvedImageName) -> bool {
+        // On Docker Hub, `team/app` may belong to a stranger. Only its official images have names without a slash.
+        let is_local = self.is_at_endpoint || (!self.has_host && self.name.contains('/'));
+        purpose == Purpose::Exact || (is_local && found.upstream_name.is_some())
+    }
+
     fn choose(&self, purpose: Purpose, found: &ResolvedImageName) -> Result<ImageName, CliError> {
+        let nothing = ResolvedImageName::default();
+        let found = if self.means_only_itself(purpose, found) { &nothing } else { found };
         self.check_certain(purpose, found)?;
         let (Self { text, name, .. }, first) = (self, found.matches.first());
         let digest = self.digest.or_else(|| first?.image_digest.as_ref()?.parse().ok());
@@ -180,8 +193,7 @@ impl<'a> TypedName<'a> {
             return Err(CliError::Outcome(format!("no image of {name} that you may list begins with {short}")));
         }
         let stored = first.map(|it| &it.repository_name);
-        // A mistyped `team/app` must not fetch a stranger's image of that name from Docker Hub.
-        let may_be_new = self.has_host || (purpose == Purpose::Fetch && !name.contains('/'));
+        let may_be_new = self.has_host || purpose == Purpose::Fetch;
         let pulled = found.pulled_name.as_ref().filter(|pulled| may_be_new || *pulled == name);
         let repository = match (purpose, &found.upstream_name) {
             (Purpose::Cover, Some(_)) if self.has_host => None,
@@ -192,9 +204,7 @@ impl<'a> TypedName<'a> {
         };
         let repository = repository.unwrap_or(name).clone();
         if repository.parse::<Name>().is_err() {
-            return Err(CliError::Usage(format!(
-                "the host of '{text}' is neither this registry nor one that it mirrors"
-            )));
+            return Err(CliError::Usage(format!("the host of '{text}' is not this command's endpoint")));
         }
         Ok(ImageName { repository, tag: self.tag.clone(), digest })
     }

@@ -31,7 +31,9 @@ const MEMBERS: &[(&str, &[&str])] = &[
     ("repositoryName", &["image", "reference"]),
     ("repositoryPrefixes", &["repositories"]),
     ("SecretId", &["secret", "name"]),
+    ("signatures.signers.certificateAuthority", &["signed-by-authority"]),
     ("signatures.signers.profileName", &["signed-by-profile"]),
+    ("signatures.signers.publicKey", &["signed-by-key"]),
     ("signingSecret", &["secret-file"]),
     ("sourceIp", &["address"]),
     ("upstreamRepositoryPrefix", &["upstream-prefix"]),
@@ -88,7 +90,8 @@ impl ArgumentNames {
         }
         let name = |argument: &Arg| {
             let (id, long) = (argument.get_id().as_str(), argument.get_long());
-            let file = matches.try_get_one::<PathBuf>(id).ok().flatten().map(|file| file.display().to_string());
+            let files = matches.try_get_many::<PathBuf>(id).ok().flatten();
+            let file = files.map(|files| Vec::from_iter(files.map(|file| file.to_string_lossy())).join(" or "));
             let label = match (long, file) {
                 (Some(long), Some(file)) => format!("--{long} {file}"),
                 (Some(long), None) => format!("--{long}"),

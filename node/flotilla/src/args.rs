@@ -213,7 +213,7 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
 /// Explains why `flotilla admin` cannot run the command `name`, if that is one of this crate's own.
 fn why_not_under_admin(name: &str) -> Option<String> {
     (Command::has_subcommand(name) && !ClientCommand::has_subcommand(name)).then(|| match name {
-        "backup" => "`backup` opens a node's socket by itself: run `flotilla backup --data DIR`".to_owned(),
+        "backup" => "`backup` opens a node's socket by itself: run it without `admin`, and add --data DIR".to_owned(),
         _ => format!("`{name}` does not use a node's socket: run `flotilla {name}` without `admin`"),
     })
 }

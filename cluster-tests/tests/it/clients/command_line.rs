@@ -28,10 +28,13 @@ fn an_image_is_named_as_it_is_pulled_or_printed() {
             expect(&node, &format!("image block {image} --reason test"), 0, "blocked");
             assert_eq!(client.get(&manifest_path(APP, "latest")).status, 403, "{image}");
             expect(&node, &format!("image unblock {image}"), 0, "lifted");
-            for command in ["explain", "pulls", "in-use list", "cache warm", "rule check", "image show"] {
-                expect(&node, &format!("{command} {image}"), 0, "");
-            }
         }
+    }
+    for command in ["explain", "pulls", "in-use list", "cache warm", "rule check", "image show"] {
+        expect(&node, &format!("{command} app@{short}"), 0, APP);
+    }
+    for line in ["repository show app", "lifecycle update app --keep 1", "image delete library/app:latest"] {
+        expect(&node, line, 1, &format!("did you mean {APP}?"));
     }
     expect(&node, "repository delete app --force", 1, "does not exist");
     expect(&node, &format!("image delete prod.example/{APP}:latest"), 2, "may be another registry");
@@ -64,7 +67,7 @@ fn gates_and_robots_have_commands_and_errors_name_flags() {
         ("quota update bytes 10Gi", 1, "--prefix: "),
         (&format!("{admin} robot create ci --repositories UP"), 2, "--repositories: must be"),
         (&format!("{admin} image export app -o /dev/null"), 1, "run it without `admin`"),
-        (&format!("{admin} backup"), 2, "flotilla backup --data DIR"),
+        (&format!("{admin} backup"), 2, "add --data DIR"),
     ] {
         expect(&node, line, code, text);
     }

@@ -38,7 +38,7 @@ fn a_command_and_a_template_change_the_signers_of_a_gate() {
     gate("--remove-signer release --severity high --accept CVE-2023-4911", 0);
     assert!(gate("--severity none --report-only", 0).starts_with("reports  images without a trusted signature"));
     assert_eq!(signers(), 2);
-    assert!(gate("--no-signers", 2).contains("--off"));
+    assert!(gate("--no-signers", 2).contains("gate delete"));
     gate("--report-only=false --report-unsigned", 0);
 
     let apply = |properties: Value| {

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::{
     error::CliError,
+    names::{self, Purpose},
     output::{age, short_digest, table, yes_no},
     session::{Report, Session, paged},
 };
@@ -39,6 +40,7 @@ struct ListedImage {
 }
 
 pub(super) async fn run(repository: String, session: &Session) -> Result<Report, CliError> {
+    let repository = names::repository_for(Purpose::Read, &repository, session).await?;
     let input = DescribeImagesInput { repository_name: repository.clone(), ..Default::default() };
     let details = session.call_all::<DescribeImages>(input).await?.image_details;
     let (mut complete, mut children) = (Vec::with_capacity(details.len()), Children::new());

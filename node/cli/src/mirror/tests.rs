@@ -46,7 +46,7 @@ async fn nothing_is_written_for_a_ca_file_that_engines_cannot_use() {
         for file in ["missing", "text", "garbled", "folder"] {
             let line = format!("{engine} --endpoint https://a.example --ca {file}");
             let path = folder.path().join(file).display().to_string();
-            let error = mirror(folder.path(), &format!("{line} --write out")).await.unwrap_err();
+            let error = mirror(folder.path(), &format!("{line} --output out")).await.unwrap_err();
             assert!(error.contains(&path) && !folder.path().join("out").exists(), "{error}");
             // The printed file may be meant for another machine.
             assert!(mirror(folder.path(), &line).await.unwrap().contains(&path));
@@ -57,7 +57,7 @@ async fn nothing_is_written_for_a_ca_file_that_engines_cannot_use() {
 #[tokio::test]
 async fn files_that_would_make_containerd_fail_open_are_refused_or_named() {
     let folder = tempfile::tempdir().unwrap();
-    let containerd = async |flags: &str| mirror(folder.path(), &format!("containerd --write out {flags}")).await;
+    let containerd = async |flags: &str| mirror(folder.path(), &format!("containerd --output out {flags}")).await;
     let two = "--endpoint https://[fd00::1]:5000 --endpoint https://[fd00::2]:5000";
     for closed in ["--fail-closed", "--ecr-hosts 1.example"] {
         assert!(containerd(&format!("{two} {closed}")).await.unwrap_err().contains("IPv6"));
@@ -74,11 +74,11 @@ async fn a_registry_that_is_named_twice_is_configured_once() {
     let folder = tempfile::tempdir().unwrap();
     for (engine, registry, file) in [("k3s", "1.example", k3s::FILE), ("podman", "1.example=ecr", podman::FILE)] {
         let flags = format!("--registry {registry} --registry {registry} --ecr-hosts 1.example,1.example");
-        mirror(folder.path(), &format!("{engine} --endpoint https://a.example {flags} --write .")).await.unwrap();
+        mirror(folder.path(), &format!("{engine} --endpoint https://a.example {flags} --output .")).await.unwrap();
         let text = fs::read_to_string(folder.path().join(file)).unwrap();
         assert_eq!(text.matches("\"1.example\"").count(), 1, "{text}");
 
-        let line = format!("{engine} --endpoint https://1.example --registry {registry} --agent --write .");
+        let line = format!("{engine} --endpoint https://1.example --registry {registry} --agent --output .");
         mirror(folder.path(), &line).await.unwrap();
         let text = fs::read_to_string(folder.path().join(file)).unwrap();
         assert_eq!(text.matches("\"1.example\":").count() + text.matches("prefix = ").count(), 1, "{text}");
@@ -94,7 +94,7 @@ async fn the_agent_has_a_default_address_and_needs_a_node_to_fall_back_to() {
         ("k3s --agent http://localhost:7000", k3s::FILE, "localhost:7000"),
         ("crio --agent --registry docker.io=hub", podman::FILE, "127.0.0.1:5000"),
     ] {
-        let line = format!("{engine} --endpoint https://a.example --write .");
+        let line = format!("{engine} --endpoint https://a.example --output .");
         assert_eq!(mirror(folder.path(), &line).await.unwrap(), "");
         let text = fs::read_to_string(folder.path().join(file)).unwrap();
         assert!(text.find(agent).unwrap() < text.find("a.example").unwrap(), "{text}");

@@ -15,8 +15,7 @@ use super::{
 };
 use crate::{
     error::CliError,
-    in_use,
-    names::{self, Purpose},
+    in_use, names,
     output::{age, facts, plain, yes_no},
     session::{Report, Session, paged},
 };
@@ -61,13 +60,10 @@ pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result
     match command {
         RepositoryCommand::Create { name, settings } => create(name, settings, session).await,
         RepositoryCommand::List(options) => repository_list::run(options, session).await,
-        RepositoryCommand::Show { name } => {
-            show(names::repository_for(Purpose::Read, &name, session).await?, session).await
-        }
+        RepositoryCommand::Show { name } => show(names::repository(&name, session).await?, session).await,
         RepositoryCommand::Gate(options) => gate::run_options(options, session).await,
         RepositoryCommand::Delete { name, force } => {
-            // A repeated `delete postgres` must not go on to the cache of Docker Hub's `postgres`.
-            let name = if names::split_host(&name).is_some() { names::repository(&name, session).await? } else { name };
+            let name = names::repository(&name, session).await?;
             let uses = if force { in_use::first_uses(session, &name, &Default::default()).await } else { Vec::new() };
             let warning = in_use::deletion_warning(&format!("an image of {name}"), &uses);
             let input = DeleteRepositoryInput { repository_name: name, registry_id: None, force };

@@ -164,6 +164,6 @@ mod tests {
         let text = execute_line(&node, &line).await.unwrap().text;
         let rows: Vec<String> = text.lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(rows[1..], ["a 0s unknown 2 KiB 3 0s ago high", "b 0s unknown 0 B - never not scanned"]);
-        assert_eq!(calls(&node)[1].1, r#"{"prefix":"team/","sortBy":"LAST_PULL","nextToken":"1","maxResults":2}"#);
+        assert_eq!(calls(&node)[1].1, r#"{"prefix":"team","sortBy":"LAST_PULL","nextToken":"1","maxResults":2}"#);
     }
 }

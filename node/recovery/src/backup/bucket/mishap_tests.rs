@@ -347,7 +347,7 @@ async fn verify_reports_a_needed_copy_that_vanishes_while_an_older_backup_is_dro
         memory.objects().retain(|name, _| !name.contains(&digest(0).hex()));
     };
     fixture.server.faults.lock().before_get = Some(("copies/", Box::pin(meanwhile)));
-    assert_eq!(fixture.verify(URL).await.1.unwrap(), "1 needed blobs are not in the newest backup");
+    assert_eq!(fixture.verify(URL).await.1.unwrap(), "1 needed blob is not in the newest backup");
 }
 
 #[tokio::test]
