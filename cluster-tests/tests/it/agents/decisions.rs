@@ -132,6 +132,8 @@ fn a_rate_limit_charges_a_cold_blob_once() {
     let refused = answers.into_iter().find(|answer| answer.status != 200).expect("a miss above the limit");
     assert_eq!((refused.status, refused.error_code().as_str()), (429, "TOOMANYREQUESTS"));
     assert!(refused.header("retry-after").is_some());
+    let logged = site.aws(0).flotilla("ListPulls", &json!({"failed": true}))["failures"].take();
+    assert_eq!(logged[0]["reason"], "limit-misses", "{logged}");
 }
 
 #[test]

@@ -50,6 +50,8 @@ fn a_member_finds_the_teams_pulls_on_another_node_which_is_named_while_it_is_sto
     assert!(page.contains("team/app:v9") && !page.contains("team/app:v1") && !page.contains("/explain"), "{page}");
     let operator = user(&cluster, "operator", &["ecr:*", "flotilla:*"], "*");
     let operator = cluster.client(0).with("Cookie", &cookie(&sign_in(&cluster.client(0), &operator)));
+    assert!(operator.get("/console/pulls?repository=localhost/team/app").text().contains("team/app:v9"));
+    assert!(cluster.node(0).run(&["pulls", "--failed", "team/"]).contains("team/app:v9"));
     let links = values_after(&operator.get("/console/pulls").text(), "href=\"");
     let page = operator.get(links.iter().find(|link| link.starts_with("/console/explain?")).unwrap()).text();
     assert!(["The failed pull", "no-manifest", "Open repository"].iter().all(|text| page.contains(text)), "{page}");

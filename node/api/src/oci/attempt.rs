@@ -10,7 +10,7 @@ use flotilla_service::{FailedPull, Lookup, PullFailure};
 use http::{Method, Response, StatusCode, request};
 use tokio::time::Instant;
 
-use super::{Endpoint, OciError, RequestCredentials, agents, namespace};
+use super::{Endpoint, OciError, RequestCredentials, agents, lookup, namespace};
 use crate::{
     AppState,
     http::{Body, RequestContext},
@@ -97,6 +97,8 @@ impl<'a> Attempt<'a> {
             (StatusCode::UNAUTHORIZED, Presented::Nothing) => true,
             // A client replaces a token that has expired or has another scope.
             (StatusCode::UNAUTHORIZED, Presented::Token) => reason == "sign-in",
+            // Where anonymous pulls are allowed, some pushers look a manifest up before they sign in.
+            (StatusCode::NOT_FOUND, Presented::Nothing) => lookup::may_sign_in(self.head),
             (StatusCode::NOT_FOUND, _) => self.lookup.is_some() && self.head.method == Method::HEAD,
             _ => false,
         }

@@ -66,11 +66,23 @@ struct Found {
     has_more_failures: bool,
 }
 
-pub(crate) async fn run(options: PullsOptions, session: &Session) -> Result<Report, CliError> {
-    let (limit, only_failed) = (options.limit, options.failed);
+pub(crate) async fn run(mut options: PullsOptions, session: &Session) -> Result<Report, CliError> {
+    if let Some(prefix) = options.image.take_if(|text| options.prefix.is_none() && text.ends_with(['/', '*'])) {
+        let invalid = |why| CliError::Usage(format!("'{prefix}' is not a prefix: {why}"));
+        options.prefix = Some(names::prefix(&prefix).map_err(invalid)?);
+    }
+    let (limit, only_failed, typed) = (options.limit, options.failed, options.image.clone());
     let input = input(options, session).await?;
     let served = if only_failed { ListPullsOutput::default() } else { search(input.clone(), limit, session).await? };
-    let failed = search(ListPullsInput { failed: Some(true), ..input }, limit, session).await?;
+    let input = ListPullsInput { failed: Some(true), ..input };
+    let mut failed = search(input.clone(), limit, session).await?;
+    // If every pull of `postgres` has failed, no repository exists by which that name could have been resolved.
+    let is_short = input.repository_name.as_ref().is_some_and(|name| !name.contains('/'));
+    let is_unknown = served.pulls.is_empty() && failed.failures.as_ref().is_some_and(Vec::is_empty);
+    if let Some(typed) = typed.filter(|_| is_short && is_unknown) {
+        let repository_name = Some(names::image_for(names::Purpose::Fetch, &typed, session).await?.repository);
+        failed = search(ListPullsInput { repository_name, ..input }, limit, session).await?;
+    }
     let found = Found {
         list: ListPullsOutput { failures: failed.failures, ..served },
         failure_gaps: failed.gaps,
@@ -122,6 +134,10 @@ async fn search(mut input: ListPullsInput, mut left: u64, session: &Session) -> 
 }
 
 async fn input(options: PullsOptions, session: &Session) -> Result<ListPullsInput, CliError> {
+    if options.digest.as_ref().is_some_and(|digest| digest.parse::<flotilla_oci::Digest>().is_err()) {
+        let text = "--digest takes a whole digest; a short one needs its repository: `flotilla pulls NAME@DIGEST`";
+        return Err(CliError::Usage(text.to_owned()));
+    }
     let instant = |when: Option<String>| when.map(|when| time_arg::ago(&when, session.now)).transpose();
     let image = match &options.image {
         Some(image) => Some(names::image(image, session).await?),
@@ -201,6 +217,10 @@ fn failures_text(failures: &[FailedPullRecord]) -> String {
 }
 
 fn explain_command(failure: &FailedPullRecord) -> Option<String> {
+    if failure.layer_digest.is_some() {
+        let (name, address) = (shell_quote(&failure.repository_name), shell_quote(failure.source_ip.as_deref()?));
+        return Some(format!("`flotilla pulls {name} --address {address}` shows the image that the client wanted"));
+    }
     let mut words = vec!["flotilla", "explain", failure.image.as_deref()?, "--as", failure.principal.as_deref()?];
     words.extend(failure.source_ip.iter().flat_map(|address| ["--from", address.as_str()]));
     words.extend(failure.namespace.iter().flat_map(|host| ["--ns", host.as_str()]));

@@ -14,12 +14,37 @@ const LEGEND: &str = "Newest first. One row counts a client's repeats within ten
 const LATEST_FAILURES: i64 = 5;
 
 pub(crate) async fn list(cx: &Context<'_>) -> Reply {
-    let input = match typed(cx, "repository") {
+    let meant = other_meaning(cx).await;
+    let page = match &meant {
+        Some(name) => Page::new("Pulls").intro(format!("These are the pulls of {name}.")),
+        None => Page::new("Pulls"),
+    };
+    let input = match meant.or_else(|| typed(cx, "repository")) {
         Some(prefix) if prefix.ends_with('/') => ListPullsInput { prefix: Some(prefix), ..Default::default() },
         repository_name => ListPullsInput { repository_name, ..Default::default() },
     };
     let fields = vec![Field::text("repository", "Repository or prefix/"), Field::text("image", "Tag or digest")];
-    Ok(search(cx, Page::new("Pulls"), fields, with_image(cx, input)).await.into())
+    Ok(search(cx, page, fields, with_image(cx, input)).await.into())
+}
+
+/// Returns the repository or prefix for which the typed name stands, as `postgres` does for its cache. A name that has
+/// records of its own stands for itself, even if no such repository exists.
+async fn other_meaning(cx: &Context<'_>) -> Option<String> {
+    let name = typed(cx, "repository").filter(|name| !name.ends_with('/'))?;
+    let input = ResolveImageNameInput { name: name.clone(), ..Default::default() };
+    let found = cx.call::<ResolveImageName>(&input).await.ok()?;
+    let stored = found.matches.into_iter().next().map(|it| it.repository_name);
+    let meant = stored.or_else(|| found.prefix.then(|| format!("{name}/"))).or(found.pulled_name);
+    let meant = meant.filter(|meant| *meant != name)?;
+    for failed in [Some(true), None] {
+        let input =
+            ListPullsInput { repository_name: Some(name.clone()), failed, max_results: Some(1), ..Default::default() };
+        let own = cx.call::<ListPulls>(&input).await.unwrap_or_default();
+        if !own.pulls.is_empty() || own.failures.is_some_and(|failures| !failures.is_empty()) {
+            return None;
+        }
+    }
+    Some(meant)
 }
 
 pub(crate) async fn of_repository(cx: &Context<'_>) -> Reply {

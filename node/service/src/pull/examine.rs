@@ -160,7 +160,7 @@ impl Pull {
         match named {
             Ok(digest) => {
                 let digest = digest.map_or_else(|| "an unknown digest".to_owned(), |d| d.to_string());
-                ExplainedStep::ok(Step::Upstream, format!("{} has it, {digest}", resolved.host))
+                ExplainedStep::ok(Step::Upstream, format!("{} has it, {digest}; no layer was requested", resolved.host))
             }
             Err(error) => {
                 let text = causes(&error);

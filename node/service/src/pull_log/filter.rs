@@ -1,15 +1,18 @@
 //! Decides which lines a search returns: the ones that match its query, in repositories that its caller may see.
 
-use std::{collections::HashMap, net::IpAddr};
+use std::{
+    collections::{HashMap, HashSet},
+    net::IpAddr,
+};
 
 use flotilla_base::{RequestId, Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Manifest, Name, Tag};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_state::View;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::line::Line;
+use super::{PullOutcome, line::Line};
 use crate::{Caller, LogPosition};
 
 pub const LIST_PULLS: Action = Action("flotilla:ListPulls");
@@ -19,6 +22,9 @@ const MAX_KNOWN_REPOSITORIES: usize = 16_384;
 
 /// Maximum number of indexes that are searched for together with a manifest that they list.
 const MAX_INDEXES: usize = 10_000;
+
+/// Number of an image's manifests and blobs after which no further manifest of it is read.
+const MAX_PARTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullQuery {
@@ -83,19 +89,31 @@ pub(super) struct Filter<'a> {
     needles: Vec<String>,
     /// The wanted digests of each repository, sorted. `None` stands for a repository that the caller may not see.
     repositories: HashMap<String, Option<Vec<String>>>,
+    /// The digests of the wanted image's manifests and blobs, in the repositories in which a line needed them.
+    parts: HashMap<String, HashSet<String>>,
 }
 
 impl<'a> Filter<'a> {
-    pub(super) fn new(query: &'a PullQuery, view: &'a View, may_see: &'a dyn Fn(&Name) -> bool) -> Self {
+    pub(super) fn new(
+        query: &'a PullQuery,
+        outcome: PullOutcome,
+        view: &'a View,
+        may_see: &'a dyn Fn(&Name) -> bool,
+    ) -> Self {
         let is_plain = |text: &String| !text.contains(|c: char| c.is_control() || c == '"' || c == '\\');
         let needles = [
-            query.repository.as_ref().map(|name| format!("\"{name}\"")),
+            query.repository.as_ref().map(|name| match name.as_str().split_once('/') {
+                // The first segment may be a mirrored registry, which is a member of its own.
+                Some((_, rest)) if outcome == PullOutcome::Failed => format!("{rest}\""),
+                _ => format!("\"{name}\""),
+            }),
             query.prefix.as_ref().map(|prefix| format!("\"{prefix}/")),
-            query.tag.as_ref().map(|tag| format!("\"{tag}\"")),
+            query.tag.as_ref().filter(|_| outcome == PullOutcome::Served).map(|tag| format!("\"{tag}\"")),
             query.principal.clone().filter(is_plain),
             query.network.filter(|it| it.prefix_len() == it.max_prefix_len()).map(|it| it.addr().to_string()),
         ];
-        Self { query, view, may_see, needles: needles.into_iter().flatten().collect(), repositories: HashMap::new() }
+        let needles = needles.into_iter().flatten().collect();
+        Self { query, view, may_see, needles, parts: HashMap::new(), repositories: HashMap::new() }
     }
 
     /// Returns the parsed line if it matches. The line's time and position are not examined.
@@ -107,23 +125,54 @@ impl<'a> Filter<'a> {
         if !self.repositories.contains_key(line.repository) {
             if self.repositories.len() >= MAX_KNOWN_REPOSITORIES {
                 self.repositories.clear();
+                self.parts.clear();
             }
             let digests = self.wanted_digests(line.repository)?;
             self.repositories.insert(line.repository.to_owned(), digests);
         }
-        let is_wanted = self.repositories[line.repository].as_ref().is_some_and(|digests| {
-            self.query.digest.is_none() || digests.binary_search_by(|digest| digest.as_str().cmp(line.digest)).is_ok()
-        });
-        Ok(is_wanted.then_some(line))
+        let Some(digests) = &self.repositories[line.repository] else { return Ok(None) };
+        let has_tag = self.query.tag.as_ref().is_none_or(|tag| Some(tag.as_str()) == line.tag);
+        let has_digest =
+            self.query.digest.is_none() || digests.binary_search_by(|digest| digest.as_str().cmp(line.digest)).is_ok();
+        Ok(((has_tag && has_digest) || self.is_failed_part(&line)?).then_some(line))
+    }
+
+    /// Returns whether a layer or a platform of the wanted image has failed. Its request does not name that image.
+    fn is_failed_part(&mut self, line: &Line<'_>) -> Result<bool, StoreError> {
+        let Some(failure) = line.failure.as_ref().filter(|_| line.tag.is_none()) else { return Ok(false) };
+        if !self.parts.contains_key(line.repository) {
+            let Ok(name) = line.repository.parse() else { return Ok(false) };
+            self.parts.insert(line.repository.to_owned(), self.wanted_parts(&name)?);
+        }
+        Ok(self.parts[line.repository].contains(failure.layer.as_deref().unwrap_or(line.digest)))
+    }
+
+    fn wanted_parts(&self, repository: &Name) -> Result<HashSet<String>, StoreError> {
+        let tables = self.view.tables();
+        let tagged = self.query.tag.as_ref().map(|tag| tables.tag(repository, tag)).transpose()?.flatten();
+        let mut unread = Vec::from_iter(self.query.digest.or(tagged.map(|tag| tag.digest)));
+        let mut parts = HashSet::new();
+        while let Some(digest) = unread.pop().filter(|_| parts.len() < MAX_PARTS) {
+            if parts.insert(digest.to_string())
+                && let Some(image) = tables.image(repository, &digest)?
+                && let Some(bytes) = tables.manifest_bytes(&digest)?
+                && let Ok(manifest) = Manifest::parse(Some(&image.media_type.0), &bytes)
+            {
+                parts.extend(manifest.blobs.iter().map(|blob| blob.digest.to_string()));
+                unread.extend(manifest.children.iter().map(|child| child.digest));
+            }
+        }
+        Ok(parts)
     }
 
     fn has_wanted_members(&self, line: &Line<'_>) -> bool {
         let query = self.query;
         let is_below =
             |prefix: &Name| line.repository.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.starts_with('/'));
-        query.repository.as_ref().is_none_or(|name| name.as_str() == line.repository)
+        let unmapped = line.failure.as_ref().and_then(|failure| Some((failure.namespace.as_deref()?, line.repository)));
+        let is_unmapped = |name: &Name| unmapped.is_some() && name.as_str().split_once('/') == unmapped;
+        query.repository.as_ref().is_none_or(|name| name.as_str() == line.repository || is_unmapped(name))
             && query.prefix.as_ref().is_none_or(is_below)
-            && query.tag.as_ref().is_none_or(|tag| Some(tag.as_str()) == line.tag)
             && query.principal.as_ref().is_none_or(|text| line.principal.contains(text.as_str()))
             && query.network.is_none_or(|network| line.address.is_some_and(|address| network.contains(&address)))
     }

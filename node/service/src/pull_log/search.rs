@@ -127,7 +127,7 @@ impl PullLog {
             let may_see = |name: &Name| {
                 access.would_allow(&caller, LIST_PULLS, &Resource::Repository(name.clone())) && visible.shows(name)
             };
-            let mut filter = Filter::new(&query, &view, &may_see);
+            let mut filter = Filter::new(&query, outcome, &view, &may_see);
             let (coverage, lines) = scan(&snapshot, &node, &query, &mut filter, &|| Instant::now() > deadline)?;
             Ok((coverage, Bytes::from(lines)))
         };

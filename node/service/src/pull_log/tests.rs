@@ -234,7 +234,7 @@ async fn a_search_that_runs_out_of_time_continues_without_losing_or_repeating_a_
     let snapshot = node.log.flush(0).await.unwrap().snapshot(PullOutcome::Served).unwrap();
     let (view, mut query, mut pages) = (node.machine.parts.view.load(), first(1000), Vec::new());
     loop {
-        let mut filter = Filter::new(&query, &view, &|_| true);
+        let mut filter = Filter::new(&query, PullOutcome::Served, &view, &|_| true);
         let (coverage, lines) = scan(&snapshot, "n1", &query, &mut filter, &|| true).unwrap();
         let page = merge(&[("n1".into(), Ok((coverage, lines.into())))], PullOutcome::Served, &query);
         pages.push(tags(&page));

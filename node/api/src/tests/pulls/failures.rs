@@ -63,6 +63,14 @@ async fn each_failure_is_explained_by_its_setting() {
     let all = failures(&world).await;
     let of_layer = all.iter().filter(|it| it["layerDigest"] == layer && it["reason"] == "blocked");
     assert_eq!(of_layer.map(|it| it["requests"].as_u64().unwrap()).sum::<u64>(), 2);
+
+    let newest = async |name: &str, tag: &str| {
+        let input = json!({ "failed": true, "repositoryName": name, "imageTag": tag });
+        world.json(Flotilla, "ListPulls", input).await["failures"][0].clone()
+    };
+    assert_eq!(newest("own/bad", "v2").await["layerDigest"], layer);
+    assert_eq!(newest("own/bad", "v3").await, Value::Null);
+    assert_eq!(newest("gcr.io/own/app", "v1").await["reason"], "mirror-no-rule");
 }
 
 #[tokio::test]
@@ -70,7 +78,13 @@ async fn challenges_lookups_and_probes_are_no_failures_but_refused_logins_are() 
     let world = World::for_pushes().await;
     let image = push(&world, "own/app", "v1").await;
     let (path, wrong) = ("/v2/own/app/manifests/v2", basic(KEY_ID, "guessed"));
-    assert_eq!(world.get(path, &[]).await.status, 401);
+    assert_eq!(send(world.to, "HEAD", path, &[&format!("Accept: {INDEX}, */*")], b"").await.status, 404);
+    push(&world, "own/closed", "v1").await;
+    let deny = json!({ "Statement": { "Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage" } });
+    let policy = json!({ "repositoryName": "own/closed", "policyText": deny.to_string(), "force": true });
+    world.json(Ecr, "SetRepositoryPolicy", policy).await;
+    let closed = "/v2/own/closed/manifests/v1";
+    assert_eq!(world.get(closed, &[]).await.status, 401);
     assert_eq!(world.get(path, &[&bearer(&world, "other:pull", &[]).await]).await.status, 401);
     assert_eq!(world.get("/v2/token?scope=repository:own/app:pull,push", &[&wrong]).await.status, 401);
     for lookup in [path, &format!("/v2/own/app/blobs/{}", sha256(b"new"))] {
@@ -82,7 +96,8 @@ async fn challenges_lookups_and_probes_are_no_failures_but_refused_logins_are() 
 
     world.get("/v2/token?scope=repository:own/app:pull", &[&wrong]).await;
     world.get(path, &[&wrong]).await;
-    world.get(path, &[&bearer(&world, "own/app:pull", &[]).await]).await;
+    world.get(closed, &[&bearer(&world, "own/closed:pull", &[]).await]).await;
+    assert_eq!(blamed(&world).await, json!(["denied", "REPOSITORY_POLICY", "own/closed"]));
     world.push("HEAD", path, &["User-Agent: docker/28"], b"").await;
     let found = json!(failures(&world).await);
     assert_eq!(each(&found, "reason"), json!(["no-manifest", "denied", "sign-in", "sign-in"]));

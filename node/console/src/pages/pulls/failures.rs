@@ -11,13 +11,7 @@ pub(super) fn list(cx: &Context<'_>, failures: &[FailedPullRecord], none: &str) 
     let may_explain = cx.allows::<ExplainImage>(Scope::Cluster);
     let rows = failures.iter().map(|failure| {
         let explain = explain_url(failure).filter(|_| may_explain).map(|href| button(Tone::Plain, "Explain", &href));
-        [
-            exact_time(time(failure)) + detail(count(failure.requests, "request")),
-            client(failure),
-            requested(failure),
-            why(failure),
-            explain.unwrap_or_default(),
-        ]
+        [when(failure), client(failure), requested(failure), why(failure), explain.unwrap_or_default()]
     });
     table(["Time (UTC)", "Client", "Image", "Reason", "Actions"], rows, none)
 }
@@ -68,23 +62,22 @@ pub(crate) async fn preceding_image(cx: &Context<'_>, failure: &FailedPullRecord
 
 pub(crate) fn describe(failure: &FailedPullRecord) -> Html {
     let limit = "The limits are in the section `[limits]` of the nodes' configuration. Cached images are not limited.";
-    let facts = facts(vec![
-        ("Time (UTC)", exact_time(time(failure))),
-        ("Client", client(failure)),
-        ("Image", requested(failure)),
-        ("Reason", why(failure)),
-        ("Setting", if failure.reason.starts_with("limit-") { prose(limit) } else { Html::default() }),
-    ]);
-    card("The failed pull", None, facts)
+    let reason = why(failure) + failure.reason.starts_with("limit-").then(|| prose(limit));
+    let row = [when(failure), client(failure), requested(failure), reason];
+    card("The failed pull", None, table(["Time (UTC)", "Client", "Image", "Reason"], [row], ""))
 }
 
 fn time(failure: &FailedPullRecord) -> Timestamp {
     Timestamp((failure.time * 1000.0).round() as u64)
 }
 
+fn when(failure: &FailedPullRecord) -> Html {
+    exact_time(time(failure)) + detail(format!("{} on {}", count(failure.requests, "request"), failure.node_name))
+}
+
 fn client(failure: &FailedPullRecord) -> Html {
     text(failure.principal.as_deref().map_or("", principal_name)).or("Not signed in")
-        + detail(format!("{} on {}", failure.source_ip.as_deref().unwrap_or_default(), failure.node_name))
+        + failure.source_ip.as_ref().map(detail)
 }
 
 fn requested(failure: &FailedPullRecord) -> Html {
