@@ -147,7 +147,7 @@ fn fill_with_markup(cluster: &Cluster) -> (&'static str, String) {
     elsewhere.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [everywhere]}}));
     let remote = json!({"name": "standby", "host": OTHER_REGISTRY, "registryId": "222222222222"});
     aws.flotilla("PutRemote", &remote);
-    cluster.node(0).run(&["lifecycle", "update", "expiring/", "--keep", "100"]);
+    cluster.node(0).run(&["lifecycle", "update", "expiring/*", "--keep", "100"]);
     aws.flotilla("StartMigration", &json!({"host": OTHER_REGISTRY, "repositories": [MARKUP]}));
     wait_for("the migration to note the invalid name", WAIT_TIMEOUT, || {
         aws.flotilla("DescribeMigrations", &json!({}))["migrations"][0]["endedAt"].is_number()

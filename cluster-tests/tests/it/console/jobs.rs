@@ -13,8 +13,10 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
     let folder = tempfile::tempdir().unwrap();
     let to = folder.path().join("backups");
     let cluster = Builder::new(crate::FLOTILLA, 2).config(&format!("[backup]\nto = {to:?}")).start();
-    let list =
-        |node: usize| serde_json::from_str::<Value>(&cluster.node(node).run(&["backup", "list", "--json"])).unwrap();
+    let backup = |node: usize, words: &[&str]| {
+        let node = cluster.node(node);
+        node.command(&["backup"]).args(words).arg("--data").arg(node.folder()).output().unwrap()
+    };
     let wait_for_count = |count: u64| {
         wait_for("the end of a backup", WAIT_TIMEOUT, || {
             let listed = cluster.aws(0).flotilla("ListBackups", &json!({}));
@@ -25,17 +27,19 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
     let session = session(&cluster, &cluster.aws(0));
     Opened::new(&session, "/cluster/backups?start=now").save(&[]);
     wait_for_count(2);
-    assert!(cluster.node(1).run(&["backup", "create", "--wait"]).contains("has made a backup"));
-    assert_eq!(list(0)["backups"], list(1)["backups"]);
+    assert!(backup(1, &["create", "--wait"]).status.success());
+    for node in [0, 1] {
+        let listed: Value = serde_json::from_slice(&backup(node, &["list", "--json"]).stdout).unwrap();
+        assert_eq!(listed["backupCount"], 3, "{listed}");
+    }
     let shown = words(&page(&session, "/cluster/backups"));
     assert!(shown.contains("3 backups") && shown.matches("Good Not included").count() == 3, "{shown}");
 
     fs::remove_dir_all(&to).unwrap();
+    assert!(words(&page(&session, "/cluster/backups")).contains("although one was made there"));
     fs::write(&to, "no folder").unwrap();
-    for (line, reason) in
-        [(&["backup", "create", "--wait"][..], "the backup failed"), (&["backup", "list"], "cannot list")]
-    {
-        let output = cluster.node(1).command(line).output().unwrap();
+    for (line, reason) in [(&["create", "--wait"][..], "the backup failed"), (&["list"], "cannot list")] {
+        let output = backup(1, line);
         assert!(
             output.status.code() == Some(1) && String::from_utf8_lossy(&output.stderr).contains(reason),
             "{output:?}"
@@ -67,8 +71,8 @@ fn a_prefix_gets_a_lifecycle_policy_after_its_preview() {
 
     assert_eq!(run("lifecycle show --prefix shop"), run("lifecycle show shop/app"));
     assert!(run("lifecycle preview shop/*").contains("1 image"));
-    assert_eq!(run("lifecycle run shop/").trim(), "expired 1, archived 0 in 2 repositories");
-    run("lifecycle update shop/ --keep 3 --replace-own");
+    assert_eq!(run("lifecycle run shop/*").trim(), "expired 1, archived 0 in 2 repositories");
+    run("lifecycle update --prefix shop/ --keep 3 --replace-own");
     assert_eq!(run("lifecycle show shop/"), run("lifecycle show shop/own"));
     Opened::new(&session, "/repositories/lifecycle/delete?prefix=shop").save(&[]);
     assert!(words(&page(&session, "/repositories/lifecycle")).contains("No prefix has"));

@@ -1,6 +1,7 @@
 //! Tests the lifecycle policy of a whole prefix.
 
 use flotilla_aws::{Operation, ecr::*, flotilla::*};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{
@@ -25,7 +26,13 @@ async fn policies(world: &World, names: &[&str]) -> Vec<Option<String>> {
     let mut found = Vec::new();
     for name in names {
         let input = RepositoryInput { repository_name: (*name).into(), registry_id: None };
-        found.push(world.call::<GetLifecyclePolicy>(&input).await.ok().map(|it| it.lifecycle_policy_text));
+        found.push(
+            world
+                .call::<GetLifecyclePolicy>(&input)
+                .await
+                .ok()
+                .map(|it| it.lifecycle_policy_text.trim_end().to_owned()),
+        );
     }
     found
 }
@@ -58,6 +65,39 @@ async fn a_prefix_gives_its_policy_to_present_and_later_repositories_and_asks_be
     assert_eq!(policies(&world, &names).await, [None, keep(9), None, None]);
     let left = call::<DescribeRepositoryCreationTemplates>(&world, json!({})).await.repository_creation_templates;
     assert_eq!(Vec::from_iter(left.iter().map(|it| it.prefix.as_str())), ["ROOT"]);
+}
+
+#[tokio::test]
+async fn an_own_policy_stays_own_while_the_prefix_has_the_same_rules() {
+    let (world, names) = (World::new(true).await, ["shop/app", "shop/own", "shop/prod/app"]);
+    for name in names {
+        call::<CreateRepository>(&world, json!({"repositoryName": name})).await;
+    }
+    call::<PutLifecyclePolicy>(&world, json!({"repositoryName": "shop/own", "lifecyclePolicyText": keep(50)})).await;
+    call::<PutPrefixLifecyclePolicy>(&world, json!({"prefix": "shop/prod", "lifecyclePolicyText": keep(50)})).await;
+    for count in [50, 1] {
+        world.call::<PutPrefixLifecyclePolicy>(&shop(count, Some(OwnPolicies::Keep))).await.unwrap();
+    }
+    assert_eq!(policies(&world, &names).await, [keep(1), keep(50), keep(50)]);
+    call::<DeleteLifecyclePolicy>(&world, json!({"repositoryName": "shop/app"})).await;
+    let output = world.call::<PutPrefixLifecyclePolicy>(&shop(2, Some(OwnPolicies::Replace))).await.unwrap();
+    assert!(output.warnings.concat().contains("such as shop/app;"), "{output:?}");
+    assert_eq!(policies(&world, &names).await, [keep(2), keep(2), keep(2)]);
+}
+
+#[tokio::test]
+async fn overlapping_changes_leave_every_repository_with_the_policy_of_the_prefix() {
+    let world = World::new(true).await;
+    world.call::<PutPrefixLifecyclePolicy>(&shop(5, None)).await.unwrap();
+    let names = Vec::from_iter((0..70).map(|number| format!("shop/r{number}")));
+    join_all(names.iter().map(|name| call::<CreateRepository>(&world, json!({"repositoryName": name})))).await;
+    let inputs = [shop(1, None), shop(100, None)];
+    let outcomes = join_all(inputs.iter().map(|input| world.call::<PutPrefixLifecyclePolicy>(input))).await;
+    call::<CreateRepository>(&world, json!({"repositoryName": "shop/later"})).await;
+    let mut found = policies(&world, &Vec::from_iter(names.iter().map(String::as_str).chain(["shop/later"]))).await;
+    found.dedup();
+    let winner = inputs.iter().position(|input| found == [input.lifecycle_policy_text.clone()]);
+    assert!(winner.is_some_and(|at| outcomes[at].is_ok()), "{found:?} after {outcomes:?}");
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ operation!(
     check = |input| validate::template_prefix("prefix", &input.prefix)
 );
 operation!(
-    /// Says what `PutPrefixLifecyclePolicy` would lead to. Without a policy, it evaluates each repository's present one.
+    /// Says what `PutPrefixLifecyclePolicy` would lead to. Without a policy, it evaluates the present ones.
     Flotilla::PreviewPrefixLifecyclePolicy(PrefixLifecycleInput) -> PrefixLifecyclePreview, check = check
 );
 

@@ -32,7 +32,7 @@ pub enum LifecycleCommand {
     /// Give a repository or a prefix a lifecycle policy, which replaces all its rules
     #[command(after_long_help = "Examples:\n  \
         flotilla lifecycle update team/app --expire-untagged 14d --keep 100\n  \
-        flotilla lifecycle update team/ --keep 100    # all its repositories, also later ones\n  \
+        flotilla lifecycle update --prefix team --keep 100    # all its repositories, also later ones\n  \
         flotilla lifecycle update team/app --policy policy.json\n  \
         flotilla lifecycle show team/app | flotilla lifecycle update team/web --policy -\n\n\
         `flotilla lifecycle preview` takes the same options, and shows what the policy would delete.")]
@@ -75,7 +75,7 @@ pub enum LifecycleCommand {
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct Target {
-    /// Name of the repository, or a prefix with its slash, such as team/
+    /// Name of the repository, or a prefix such as 'team/*'
     repository: Option<String>,
     /// All repositories below this prefix; ROOT stands for the whole registry
     #[arg(long, value_name = "PREFIX", value_parser = names::prefix)]
@@ -150,17 +150,23 @@ pub(crate) async fn run(
     let (Update { target, .. } | Show { target } | Delete { target } | Preview { target, .. } | Run { target }) =
         &command;
     let name = target.repository.clone().unwrap_or_default();
+    // A script's `team/$APP` becomes `team/` if the variable is empty.
+    if name.ends_with('/') && !matches!(command, Show { .. } | Preview { .. }) {
+        let advice = format!("to change all repositories below it, write '{name}*' or --prefix {name}");
+        return Err(CliError::Usage(format!("'{name}' is not a repository: {advice}")));
+    }
     // A bare name stays a repository, so that a mistyped one never expires the images of many.
     let written = (name.ends_with(['/', '*']) || name == "ROOT").then(|| names::prefix(&name));
-    if let Some(prefix) = written.transpose().map_err(CliError::Usage)?.or_else(|| target.prefix.clone()) {
+    let written = written.transpose().map_err(|why| CliError::Usage(format!("'{name}' is not a prefix: {why}")))?;
+    if let Some(prefix) = written.or_else(|| target.prefix.clone()) {
         return prefix::run(command, prefix, session, environment).await;
     }
     if matches!(&command, Update { own, .. } | Preview { own, .. } if own.choice().is_some()) {
-        return Err(CliError::Usage(format!("--keep-own and --replace-own need a prefix, such as {name}/")));
+        return Err(CliError::Usage(format!("--keep-own and --replace-own need a prefix, such as --prefix {name}")));
     }
     match run_on_repository(command, names::repository(&name, session).await?, session, environment).await {
         Err(error) if error.service_code() == Some(ErrorCode::REPOSITORY_NOT_FOUND.0) => {
-            let notes = vec![format!("for all repositories below a prefix, write {name}/")];
+            let notes = vec![format!("for all repositories below a prefix, write --prefix {name}")];
             Ok(Report { text: String::new(), notes, outcome: Err(error) })
         }
         report => report,
@@ -270,6 +276,10 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             let error = execute_line(&node, &[&["lifecycle", "update", "ab"], options].concat()).await.unwrap_err();
             assert!(error.chain().contains(cause), "{}", error.chain());
+        }
+        for line in [&["update", "ab/", "--keep", "1"][..], &["delete", "ab/"], &["run", "ab/"]] {
+            let error = execute_line(&node, &[&["lifecycle"], line].concat()).await.unwrap_err();
+            assert!(error.code() == 2 && error.chain().contains("--prefix ab/"), "{}", error.chain());
         }
         assert_eq!(node.calls().len(), 0);
     }

@@ -26,17 +26,14 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     };
     let is_busy = schedule.is_running || schedule.is_due;
     let may_start = !is_busy && cx.allows::<StartBackup>(Scope::Cluster);
-    // Each view reads the destination, and a bucket charges for that.
-    Ok(Page { is_live: is_busy, ..page }
-        .action(may_start.then(|| button(Tone::Accent, "Back up now", &url(PATH, &[("start", "now")]))))
-        .add(card("Schedule", None, describe(cx, schedule)))
-        .add(
-            found
-                .listing_failure
-                .as_ref()
-                .map_or_else(|| stored(cx, &found), |why| notice(Tone::Bad, format!("The node {why}."))),
-        )
-        .into())
+    // The button is in the card, because a live update leaves the page's heading alone.
+    let start = may_start.then(|| button(Tone::Accent, "Back up now", &url(PATH, &[("start", "now")])));
+    let backups = match &found.listing_failure {
+        Some(why) => notice(Tone::Bad, format!("The node {why}.")),
+        None => stored(cx, &found),
+    };
+    // An idle page is not live: each view reads the destination, and a bucket charges for that.
+    Ok(Page { is_live: is_busy, ..page }.add(card("Schedule", start, describe(cx, schedule))).add(backups).into())
 }
 
 fn describe(cx: &Context<'_>, schedule: &BackupScheduleState) -> Html {

@@ -103,6 +103,13 @@ async fn follow_settings(
     if setting.is_some() && !parts.consensus.view().load().meta.knows_buckets() {
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
     }
+    let recorded = parts.consensus.view().load().documents.only::<BackupHistory>().and_then(|it| it.schedule.clone());
+    if let Some((own, other)) = setting.as_ref().zip(recorded.filter(|it| it.node != parts.node))
+        && (own.to.to_string() != other.destination || own.interval != other.interval)
+    {
+        let (node, to) = (parts.backups.node_name(other.node), other.destination);
+        tracing::warn!(node, to, "another node makes the backups, with other settings: change [backup] there too");
+    }
     let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
     let mut job = None;
     loop {

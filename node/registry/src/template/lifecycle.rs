@@ -1,11 +1,12 @@
 //! Plans a lifecycle policy for a whole prefix. It is no record of its own: the prefix's template holds it for later
 //! repositories, and each existing repository has a copy.
 //!
+//! The text ends with its prefix's [`stamp`], which tells a copy from an own policy with the same rules.
+//!
 //! Invariant: the plan changes no other setting of a new repository, and opens no new way to create one.
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Name;
-use serde_json::Value;
 
 use super::{Scenario, Template, Templates};
 use crate::{Prefix, RepositoryCreation, repository::RepositorySettings};
@@ -20,14 +21,16 @@ const SCENARIOS: [Scenario; 4] =
 #[derive(Clone, Debug)]
 pub struct PrefixPolicy {
     pub prefix: Prefix,
-    /// The new policy. `None` removes the prefix's policy.
+    /// The new policy, with its stamp. `None` removes the prefix's policy.
     pub text: Option<String>,
     /// Whether the own policies of repositories and of longer prefixes are replaced too.
     pub replaces_own: bool,
     /// The longer prefixes that have their own policy.
     pub own_prefixes: Vec<Prefix>,
-    /// The policies that repositories have got from this prefix, or from a shorter one.
+    /// The policies of the templates that cover the prefix. They lack a stamp if they were set on the template itself.
     inherited: Vec<String>,
+    /// The stamps of the copies that the change replaces.
+    stamps: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +43,6 @@ pub enum TemplateChange {
 
 #[derive(Debug, Default)]
 pub struct TemplatePlan {
-    /// The prefix's own template comes last, so that a repetition still knows the former policy.
     pub changes: Vec<TemplateChange>,
     /// The template whose other settings a new template copies.
     pub copied: Option<Prefix>,
@@ -53,15 +55,21 @@ impl PrefixPolicy {
         let outer = SCENARIOS.iter().filter(|_| text.is_some()).filter_map(|it| source(templates, &prefix, *it, true));
         let sources = templates.get(&prefix).into_iter().chain(outer);
         let inherited = sources.filter_map(|template| template.settings.lifecycle.clone()).collect();
-        let mut policy = Self { prefix, text, replaces_own, own_prefixes: Vec::new(), inherited };
+        let shorter = match &prefix {
+            Prefix::Below(name) if text.is_some() => Prefix::above(name),
+            _ => Vec::new(),
+        };
+        let stamps = shorter.iter().chain([&prefix]).map(stamp).collect();
+        let text = text.map(|text| text.trim_end().to_owned() + &stamp(&prefix));
+        let mut policy = Self { prefix, text, replaces_own, own_prefixes: Vec::new(), inherited, stamps };
         let own = templates.iter().filter(|it| policy.inner_name(it).is_some() && policy.is_foreign(&it.settings));
         policy.own_prefixes = own.map(|template| template.prefix.clone()).collect();
         policy
     }
 
-    /// Returns whether the settings have a policy that is neither the new one nor an inherited one.
+    /// Returns whether the settings have a policy that is not inherited.
     pub fn is_foreign(&self, settings: &RepositorySettings) -> bool {
-        let is_known = |held: &String| self.text.iter().chain(&self.inherited).any(|known| is_same(known, held));
+        let is_known = |held: &String| self.inherited.contains(held) || self.stamps.iter().any(|it| held.ends_with(it));
         settings.lifecycle.as_ref().is_some_and(|held| !is_known(held))
     }
 
@@ -73,6 +81,17 @@ impl PrefixPolicy {
     /// Returns whether the repository or template `name` must be written.
     pub fn changes(&self, name: &Name, settings: &RepositorySettings) -> bool {
         settings.lifecycle != self.text && self.applies_to(name, settings)
+    }
+
+    /// Returns the policy that `name` should have, once the prefix's template is written. It comes from the current
+    /// `templates`, so that changes which overlap agree on it.
+    pub fn wanted(&self, templates: &Templates, name: &Name, settings: &RepositorySettings) -> Option<String> {
+        if !self.applies_to(name, settings) {
+            return settings.lifecycle.clone();
+        }
+        let mut nearest =
+            Prefix::above(name).into_iter().filter(|it| it.precedence() >= self.prefix.precedence()).rev();
+        nearest.find_map(|it| templates.get(&it)?.settings.lifecycle.clone().filter(|text| text.ends_with(&stamp(&it))))
     }
 
     /// Plans the templates. `expected` are the scenarios that can occur below the prefix, the most likely one first.
@@ -120,7 +139,7 @@ impl PrefixPolicy {
     }
 
     /// Returns the template's prefix as a name, if it is below this prefix.
-    fn inner_name<'a>(&self, template: &'a Template) -> Option<&'a Name> {
+    pub fn inner_name<'a>(&self, template: &'a Template) -> Option<&'a Name> {
         let Prefix::Below(name) = &template.prefix else { return None };
         self.prefix.rest(name).map(|_| name)
     }
@@ -151,10 +170,12 @@ fn source<'a>(templates: &'a Templates, prefix: &Prefix, scenario: Scenario, wit
     own.or_else(|| templates.covering(name, scenario))
 }
 
-/// Compares two policies, whatever their layout.
-fn is_same(one: &str, other: &str) -> bool {
-    let parse = |text| serde_json::from_str::<Value>(text).ok();
-    one == other || parse(one).is_some_and(|one| Some(one) == parse(other))
+/// Returns a hash of the prefix (FNV-1a), written as a line of spaces and tabs. ECR's grammar has no member for it, and
+/// a rule's description would survive an edit. White space means nothing to a parser, and editors drop it.
+fn stamp(prefix: &Prefix) -> String {
+    let hash =
+        prefix.as_str().bytes().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    ['\n'].into_iter().chain((0..u32::BITS).map(|bit| if (hash >> bit) & 1 == 0 { ' ' } else { '\t' })).collect()
 }
 
 #[cfg(test)]
@@ -167,6 +188,10 @@ mod tests {
         Template { settings, applied_for: applied_for.to_vec(), ..blank }
     }
 
+    fn stamped(text: &str) -> String {
+        text.to_owned() + &stamp(&"shop".parse().unwrap())
+    }
+
     fn plan(templates: &[Template], text: Option<&str>) -> TemplatePlan {
         let templates = templates.iter().cloned().collect();
         let policy = PrefixPolicy::new(&templates, "shop".parse().unwrap(), text.map(Into::into), false);
@@ -175,7 +200,8 @@ mod tests {
 
     #[test]
     fn a_new_template_opens_no_way_to_create_repositories_and_hides_no_setting() {
-        let created = |scenarios, scans| [TemplateChange::Create(template("shop", scenarios, scans, Some("1")))];
+        let created =
+            |scenarios, scans| [TemplateChange::Create(template("shop", scenarios, scans, Some(&stamped("1"))))];
         let alone = plan(&[], Some("1"));
         assert_eq!(alone.changes, created(&[CreateRepository, Replication], false));
         assert_eq!(alone.gaps, []);
@@ -186,15 +212,15 @@ mod tests {
 
     #[test]
     fn a_longer_prefix_follows_unless_it_has_its_own_policy() {
-        let with = |prefix, text| template(prefix, &[CreateRepository], false, text);
+        let with = |prefix, text: Option<&str>| template(prefix, &[CreateRepository], false, text);
         let stored = [
             with("shop", Some("[1]")),
-            with("shop/follows", Some("[ 1 ]")),
+            with("shop/follows", Some("[1]")),
             with("shop/own", Some("7")),
             with("shop/own/inner", None),
             with("shopping", None),
         ];
-        let updated = ["shop/follows", "shop"].map(|prefix| TemplateChange::Update(with(prefix, Some("2"))));
+        let updated = ["shop/follows", "shop"].map(|prefix| TemplateChange::Update(with(prefix, Some(&stamped("2")))));
         assert_eq!(plan(&stored, Some("2")).changes, updated);
     }
 

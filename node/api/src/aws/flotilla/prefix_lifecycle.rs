@@ -14,6 +14,7 @@ use flotilla_aws::{
     },
     validate::InvalidParameter,
 };
+use flotilla_base::causes;
 use flotilla_oci::Name;
 use flotilla_registry::{
     access::{Action, Resource},
@@ -45,7 +46,7 @@ impl Handle for PutPrefixLifecyclePolicy {
             let text = format!("nothing was changed, because these have their own lifecycle policy: {names}");
             return Err(AwsError::new(ErrorCode(OWN_POLICIES_EXIST), text).into());
         }
-        call.services().lifecycle.change_prefix(call.permit, &plan, &check).await.map_err(|it| unfinished(&it))?;
+        change(call, &plan, &check).await?;
         Ok(output)
     }
 }
@@ -61,13 +62,19 @@ impl Handle for DeletePrefixLifecyclePolicy {
     async fn handle(call: Call<'_>, input: DeletePrefixLifecycleInput) -> Result<PrefixLifecycleOutput, Failure> {
         let check = checker(call, vec![DeleteLifecyclePolicy::ACTION], all_below(&input.prefix)?);
         let plan = plan(call, &PrefixLifecycleInput { prefix: input.prefix, ..Default::default() }, &check).await?;
-        if plan.templates.changes.is_empty() {
+        if plan.templates.changes.is_empty() && plan.changed == 0 {
             let text = format!("the prefix {} has no lifecycle policy", plan.policy.prefix.label());
             return Err(AwsError::new(ErrorCode("LifecyclePolicyNotFoundException"), text).into());
         }
         require_templates(call, &plan)?;
-        call.services().lifecycle.change_prefix(call.permit, &plan, &check).await.map_err(|it| unfinished(&it))?;
-        Ok(shape(&plan))
+        change(call, &plan, &check).await?;
+        let outer = plan.outer.iter().map(|outer| {
+            format!(
+                "later repositories may get the policy of {}; the present ones get it at its next update",
+                outer.label()
+            )
+        });
+        Ok(PrefixLifecycleOutput { warnings: outer.collect(), ..shape(&plan) })
     }
 }
 
@@ -149,9 +156,16 @@ fn require_templates(call: Call<'_>, plan: &PrefixPlan) -> Result<(), Failure> {
     })
 }
 
-fn unfinished(error: &ServiceError) -> ServiceError {
-    let cause = flotilla_base::causes(error);
-    ServiceError::NotNow(format!("the prefix may be partly changed; repeat this to complete it: {cause}"))
+async fn change(
+    call: Call<'_>,
+    plan: &PrefixPlan,
+    check: &(dyn Fn(&Name) -> Result<(), ServiceError> + Sync),
+) -> Result<(), ServiceError> {
+    Err(ServiceError::NotNow(match call.services().lifecycle.change_prefix(call.permit, plan, check).await {
+        Ok(true) => return Ok(()),
+        Ok(false) => "somebody changed the policy of this prefix at the same time, and their change holds".to_owned(),
+        Err(error) => format!("the prefix may be partly changed; repeat this to complete it: {}", causes(&error)),
+    }))
 }
 
 fn shape(plan: &PrefixPlan) -> PrefixLifecycleOutput {
@@ -171,12 +185,16 @@ fn shape(plan: &PrefixPlan) -> PrefixLifecycleOutput {
              change its other settings too; to accept that, apply the template for {name}"
         )
     });
+    let rejoining = (!plan.rejoining.is_empty()).then(|| {
+        let names = plan.rejoining.join(", ");
+        format!("repositories without a policy get this one too, such as {names}; to exempt one, give it its own")
+    });
     PrefixLifecycleOutput {
         repositories: plan.repositories,
         changed_repositories: plan.changed,
         own_policy_count: plan.own_count,
         own_policy_names: plan.own_names.clone(),
         notes: copied.collect(),
-        warnings: gaps.collect(),
+        warnings: gaps.chain(rejoining).collect(),
     }
 }

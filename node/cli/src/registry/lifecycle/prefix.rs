@@ -61,8 +61,8 @@ pub(super) async fn run(
         LifecycleCommand::Delete { .. } => {
             let input = DeletePrefixLifecycleInput { prefix };
             let output = session.call_patiently::<DeletePrefixLifecyclePolicy>(&input).await.map_err(explain)?;
-            Ok(session
-                .report(&output, || format!("deleted the lifecycle policy of {label}\n{}", changes(&output, None))))
+            let text = format!("deleted the lifecycle policy of {label}\n{}", changes(&output, None));
+            Ok(with_notes(session.report(&output, || text), &output))
         }
         LifecycleCommand::Run { .. } => run_each(prefix, session).await,
     }

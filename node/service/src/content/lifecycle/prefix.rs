@@ -26,6 +26,8 @@ const PAGE_SIZE: usize = 64;
 const PREVIEW_TIME_LIMIT: Duration = Duration::from_secs(45);
 /// Number of blobs that a preview may hold in memory before it begins no further repository.
 const MAX_SHARED_BLOBS: usize = 500_000;
+/// Maximum number of passes over the copies. It takes more than two only while another change overlaps.
+const MAX_PASSES: usize = 8;
 /// Maximum number of repositories that a result names.
 const MAX_NAMED: usize = 100;
 
@@ -41,6 +43,10 @@ pub struct PrefixPlan {
     /// The number of repositories and longer prefixes that have their own policy, and the first of them.
     pub own_count: u64,
     pub own_names: Vec<String>,
+    /// The first repositories that get the policy although they lacked the prefix's former one.
+    pub rejoining: Vec<String>,
+    /// A shorter prefix whose template has a policy.
+    pub outer: Option<Prefix>,
 }
 
 /// What the lifecycle policies below a prefix would do now.
@@ -76,7 +82,12 @@ impl Lifecycle {
         let view = self.view.load();
         let expected = expected_scenarios(&view, &prefix);
         let policy = PrefixPolicy::new(&view.templates, prefix, text, replaces_own);
+        let has_policy = |prefix: &Prefix| view.templates.get(prefix).is_some_and(|it| it.settings.lifecycle.is_some());
+        let had_policy = has_policy(&policy.prefix);
+        let shorter = if let Prefix::Below(name) = &policy.prefix { Prefix::above(name) } else { Vec::new() };
         let mut plan = PrefixPlan {
+            rejoining: Vec::new(),
+            outer: shorter.into_iter().rfind(has_policy),
             templates: policy.plan(&view.templates, view.settings.repository_creation, &expected),
             repositories: 0,
             changed: 0,
@@ -89,7 +100,11 @@ impl Lifecycle {
             for Repository { name, settings, .. } in page {
                 check(&name)?;
                 plan.repositories += 1;
-                plan.changed += u64::from(plan.policy.changes(&name, &settings));
+                let changes = plan.policy.changes(&name, &settings);
+                plan.changed += u64::from(changes);
+                if changes && had_policy && settings.lifecycle.is_none() && plan.rejoining.len() < MAX_NAMED {
+                    plan.rejoining.push(name.to_string());
+                }
                 if plan.policy.is_foreign(&settings) {
                     plan.own_count += 1;
                     plan.own_names.extend((plan.own_names.len() < MAX_NAMED).then(|| name.to_string()));
@@ -99,7 +114,7 @@ impl Lifecycle {
         Ok(plan)
     }
 
-    /// Carries out a plan.
+    /// Carries out a plan. Returns `false` if another change has overtaken it, whose policy the copies then have.
     ///
     /// # Errors
     /// Returns the first failure. The changes before it stay, and a repetition completes them.
@@ -108,14 +123,24 @@ impl Lifecycle {
         permit: Permit<'_>,
         plan: &PrefixPlan,
         check: Check<'_>,
-    ) -> Result<(), ServiceError> {
-        // The template changes later, because its former policy tells the copies from the repositories' own policies.
-        self.change_repositories(permit, &plan.policy, check).await?;
-        for change in &plan.templates.changes {
-            self.proposer.propose_without_key(permit, template_op(change.clone())).await?;
+    ) -> Result<bool, ServiceError> {
+        let policy = &plan.policy;
+        let is_inner = |it: &TemplateChange| matches!(it, TemplateChange::Update(it) if it.prefix != policy.prefix);
+        let own = plan.templates.changes.iter().find(|change| !is_inner(change)).cloned();
+        if let Some(change) = own {
+            self.proposer.propose_without_key(permit, template_op(change)).await?;
         }
-        // The former template may have created repositories meanwhile.
-        self.change_repositories(permit, &plan.policy, check).await
+        // No write is conditional, so a late one may undo another change's. Its author's next pass repairs that.
+        for _ in 0..MAX_PASSES {
+            self.proposer.barrier().await?;
+            if self.copy_to_templates(permit, policy).await? + self.copy_to_repositories(permit, policy, check).await?
+                == 0
+            {
+                let held = self.view.load().templates.get(&policy.prefix).and_then(|it| it.settings.lifecycle.clone());
+                return Ok(held == policy.text);
+            }
+        }
+        Err(ServiceError::NotNow("others keep changing its policies".into()))
     }
 
     /// Evaluates the policy that each repository would have after `plan`, or its present one if the plan has none.
@@ -150,22 +175,40 @@ impl Lifecycle {
         Ok(effect)
     }
 
-    async fn change_repositories(
+    /// Updates the templates of longer prefixes, and returns the number of writes.
+    async fn copy_to_templates(&self, permit: Permit<'_>, policy: &PrefixPolicy) -> Result<usize, ServiceError> {
+        let (templates, mut writes) = (self.view.load().templates.clone(), 0);
+        for stored in templates.iter() {
+            let Some(name) = policy.inner_name(stored) else { continue };
+            let mut template = stored.clone();
+            template.settings.lifecycle = policy.wanted(&self.view.load().templates, name, &stored.settings);
+            if template != *stored {
+                self.proposer.propose_without_key(permit, template_op(TemplateChange::Update(template))).await?;
+                writes += 1;
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Updates the repositories, and returns the number of writes.
+    async fn copy_to_repositories(
         &self,
         permit: Permit<'_>,
         policy: &PrefixPolicy,
         check: Check<'_>,
-    ) -> Result<(), ServiceError> {
-        let mut after = None;
+    ) -> Result<usize, ServiceError> {
+        let (mut after, mut writes) = (None, 0);
         while let Some(page) = self.next_page(&policy.prefix, &mut after).await? {
             let mut proposals = Vec::new();
             for Repository { name, settings, .. } in page {
-                if policy.changes(&name, &settings) {
+                let wanted = policy.wanted(&self.view.load().templates, &name, &settings);
+                if wanted != settings.lifecycle {
                     check(&name)?;
-                    let op = Op::PutLifecyclePolicy { name, policy: policy.text.clone() };
+                    let op = Op::PutLifecyclePolicy { name, policy: wanted };
                     proposals.push(self.proposer.propose_without_key(permit, op));
                 }
             }
+            writes += proposals.len();
             for outcome in join_all(proposals).await {
                 match outcome {
                     Ok(_) | Err(ServiceError::Refused(Refusal::NoRepository(_) | Refusal::NoLifecyclePolicy(_))) => {}
@@ -173,7 +216,7 @@ impl Lifecycle {
                 }
             }
         }
-        Ok(())
+        Ok(writes)
     }
 
     /// Returns the next repositories below `prefix` and advances `after`, or returns `None` at the end.
