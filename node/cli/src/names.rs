@@ -33,7 +33,7 @@ pub(crate) enum Purpose {
     Read,
     /// Takes the repository that a pull would use, even if it does not exist yet.
     Fetch,
-    /// Refuses a name with several meanings, or with a host that may be another registry.
+    /// Refuses a name with several meanings.
     Change,
     /// Like `Change`, among the deleted images.
     Restore,
@@ -139,14 +139,18 @@ impl<'a> TypedName<'a> {
         let bad_digest = || invalid(&format!("write its digest, or at least the first {SHORT_DIGEST_DIGITS} digits"));
         let digest = digest.map(|digest| read_digest(digest).ok_or_else(bad_digest)).transpose()?;
         let (host, rest) = split_host(name).map_or((None, name), |(host, rest)| (Some(host), rest));
-        let ImageName { repository, tag, .. } = ImageName::read(rest)
-            .ok_or_else(|| invalid(&format!("write NAME, NAME:TAG or NAME@DIGEST; a name has {NAME_FORM}")))?;
         let canonical = |host: &str| host.to_ascii_lowercase().replace("localhost", "127.0.0.1");
         let is_at_endpoint = host.is_some_and(|host| canonical(host) == canonical(endpoint));
+        // A host without a port is valid as the first part of a repository's name.
+        let as_typed = ImageName::read(name).filter(|_| !is_at_endpoint);
+        let front = host.filter(|_| !is_at_endpoint && as_typed.is_none()).map(|host| format!("{host}/"));
+        let ImageName { repository, tag, .. } = as_typed
+            .or_else(|| ImageName::read(rest))
+            .ok_or_else(|| invalid(&format!("write NAME, NAME:TAG or NAME@DIGEST; a name has {NAME_FORM}")))?;
         let whole = digest.as_ref().and_then(|digest| digest.parse().ok());
         Ok(Self {
             text,
-            name: host.filter(|_| !is_at_endpoint).map(|host| format!("{host}/")).unwrap_or_default() + &repository,
+            name: front.unwrap_or_default() + &repository,
             has_host: host.is_some(),
             is_at_endpoint,
             tag,
@@ -180,7 +184,8 @@ impl<'a> TypedName<'a> {
     fn means_only_itself(&self, purpose: Purpose, found: &ResolvedImageName) -> bool {
         // On Docker Hub, `team/app` may belong to a stranger. Only its official images have names without a slash.
         let is_local = self.is_at_endpoint || (!self.has_host && self.name.contains('/'));
-        purpose == Purpose::Exact || (is_local && found.upstream_name.is_some())
+        // An unknown host may be another registry.
+        purpose == Purpose::Exact || found.host_assumed || (is_local && found.upstream_name.is_some())
     }
 
     fn choose(&self, purpose: Purpose, found: &ResolvedImageName) -> Result<ImageName, CliError> {
@@ -212,11 +217,6 @@ impl<'a> TypedName<'a> {
     /// Fails if the name leaves more doubt than `purpose` allows.
     fn check_certain(&self, purpose: Purpose, found: &ResolvedImageName) -> Result<(), CliError> {
         let (text, changes) = (self.text, !matches!(purpose, Purpose::Read | Purpose::Fetch));
-        if changes && found.host_assumed {
-            return Err(CliError::Usage(format!(
-                "the host of '{text}' may be another registry: leave it out if you mean this one"
-            )));
-        }
         if let Some(other) = found.matches.first().filter(|_| changes && found.prefix && self.name == text) {
             return Err(CliError::Usage(format!("'{text}' is ambiguous: name {text}/ or {}", other.repository_name)));
         }
@@ -234,7 +234,7 @@ impl<'a> TypedName<'a> {
 }
 
 /// Reads a digest or its beginning. With fewer digits, the digest of a deleted image could match another image.
-fn read_digest(text: &str) -> Option<String> {
+pub(crate) fn read_digest(text: &str) -> Option<String> {
     let (algorithm, hex) = text.split_once(':').unwrap_or(("sha256", text));
     let width = if algorithm == "sha512" { 128 } else { 64 };
     let is_valid = hex.len() >= SHORT_DIGEST_DIGITS && format!("{algorithm}:{hex:0<width$}").parse::<Digest>().is_ok();

@@ -37,11 +37,13 @@ fn an_image_is_named_as_it_is_pulled_or_printed() {
         expect(&node, line, 1, &format!("did you mean {APP}?"));
     }
     expect(&node, "repository delete app --force", 1, "does not exist");
-    expect(&node, &format!("image delete prod.example/{APP}:latest"), 2, "may be another registry");
+    expect(&node, &format!("image delete prod.example/{APP}:latest"), 1, "does not exist");
     expect(&node, "rule create twin/* registry-1.docker.io", 0, "twin");
     pull(&client, "twin/library/app", "latest", &image);
     expect(&node, "image delete app:latest", 2, "ambiguous");
+    expect(&node, &format!("image block {APP}@{short} --reason test"), 0, image.digest());
     expect(&node, &format!("image delete {APP}@{short}"), 0, image.digest());
+    expect(&node, &format!("image unblock {APP}@{short}"), 0, "lifted");
     expect(&node, "repository create app", 0, "created");
     expect(&node, "image delete app:latest", 1, "ImageNotFound");
     expect(&node, "image list twin/library/app", 0, short);

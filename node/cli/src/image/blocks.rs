@@ -24,8 +24,9 @@ pub(super) async fn block(image: &str, reason: String, session: &Session) -> Res
 }
 
 pub(super) async fn unblock(image: &str, session: &Session) -> Result<Report, CliError> {
+    let completed = complete_from_blocks(image, session).await;
     // A block keeps its name, although that name may have gained another meaning since.
-    let exact = match ImageName::read(image) {
+    let exact = match ImageName::read(completed.as_deref().unwrap_or(image)) {
         Some(name) => {
             Some(lift(name, session).await).filter(|lifted| !lifted.as_ref().is_err_and(CliError::is_not_found))
         }
@@ -36,6 +37,15 @@ pub(super) async fn unblock(image: &str, session: &Session) -> Result<Report, Cl
         None => lift(names::image_for(Purpose::Cover, image, session).await?, session).await?,
     };
     Ok(session.report(&output, || "the block is lifted\n".to_owned()))
+}
+
+/// Returns the only block that begins with a name and a short digest. Its image may have been deleted.
+async fn complete_from_blocks(image: &str, session: &Session) -> Option<String> {
+    let (repository, digest) = image.split_once('@').filter(|_| ImageName::read(image).is_none())?;
+    let beginning = format!("{repository}@{}", names::read_digest(digest)?);
+    let blocks = session.call_all::<ListBlockedImages>(ListBlockedImagesInput::default()).await.ok()?.blocked_images;
+    let mut found = blocks.into_iter().map(|block| block.image).filter(|name| name.starts_with(&beginning));
+    found.next().filter(|_| found.next().is_none())
 }
 
 async fn lift(image: ImageName, session: &Session) -> Result<UnblockImageOutput, CliError> {
@@ -57,7 +67,6 @@ fn parts(ImageName { repository, tag, digest }: ImageName) -> Parts {
 }
 
 fn text(blocked: &[BlockedImage], now: Timestamp) -> String {
-    // Digests are shown in full, because `unblock` cannot complete that of an image that is not stored.
     let row = |blocked: &BlockedImage| {
         let by = blocked.blocked_by.rsplit(':').next().unwrap_or_default().to_owned();
         [blocked.image.clone(), by, age(blocked.blocked_at, now), blocked.reason.clone()]
