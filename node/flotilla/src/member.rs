@@ -28,7 +28,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bootstrap::Bootstrap;
 pub(crate) use bootstrap::{find_member_or_empty_seeds, forget_membership};
-pub(crate) use config_drift::warn_on_config_drift;
+pub(crate) use config_drift::drift_warnings;
 pub(crate) use directory::MemberDirectory;
 use enrolment::EnrolmentClient;
 use flotilla_admin::Authorities;

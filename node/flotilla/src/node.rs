@@ -34,7 +34,7 @@ pub(crate) use self::embedded::start_for_drill;
 use self::shutdown::{StopOutcome, close_listeners, shut_down, until_restart};
 use crate::{
     Addresses, AssembledNode, Config, ConfigError, MemberError, ProcessContext, StartError, StartOptions, assemble,
-    config::reload::{LiveParts, Reloader},
+    config::reload::{LiveParts, Reloader, report_warnings},
     member,
     member::{MembershipOptions, maintenance},
     passphrase,
@@ -321,9 +321,8 @@ async fn run_node(
             return Ok(StopOutcome::Stopped);
         }
     }
-    if let Some(known) = consensus.view().load().cluster.get(folder.record.node) {
-        member::warn_on_config_drift(known, &config.node);
-    }
+    let record = consensus.view().load().cluster.get(folder.record.node).cloned();
+    report_warnings(&admin, record.iter().flat_map(|it| member::drift_warnings(it, &config.node)).collect());
     let app_state = AppState::new(services.clone(), admin.clone(), host.clone(), config.api_config(), registry);
     let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state).await;
     tracing::info!(
@@ -339,8 +338,16 @@ async fn run_node(
         "serving"
     );
     let (backup, settings) = Publisher::new(config.backup_settings(&upstreams));
-    let live =
-        LiveParts { host, server: &server, level, services: &services, admin: &admin, upstreams: &upstreams, backup };
+    let live = LiveParts {
+        host,
+        server: &server,
+        level,
+        services: &services,
+        admin: &admin,
+        upstreams: &upstreams,
+        backup,
+        record,
+    };
     let schedule = Schedule::start(ScheduleParts {
         node: folder.record.node,
         host: host.clone(),

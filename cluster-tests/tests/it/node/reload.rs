@@ -71,6 +71,30 @@ fn a_file_applies_wholly_or_not_at_all_and_every_node_reports_what_is_left() {
 }
 
 #[test]
+fn edits_that_no_restart_would_apply_are_warnings() {
+    let site = ServeFixture::new("[rules]\nallowed_upstreams = []");
+    let mut node = site.builder().arg("--init").env("FLOTILLA_RULES_ALLOWED_UPSTREAMS", "a.example").start();
+    let says = |node: &Flotilla, text| node.run(&["status"]).contains(text);
+    reload(&node);
+    assert!(!says(&node, "overrides"));
+    site.write("[log]\nlevel = 'wran'");
+    reload(&node);
+    assert!(says(&node, "log.level: 'wran' is not"));
+    site.write("[rules]\nallowed_upstreams = ['b.example']");
+    reload(&node);
+    assert!(says(&node, "FLOTILLA_RULES_ALLOWED_UPSTREAMS overrides"));
+
+    fs::write(site.config(), fs::read_to_string(site.config()).unwrap().replace("[node]", "[node]\nzone = 'b'"))
+        .unwrap();
+    node.terminate();
+    node.start_again();
+    assert!(says(&node, "joined with node.zone 'a', and ignores 'b'"));
+    site.write("");
+    reload(&node);
+    assert!(!says(&node, "node.zone"));
+}
+
+#[test]
 fn a_replaced_config_map_starts_backups_without_a_signal() {
     let (site, backups) = (ServeFixture::new(""), TempDir::new().unwrap());
     let (file, original) = (site.config(), fs::read_to_string(site.config()).unwrap());

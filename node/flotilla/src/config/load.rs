@@ -38,9 +38,7 @@ impl Config {
             None => ConfigError::Environment { name: "the environment".to_owned(), reason },
         };
         let mut table: Table = text.parse().map_err(|error| invalid(toml_error::explain(&text, &error)))?;
-        for variable in &variables.set {
-            variable.apply(&mut table);
-        }
+        let overridden = variables.set.iter().filter_map(|it| Some((it.name.clone(), it.apply(&mut table)?))).collect();
         let has_key = |section: &str, key: &str| table.get(section).and_then(|keys| keys.get(key)).is_some();
         let mut config: Self = table.clone().try_into().map_err(|error| {
             // Only the file's own text yields errors with line numbers.
@@ -64,7 +62,7 @@ impl Config {
             }
             _ => invalid(error.to_string()),
         })?;
-        Ok((config, ConfigValues(table)))
+        Ok((config, ConfigValues { table, overridden }))
     }
 
     /// Derives the node's name and peer address from the host name, so that all nodes can share one configuration.

@@ -129,6 +129,7 @@ impl Config {
             let stops_node = REQUIRED_KEYS.contains(&key);
             problems.extend(outcome.err().map(|reason| Problem { text: format!("{key}: {reason}"), stops_node }));
         };
+        note("log.level", names_a_level(&self.log.level));
         let data_dir = &self.node.data_dir;
         note("node.data_dir", writable_folder(data_dir));
         let key = "node.keyring_passphrase_file";
@@ -194,6 +195,16 @@ impl Config {
             problems.push(Problem { text, stops_node: true });
         }
         problems
+    }
+}
+
+/// Finds a mistyped level. The filter would take it for the name of a module, and log nothing else.
+fn names_a_level(filter: &str) -> Result<(), String> {
+    let is_level = |word: &str| word.parse::<tracing::level_filters::LevelFilter>().is_ok();
+    let words = || filter.split(',').map(str::trim).filter(|word| !word.is_empty() && !word.contains(['=', '[']));
+    match words().find(|word| !word.starts_with("flotilla")) {
+        Some(word) if !words().any(is_level) => Err(format!("'{word}' is not error, warn, info, debug or trace")),
+        _ => Ok(()),
     }
 }
 

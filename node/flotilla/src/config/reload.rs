@@ -16,6 +16,7 @@ use flotilla_base::causes;
 use flotilla_recovery::BackupSettings;
 use flotilla_runtime::{Host, Publisher};
 use flotilla_service::Services;
+use flotilla_state::ClusterNode;
 use flotilla_upstream::{Hosts, Upstreams};
 use tokio::{
     runtime::Handle,
@@ -23,7 +24,7 @@ use tokio::{
 };
 
 use super::{Config, values::ConfigValues, variables::Variables};
-use crate::process::telemetry::LogLevel;
+use crate::{member, process::telemetry::LogLevel};
 
 /// The keys and whole tables that a reload applies.
 pub const LIVE_KEYS: [&str; 19] = [
@@ -68,6 +69,8 @@ pub(crate) struct LiveParts<'a> {
     pub admin: &'a Admin,
     pub upstreams: &'a Upstreams,
     pub backup: Publisher<BackupSettings>,
+    /// What the cluster has recorded about the node.
+    pub record: Option<ClusterNode>,
 }
 
 /// A valid configuration, parsed and as it was written.
@@ -110,7 +113,7 @@ impl Reloader {
                 return;
             }
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Reads and applies the file, and reports the outcome in the log and the cluster's status.
@@ -118,15 +121,12 @@ impl Reloader {
         let outcome = self.apply(node).await;
         self.retry_at = outcome.is_err().then(|| Instant::now() + RETRY_INTERVAL);
         let warnings = match &outcome {
-            Ok(_) => self.unapplied(),
+            Ok(_) => self.unapplied(node.record.as_ref()),
             Err(reason) => vec![format!("cannot use its new configuration, so nothing was changed: {}", shown(reason))],
         };
-        node.admin.reports.set_config_warnings(warnings.clone());
+        report_warnings(node.admin, warnings);
         if let Ok(applied) = outcome {
             tracing::info!(?applied, "reloaded the configuration");
-        }
-        for warning in warnings {
-            tracing::warn!("this node {warning}");
         }
     }
 
@@ -184,22 +184,29 @@ impl Reloader {
     }
 
     /// Returns the warnings about the keys in which the node differs from the accepted configuration.
-    fn unapplied(&self) -> Vec<String> {
-        let keys = self.running_with(&self.accepted).changed(&self.accepted.values);
-        let (fixed, mut later): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| FIXED_KEYS.contains(&key.as_str()));
+    fn unapplied(&self, record: Option<&ClusterNode>) -> Vec<String> {
+        let mut later = self.running_with(&self.accepted).changed(&self.accepted.values);
+        later.retain(|key| !FIXED_KEYS.contains(&key.as_str()));
         let (old, new) = (&self.started.config, &self.accepted.config);
         if !old.peer.listen.is_empty() && new.http.advertise.is_empty() && old.http.public_url != new.http.public_url {
             later.push("http.public_url as the default of http.advertise".to_owned());
         }
-        let mut warnings = Vec::new();
+        let mut warnings = record.map(|record| member::drift_warnings(record, &new.node)).unwrap_or_default();
         if !later.is_empty() {
             warnings.push(format!("needs a restart to apply {}", later.join(", ")));
         }
-        if !fixed.is_empty() {
-            let keys = fixed.join(", ");
-            warnings.push(format!("keeps the {keys} that it joined with: to change that, drain it and join it again"));
+        for name in self.accepted.values.hiding_variables(&self.started.values) {
+            warnings.push(format!("ignores a change of its file, because the variable {name} overrides that key"));
         }
         warnings
+    }
+}
+
+/// Replaces this node's warnings in the cluster's status, and logs them.
+pub(crate) fn report_warnings(admin: &Admin, warnings: Vec<String>) {
+    admin.reports.set_config_warnings(warnings.clone());
+    for warning in warnings {
+        tracing::warn!("this node {warning}");
     }
 }
 

@@ -13,23 +13,36 @@ const JOINING_KEYS: [&str; 5] =
 
 /// The keys and values of a valid configuration, as its file and variables spell them.
 #[derive(Clone)]
-pub struct ConfigValues(pub(super) Table);
+pub struct ConfigValues {
+    pub(super) table: Table,
+    /// The file's values that variables have replaced, by the variable's name.
+    pub(super) overridden: BTreeMap<String, Value>,
+}
 
 impl ConfigValues {
+    fn of(table: Table) -> Self {
+        Self { table, overridden: BTreeMap::new() }
+    }
+
+    /// Returns the variables that hide an edit which the file has had since `earlier`.
+    pub(super) fn hiding_variables(&self, earlier: &Self) -> Vec<&String> {
+        self.overridden.keys().filter(|name| earlier.overridden.get(*name) != self.overridden.get(*name)).collect()
+    }
+
     /// Returns these values with the live keys of `new`.
     pub(super) fn with_live_keys_of(&self, new: &Self) -> Self {
         // Listeners can change their certificate's files, but not whether they use such files.
         let has_tls_files = |values: &Self| values.flat().contains_key("http.tls.cert_file");
         let keeps_tls_files = has_tls_files(self) && has_tls_files(new);
-        let mut table = self.0.clone();
+        let mut table = self.table.clone();
         for key in LIVE_KEYS.iter().filter(|key| keeps_tls_files || !key.starts_with("http.tls.")) {
-            copy(key, Some(&new.0), &mut table);
+            copy(key, Some(&new.table), &mut table);
         }
-        Self(table)
+        Self::of(table)
     }
 
     pub(super) fn parse(&self) -> Result<Config, String> {
-        self.0.clone().try_into().map_err(|error| toml_error::explain("", &error))
+        self.table.clone().try_into().map_err(|error| toml_error::explain("", &error))
     }
 
     /// Returns the sorted keys, such as `log.level`, whose difference matters to a member.
@@ -44,7 +57,7 @@ impl ConfigValues {
     fn flat(&self) -> BTreeMap<String, Value> {
         let mut keys = BTreeMap::new();
         flatten(&mut keys, "", DEFAULT_FILE.parse().expect("a test parses the default file"));
-        flatten(&mut keys, "", self.0.clone());
+        flatten(&mut keys, "", self.table.clone());
         keys
     }
 }
@@ -93,7 +106,8 @@ mod tests {
 
     /// Returns the keys that a reload applies, and those that it does not.
     fn reload(old: &str, new: &str) -> [String; 2] {
-        let [old, new] = [old, new].map(|text| ConfigValues(format!("node.data_dir = '/x'\n{text}").parse().unwrap()));
+        let [old, new] =
+            [old, new].map(|text| ConfigValues::of(format!("node.data_dir = '/x'\n{text}").parse().unwrap()));
         let running = old.with_live_keys_of(&new);
         running.parse().unwrap();
         [old.changed(&running).join(" "), running.changed(&new).join(" ")]
@@ -101,7 +115,7 @@ mod tests {
 
     #[test]
     fn every_reloadable_key_exists_and_is_documented() {
-        let all = ConfigValues(default_file_with_examples().parse().unwrap()).flat();
+        let all = ConfigValues::of(default_file_with_examples().parse().unwrap()).flat();
         let document = include_str!("../../../../docs/configuration.md");
         for key in LIVE_KEYS {
             let is_table = all.keys().any(|known| known.starts_with(&format!("{key}.")));

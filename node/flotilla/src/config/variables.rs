@@ -97,15 +97,16 @@ pub(crate) fn config_file(given: Option<PathBuf>) -> Option<PathBuf> {
 
 impl Variable {
     /// Sets this variable's key in `table`. The whole old value is replaced, also if it is a list or a table.
-    pub(super) fn apply(&self, mut table: &mut Table) {
-        let Some((key, parents)) = self.path.split_last() else { return };
+    /// Returns that value if it was a different one.
+    pub(super) fn apply(&self, mut table: &mut Table) -> Option<Value> {
+        let (key, parents) = self.path.split_last()?;
         for parent in parents {
             if !table.get(parent).is_some_and(Value::is_table) {
                 table.insert(parent.clone(), Table::new().into());
             }
             table = table.get_mut(parent).and_then(Value::as_table_mut).expect("the table was just inserted");
         }
-        table.insert(key.clone(), self.value.clone());
+        table.insert(key.clone(), self.value.clone()).filter(|old| *old != self.value)
     }
 }
 

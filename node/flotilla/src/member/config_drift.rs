@@ -6,18 +6,13 @@ use flotilla_state::ClusterNode;
 
 use crate::config::NodeConfig;
 
-/// Logs a warning for each setting in which the configuration differs from the node's record.
-pub(crate) fn warn_on_config_drift(node: &ClusterNode, config: &NodeConfig) {
+/// Returns a warning for each setting in which the configuration differs from the node's record.
+pub(crate) fn drift_warnings(node: &ClusterNode, config: &NodeConfig) -> Vec<String> {
     let dr = node.member.as_ref().map_or(config.dr, |member| member.dr);
-    for (key, file, cluster) in differences(&node.record, dr, config) {
-        tracing::warn!(
-            key,
-            file,
-            cluster,
-            "this setting differs from the value that the node joined with, and is ignored: to change it, \
-             drain the node and join it again"
-        );
-    }
+    let warning = |(key, file, cluster)| {
+        format!("joined with {key} '{cluster}', and ignores '{file}': set it back, or drain the node and join it again")
+    };
+    differences(&node.record, dr, config).into_iter().map(warning).collect()
 }
 
 /// Returns each differing key, with its value in the file and its value in the cluster.
