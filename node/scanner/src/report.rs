@@ -22,6 +22,9 @@ use serde::{
 use self::finding::{Target, TrivyPackage, Vulnerability, cut, finding};
 use crate::ScanError;
 
+/// Maximum number of other ids that are kept of one finding.
+const MAX_ALIASES: usize = 16;
+
 /// Maximum size of Trivy's report. A finding takes about 5 KB.
 const REPORT_LIMIT: ByteLen = ByteLen::gib(1);
 
@@ -126,6 +129,9 @@ impl Collector {
         let mut finding = finding(&found, &self.target, self.now);
         self.report.texts.take_from(&mut finding)?;
         if !self.is_truncated {
+            for alias in found.vendor_ids.iter().take(MAX_ALIASES) {
+                self.report.aliases.entry(finding.id.clone()).or_default().insert(cut(alias, 64));
+            }
             self.purls.entry(finding.id.clone()).or_default().insert(found.pkg_identifier.purl);
         }
         self.report.findings.push(finding);

@@ -52,7 +52,8 @@ pub(super) async fn push(world: &World, repository: &str, tag: &str) -> Value {
 
 /// Stores a report of the [`findings`], without the first `skipped`.
 pub(super) async fn result(world: &World, skipped: usize) -> ScanResult {
-    let report = Report { findings: findings().split_off(skipped), ..Report::default() };
+    let aliases = [("CVE-2".to_owned(), ["GHSA-x".to_owned()].into())].into();
+    let report = Report { findings: findings().split_off(skipped), aliases, ..Report::default() };
     let json = serde_json::to_vec(&report).unwrap();
     let (blob, _) = world.services.scan_inputs.blobs.write(json, Vec::new()).await.unwrap();
     ScanResult {

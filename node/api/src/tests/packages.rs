@@ -19,9 +19,15 @@ const LOG4J: &str = "org.apache:log4j-core";
 
 /// Pushes and scans an image with this version of log4j, `libc6`, and 100 packages `@web/<number>`.
 async fn scanned(world: &World, repository: &str, log4j: &str) -> Value {
-    let library = |kind: &str, group: &str, name: &str, version: &str| json!({ "type": "library", "group": group, "name": name, "version": version, "purl": format!("pkg:{kind}/x") });
+    let library = |kind: &str, group: &str, name: &str, version: &str| {
+        let purl = format!("pkg:{kind}/{group}/{name}");
+        json!({ "type": "library", "group": group, "name": name, "version": version, "purl": purl })
+    };
     let mut all = vec![library("deb", "", "libc6", "2.36-9"), library("maven", "org.apache", "log4j-core", log4j)];
-    all[0]["properties"] = json!([{ "name": "aquasecurity:trivy:SrcName", "value": "glibc" }]);
+    all[0]["properties"] = json!([
+        { "name": "aquasecurity:trivy:SrcName", "value": "glibc" },
+        { "name": "aquasecurity:trivy:SrcVersion", "value": "7.1" },
+    ]);
     all.push(json!({ "type": "operating-system", "name": "debian" }));
     all.extend((0..100).map(|n| library("npm", "@web", &n.to_string(), "1")));
     let sbom = json!({ "components": all }).to_string().into_bytes();
@@ -92,6 +98,9 @@ async fn a_search_finds_packages_and_counts_only_the_callers_images() {
         (json!({ "package": "log4j", "prefix": "own" }), "2.17.1", [2, 1, 0]),
         (json!({ "package": "log4j", "prefix": "own/db" }), "2.17.1", [2, 1, 0]),
         (json!({ "package": "log4j", "prefix": "ow" }), "", [0, 0, 0]),
+        (json!({ "package": "glibc", "version": "7.1" }), both, [4, 2, 1]),
+        (json!({ "package": "log4j.core", "exact": true }), both, [4, 2, 1]),
+        (json!({ "vulnerabilityId": "ghsa-x" }), both, [4, 3, 0]),
         (json!({ "vulnerabilityId": "CVE-2" }), both, [4, 3, 0]),
     ] {
         let (found, coverage, _) = search(&world, ROOT, input.clone()).await;

@@ -59,11 +59,13 @@ shapes! {
         kind: String,
         + /// The source package, if it has another name.
         source_name: String,
+        + /// The version of the source package, if the package's own does not contain it.
+        source_version: String,
         + file_path: String,
     }
 
     FindImagesInput {
-        /// Whether `package` is a whole name.
+        /// Whether `package` is a whole name, with or without its Maven group.
         exact: bool,
         /// Whether to answer within about 50 ms instead of two seconds.
         quick: bool,
@@ -94,7 +96,7 @@ shapes! {
         found: u64,
         /// The images that were searched in full.
         searched: u64,
-        /// Those of the searched images whose findings come from an older database than the cluster's newest.
+        /// The images whose findings come from an older database than the cluster's newest.
         outdated: u64,
         /// The images whose scan has failed, has a gap or cannot be read.
         incomplete: u64,
@@ -125,6 +127,13 @@ shapes! {
 }
 
 impl FindImagesInput {
+    /// Returns a warning if the vulnerability's id may be an alias, which not every scan knows.
+    pub fn alias_warning(&self) -> Option<&'static str> {
+        let is_cve = self.vulnerability_id.as_ref()?.to_ascii_uppercase().starts_with("CVE-");
+        let warning = "If this advisory has a CVE, search for that too: not every scan knows its other ids.";
+        (!is_cve && !self.has_doubtful_id()).then_some(warning)
+    }
+
     /// Returns whether the vulnerability's id looks like the name of a package, so that the search finds nothing.
     pub fn has_doubtful_id(&self) -> bool {
         let is_id = |(source, rest): (&str, &str)| {
@@ -147,19 +156,22 @@ impl SearchCoverage {
     /// Describes the coverage in sentences. The first gives the totals, and the others give the causes.
     pub fn describe(&self) -> Vec<String> {
         let images = |number| count(number, "image");
-        let (searched, others) = (images(self.searched), images(self.not_searched()));
-        let bound = if self.counted { "" } else { "at least " };
+        let others = match (self.counted, self.not_searched()) {
+            (true, others) => images(others),
+            (false, 0) => "an unknown number".to_owned(),
+            (false, others) => format!("at least {}", images(others)),
+        };
         let unscanned = self.not_searched().saturating_sub(self.incomplete + self.unchecked_jars);
         let causes = [
             (unscanned, if self.percent < 100 { "Not reached or not scanned yet" } else { "Not scanned yet" }),
             (self.incomplete, "With a failed, partial or unreadable scan"),
-            (self.unchecked_jars, "With JARs that need the Java index, which only enhanced scanning fetches"),
-            (self.outdated, "Searched, but scanned with an older database that may lack this vulnerability"),
+            (self.unchecked_jars, "Searched only in part, because JARs need the Java index of enhanced scanning"),
+            (self.outdated, "Scanned with an older database that may lack this vulnerability"),
             (self.pending, "Queued for a scan"),
         ];
         let causes = causes.into_iter().filter(|(number, _)| *number > 0);
         let causes = causes.map(|(number, cause)| format!("{cause}: {}.", images(number)));
-        [format!("{searched} searched, {bound}{others} not searched.")].into_iter().chain(causes).collect()
+        [format!("{} searched, {others} not searched.", images(self.searched))].into_iter().chain(causes).collect()
     }
 }
 

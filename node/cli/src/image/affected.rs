@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use flotilla_aws::{
     ErrorCode,
     flotilla::{
@@ -32,6 +32,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_PAGES: usize = 100_000;
 
 #[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("sought").args(["id", "package"]).required(true))]
 #[command(after_long_help = "Examples:\n  \
     flotilla image affected CVE-2023-4911\n  \
     flotilla image affected --package log4j --version '>=2.0,<2.17.1'\n  \
@@ -39,7 +40,7 @@ const MAX_PAGES: usize = 100_000;
     Only scanned images can be searched. The answer says how many others there are.")]
 pub struct AffectedOptions {
     /// Id of the vulnerability
-    #[arg(required_unless_present = "package", conflicts_with_all = ["package", "version", "exact"])]
+    #[arg(conflicts_with_all = ["version", "exact"])]
     id: Option<String>,
     /// Search for the packages whose name, or whose source's name, contains this
     #[arg(long, value_name = "NAME")]
@@ -106,6 +107,12 @@ impl Paged for ScanImages {
 
 pub(super) async fn run(options: AffectedOptions, session: &Session) -> Result<Report, CliError> {
     let AffectedOptions { id: vulnerability_id, package, version, exact, prefix, scan, wait } = options;
+    let prefix = match prefix {
+        Some(pulled) if pulled.split_once('/').is_some_and(|(host, _)| host.contains('.')) => {
+            Some(names::image(&pulled, session).await.map_or(pulled, |image| image.repository))
+        }
+        prefix => prefix,
+    };
     let input = FindImagesInput { vulnerability_id, package, version, exact, prefix, ..Default::default() };
     let mut notes = Vec::new();
     let found = async {
@@ -124,9 +131,13 @@ pub(super) async fn run(options: AffectedOptions, session: &Session) -> Result<R
     let pulled_at = |image: &VulnerableImage| image.last_recorded_pull_time.unwrap_or_default();
     images.sort_by(|a, b| pulled_at(b).total_cmp(&pulled_at(a)).then(a.repository_name.cmp(&b.repository_name)));
     notes.extend(coverage.describe());
+    notes.extend(input.alias_warning().map(str::to_owned));
     let hints = [
         (!coverage.counted, "images that were never scanned are counted once the cluster is upgraded"),
-        (coverage.counted && coverage.total == 0, "there is no image here whose findings you may read"),
+        (
+            coverage.counted && coverage.total == 0,
+            "no repository of this search has images whose findings you may read",
+        ),
         (coverage.counted && coverage.needs_scans() && !scan, "add --scan --wait to scan and search those too"),
         (coverage.pending > 0 && !wait, "add --wait to wait for the queued scans"),
         (input.has_doubtful_id(), "this does not look like the id of a vulnerability; for a package, use --package"),

@@ -17,10 +17,10 @@ pub(super) fn package_link(name: &str) -> Html {
 
 /// Links to all images that have this version of a package.
 pub(super) fn version_link(name: &str, version: &str) -> Html {
-    if !version.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+    if !version.starts_with(|c: char| c.is_ascii_alphanumeric()) || !version.contains(|c: char| c.is_ascii_digit()) {
         return text(terminal::escape(version));
     }
-    let href = url("/findings/packages", &[("package", name), ("version", version), ("exact", "on")]);
+    let href = url("/findings/packages", &[("package", name), ("version", &format!("={version}")), ("exact", "on")]);
     link(terminal::escape(version), &href)
 }
 
@@ -101,7 +101,9 @@ async fn answer(cx: &Context<'_>, page: Page, sought: FindImagesInput) -> Page {
     parts.extend(more.map(|more| group("pager", vec![more])));
     let doubt = "This does not look like the id of a vulnerability. For a package, choose \"By package\".";
     let page = if coverage.pending > 0 && input.quick && next_token.is_none() { page.live() } else { page };
-    page.add(input.has_doubtful_id().then(|| notice(Tone::Warning, doubt))).add(group("answer", parts))
+    page.add(input.has_doubtful_id().then(|| notice(Tone::Warning, doubt)))
+        .add(input.alias_warning().map(|text| notice(Tone::Plain, text)))
+        .add(group("answer", parts))
 }
 
 /// Rewords the API's complaint about a member as one about a field.
@@ -127,7 +129,9 @@ fn coverage_card(cx: &Context<'_>, coverage: &SearchCoverage, continues: bool) -
     let causes = match (causes.is_empty(), coverage.total) {
         (false, _) => Some(notice(Tone::Warning, causes)),
         _ if continues || !coverage.counted => None,
-        (true, 0) => Some(notice(Tone::Warning, "There is no image here whose findings you may read.")),
+        (true, 0) => {
+            Some(notice(Tone::Warning, "No repository of this search has images whose findings you may read."))
+        }
         (true, _) => Some(paragraph("The search covers the stored images whose findings you may read.")),
     };
     let scan = coverage.needs_scans().then(|| button(Tone::Accent, "Scan them", &with_search(cx, "/findings/scan")));

@@ -4,7 +4,7 @@
 //! report of release 0.2.0 has only the first, with the texts in its findings.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, BufWriter},
     mem::take,
 };
@@ -39,6 +39,9 @@ pub struct Report {
     pub suppressed: Vec<(Finding, String)>,
     #[serde(default, skip_serializing_if = "Texts::is_empty")]
     pub texts: Texts,
+    /// The other ids of each vulnerability, such as `GHSA-…` or `DSA-…`. A report of release 0.3.0 has none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The description and the references of each vulnerability. They are most of a report, and a reader needs only those
@@ -116,6 +119,11 @@ impl Report {
     /// Returns the findings that a scan of this type shows.
     pub fn findings(&self, scan_type: ScanType) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(move |finding| finding.is_shown(scan_type))
+    }
+
+    /// Returns whether `id` is one of the ids of a finding's vulnerability, in any case.
+    pub fn is_known_as(&self, finding: &Finding, id: &str) -> bool {
+        self.aliases.get(&finding.id).into_iter().flatten().chain([&finding.id]).any(|it| it.eq_ignore_ascii_case(id))
     }
 
     /// Returns a copy of one of the report's findings that has its description and references.

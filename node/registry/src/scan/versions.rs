@@ -10,8 +10,14 @@ const PRERELEASES: [&str; 8] = ["alpha", "beta", "canary", "dev", "pre", "previe
 pub struct Versions(Vec<(&'static str, Vec<Part>)>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("must be a version such as 2.14.1, or a range such as '<2.17.1' or '>=2.0,<2.17.1'")]
-pub struct InvalidVersions;
+pub enum InvalidVersions {
+    #[error("must look like 2.14.1, '<2.17.1' or '>=2.0,<2.17.1'")]
+    Form,
+    #[error("is ambiguous: write a range as '>=5.6.0,<=5.6.1', and one version as '=1.0-1.1'")]
+    Ambiguous,
+    #[error("is a range without any version: search for each part on its own")]
+    Empty,
+}
 
 /// A part of a version. The variants are in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,21 +33,38 @@ enum Part {
 impl FromStr for Versions {
     type Err = InvalidVersions;
 
+    /// Refuses the texts that would find nothing, because that would look like good news.
     fn from_str(text: &str) -> Result<Self, InvalidVersions> {
-        let condition = |text: &str| {
-            let text = text.trim();
-            let operator = ["<=", ">=", "==", "<", ">", "="].into_iter().find(|it| text.starts_with(it)).unwrap_or("");
-            let version = text[operator.len()..].trim().trim_end_matches(".*").trim_end_matches(".x");
-            let is_valid = version.starts_with(|c: char| c.is_ascii_alphanumeric())
-                && !version.contains("..")
-                && version.chars().all(|c| c.is_ascii_alphanumeric() || ".-+~_:^!".contains(c));
-            is_valid.then(|| (operator, parts(version))).ok_or(InvalidVersions)
-        };
-        let conditions = text.split(',').map(condition).collect::<Result<Vec<_>, _>>()?;
-        // No version is both 1.0 and 1.1, so such a list would find nothing and look like good news.
-        let is_list = conditions.len() > 1 && conditions.iter().any(|(operator, _)| !operator.starts_with(['<', '>']));
-        if is_list || conditions.len() > 2 { Err(InvalidVersions) } else { Ok(Self(conditions)) }
+        let mut all = text.to_ascii_lowercase().split(',').map(condition).collect::<Result<Vec<_>, _>>()?;
+        all.sort();
+        match &all[..] {
+            [_] => {}
+            [("<=", upper), (">=", lower)] if lower.starts_with(upper) => {}
+            [("<" | "<=", upper), (">" | ">=", lower)] if compare(lower, upper).is_lt() => {}
+            [("<" | "<=", _), (">" | ">=", _)] => return Err(InvalidVersions::Empty),
+            _ => return Err(InvalidVersions::Form),
+        }
+        Ok(Self(all))
     }
+}
+
+fn condition(text: &str) -> Result<(&'static str, Vec<Part>), InvalidVersions> {
+    let text = text.trim();
+    let operator = ["<=", ">=", "==", "<", ">", "="].into_iter().find(|it| text.starts_with(it)).unwrap_or("");
+    let version = text[operator.len()..].trim().trim_end_matches(".*").trim_end_matches(".x");
+    let is_valid = version.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && version.contains(|c: char| c.is_ascii_digit())
+        && !version.contains("..")
+        && !version.ends_with(['+', '-'])
+        && version.chars().all(|c| c.is_ascii_alphanumeric() || ".-+~_:^!".contains(c));
+    let may_be_range = |(from, to): (&str, &str)| {
+        let is_plain = to.contains('.') && to.chars().all(|c| c.is_ascii_digit() || c == '.');
+        is_plain && compare(&parts(from), &parts(to)).is_lt()
+    };
+    if operator.is_empty() && version.split_once('-').is_some_and(may_be_range) {
+        return Err(InvalidVersions::Ambiguous);
+    }
+    is_valid.then(|| (operator, parts(version))).ok_or(InvalidVersions::Form)
 }
 
 impl Versions {
@@ -111,7 +134,8 @@ mod tests {
     fn versions_are_selected_as_advisories_name_them() {
         for (wanted, within, outside) in [
             ("2.14", "2.14 2.14.1 v2.14.0 1:2.14-3 (devel)", "2.1 2.140 12.14"),
-            ("2.14.x", "2.14.1", "2.15.0"),
+            ("2.14.X", "2.14.1", "2.15.0"),
+            ("=1.0-1.1", "1.0-1.1", "1.0-1"),
             ("1:2.36-9", "1:2.36-9 2.36-9+deb12u1", "2.36-10 2.36.9"),
             ("<2.17.0", "2.9 2.17.0-rc1 2.17~1 2.17b1", "2.17 2.17.0-1 2.100"),
             ("<2.36.1", "2.36-9 2.36-r9", "2.36.1-r0"),
@@ -122,7 +146,7 @@ mod tests {
             within.split(' ').for_each(|version| assert!(versions.contains(version), "{wanted} has {version}"));
             outside.split(' ').for_each(|version| assert!(!versions.contains(version), "{wanted} lacks {version}"));
         }
-        for invalid in ["", "<", "^1.2", "!=1", ">=1 <2", "5.6.0,5.6.1", "1..2", "1,", ">1,<2,>3,<4", "é"] {
+        for invalid in "|<|^1.2|!=1|>=1 <2|5.6.0,5.6.1|1..2|1,|>1,<2,>3|é|all|5.6+|5.6.0-5.6.1|<5.0,>=5.6".split('|') {
             assert!(invalid.parse::<Versions>().is_err(), "{invalid}");
         }
     }

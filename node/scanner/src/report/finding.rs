@@ -45,6 +45,8 @@ pub(super) struct Identifier {
 pub(super) struct Vulnerability {
     #[serde(rename = "VulnerabilityID")]
     id: String,
+    #[serde(rename = "VendorIDs")]
+    pub(super) vendor_ids: Vec<String>,
     pkg_name: String,
     pkg_path: Option<String>,
     pub(super) pkg_identifier: Identifier,

@@ -140,9 +140,9 @@ pub(super) fn gap(result: &ScanResult) -> Option<&str> {
     }
 }
 
-/// Returns a name in the form in which names are compared. Python treats `_` and `-` alike.
+/// Returns a name in the form in which names are compared. Python treats `_`, `.` and `-` alike.
 pub(super) fn folded(name: &str) -> String {
-    name.to_ascii_lowercase().replace('_', "-")
+    name.to_ascii_lowercase().replace(['_', '.'], "-")
 }
 
 /// Returns whether the name of a package or of its source contains the [`folded`] `text`.
@@ -196,7 +196,15 @@ pub(super) fn parse(sbom: &[u8]) -> serde_json::Result<Vec<ImagePackage>> {
             _ => format!("{group}/{name}"),
         };
         let (source_name, file_path) = (property("SrcName").filter(|source| *source != name), property("FilePath"));
-        ImagePackage { name: cut(&name), version: cut(&version), kind: cut(kind), source_name, file_path }
+        let source_version = property("SrcVersion").filter(|source| !version.contains(source.as_str()));
+        ImagePackage {
+            name: cut(&name),
+            version: cut(&version),
+            kind: cut(kind),
+            source_name,
+            source_version,
+            file_path,
+        }
     };
     let components = serde_json::from_slice::<Sbom<'_>>(sbom)?.components.unwrap_or_default();
     // The other components stand for the operating system and for lock files.

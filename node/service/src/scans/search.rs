@@ -184,7 +184,7 @@ impl Scans {
                 let report = self.blobs.report_if_it_mentions(&result.report, Some(id.clone())).await;
                 let report = report.ok()?.unwrap_or_default();
                 (matches.platform, matches.os) = (report.platform.clone(), report.os.clone());
-                for finding in report.findings.iter().filter(|finding| finding.id.eq_ignore_ascii_case(id)) {
+                for finding in report.findings.iter().filter(|finding| report.is_known_as(finding, id)) {
                     let package = finding.package.clone();
                     matches.severity = matches.severity.max(Some(finding.severity));
                     matches.packages.push(VulnerablePackage {
@@ -198,9 +198,7 @@ impl Scans {
             Sought::Package { name, is_exact, versions } => {
                 let all = self.blobs.packages(&self.sbom_of(digest, result, until).await?).await.ok()?;
                 let text = folded(name);
-                let is_named =
-                    |it: &ImagePackage| if *is_exact { folded(&it.name) == text } else { mentions(it, &text) };
-                for package in all.iter().filter(|package| is_named(package) && versions.contains(&package.version)) {
+                for package in all.iter().filter(|package| is_sought(package, &text, *is_exact, versions)) {
                     let ImagePackage { name, version, file_path, .. } = package.clone();
                     matches.packages.push(VulnerablePackage { name, version, fixed_in_version: None, file_path });
                 }
@@ -208,6 +206,15 @@ impl Scans {
         }
         Some(matches)
     }
+}
+
+/// Returns whether a package or its source has the [`folded`] name `text` and one of the `versions`.
+fn is_sought(package: &ImagePackage, text: &str, is_exact: bool, versions: &Versions) -> bool {
+    if is_exact {
+        let name = folded(&package.name);
+        return (name == text || name.rsplit(':').next() == Some(text)) && versions.contains(&package.version);
+    }
+    mentions(package, text) && package.source_version.iter().chain([&package.version]).any(|it| versions.contains(it))
 }
 
 /// Counts one image. `read` is its result, if the search could read that.
@@ -229,10 +236,10 @@ fn tally(
     };
     let is_pending = scan.pending.is_some() || awaits_sbom;
     tally.pending += u64::from(is_pending && (is_outdated || !is_searched));
+    tally.outdated += u64::from(is_outdated);
     *unknown += u64::from(!is_searched);
     if is_searched {
         tally.searched += 1;
-        tally.outdated += u64::from(is_outdated);
     } else if read.is_some_and(|result| result.lacks_jars(ScanType::Enhanced)) {
         tally.unchecked_jars += 1;
     } else if !is_pending {
