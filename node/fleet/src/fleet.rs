@@ -7,7 +7,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteRange, NodeId};
 use flotilla_oci::{
-    Name,
+    Digest, Name,
     range::{self, RangeRequest},
 };
 use flotilla_peer::{Health, Peers};
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use tokio::{sync::Semaphore, time::timeout};
 
-use self::protocol::{AvoidMachine, CountAgent, PlaceAgent, TakeCensus};
+use self::protocol::{AvoidMachine, CountAgent, CountRefusal, PlaceAgent, TakeCensus};
 use crate::{
     AgentDownloads, Answer, Ask, Blocks, Contact, FleetOverview, Key, MAX_UNSHARED, Place, Progress, Received,
     Selection,
@@ -226,6 +226,19 @@ impl Fleet {
         if node == self.parts.node || self.parts.peers.call::<CountAgent>(node, &report).await.is_err() {
             self.record(report);
         }
+    }
+
+    /// Counts a download that an agent could not begin, and therefore does not report. Cancel safe.
+    pub async fn count_refusal(&self, contact: Contact, client: IpAddr, repository: Name, blob: Digest) {
+        let machine = Machine { seen: client, advertised: contact.address };
+        let (node, refusal) = (self.counter_of(&machine), (machine, contact.zone, repository, blob));
+        if node == self.parts.node || self.parts.peers.call::<CountRefusal>(node, &refusal).await.is_err() {
+            self.record_refusal(refusal);
+        }
+    }
+
+    fn record_refusal(&self, (machine, zone, repository, blob): (Machine, String, Name, Digest)) {
+        self.downloads.lock().record(machine, &zone, &repository, &[Progress::refused(blob, Duration::ZERO)]);
     }
 
     fn record(&self, mut report: Report) {

@@ -52,8 +52,12 @@ impl Agents {
                 self.fleet.count(contact, client, received, obstacle, downloads).await;
                 return Ok((Reply::Empty, None));
             }
-            Ask::Join { .. } => {
-                self.pull.count_blob(target, self.pull.open_blob(permit, target, digest, true).await)?
+            Ask::Join { ref contact, .. } => {
+                let opened = self.pull.open_blob(permit, target, digest, true).await;
+                if let Some(contact) = contact.as_ref().filter(|_| opened.is_err()).cloned() {
+                    Box::pin(self.fleet.count_refusal(contact, client, target.repository.clone(), *digest)).await;
+                }
+                self.pull.count_blob(target, opened)?
             }
             _ => self.pull.open_blob(permit, target, digest, true).await?,
         };

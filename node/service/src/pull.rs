@@ -387,6 +387,8 @@ impl Pull {
         };
         if served.as_ref().is_ok_and(|blob| !matches!(blob.source, Source::Local)) {
             self.recent.note_blob(&target.repository, *digest);
+        } else if served.is_err() {
+            self.recent.note_failure(&target.repository, *digest);
         }
         self.audit_denied_import(permit, target, served.as_ref().err());
         served

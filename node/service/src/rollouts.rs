@@ -19,7 +19,7 @@ use flotilla_aws::{
     json,
 };
 use flotilla_base::NodeId;
-use flotilla_fleet::Fleet;
+use flotilla_fleet::{Fleet, MAX_UNSHARED};
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Router, Serve};
 use flotilla_runtime::ByteStream;
@@ -108,7 +108,7 @@ impl Rollouts {
         router.mount::<GetActivity>(self).mount::<SumAgents>(self)
     }
 
-    /// Lists the rollouts of `only` one repository, or of all that the caller is not denied. Cancel safe.
+    /// Lists the rollouts of `only` one repository or prefix, or of all that the caller is not denied. Cancel safe.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -137,8 +137,11 @@ impl Rollouts {
             }
             let fills = activity.iter().flat_map(|it| &it.fills).map(|(name, fill)| (name.as_ref(), *fill));
             let mut tallies = catalog.tally(fills);
+            // A silent node is listed only for what it is known to lack.
             for (subject, warming) in &warmings {
-                if let Some(warmed) = warming.nodes.iter().find(|it| it.name == node.name) {
+                if let Some(warmed) = warming.nodes.iter().find(|it| it.name == node.name)
+                    && (activity.is_some() || warmed.stored_bytes < warming.bytes)
+                {
                     tallies.entry(subject.clone()).or_default().add_warming(warming, warmed);
                 }
             }
@@ -151,7 +154,7 @@ impl Rollouts {
         }
 
         let visibility = self.access.visibility(permit)?;
-        rollouts.retain(|it, _| request.only.is_none() || it.repository == request.only);
+        rollouts.retain(|it, _| selects(request.only.as_ref(), it.repository.as_ref()));
         rollouts.retain(|it, _| it.repository.as_ref().is_none_or(|name| visibility.shows(name)));
         listed.rollouts.extend(rollouts.into_iter().map(|(subject, rollout)| Rollout {
             state: rollout.nodes.state().min(rollout.agents.state()),
@@ -192,16 +195,16 @@ impl Rollouts {
         let find_blobs = move || {
             let (agents, mut blobs) = (fleet.downloads().0, HashSet::new());
             for (repository, download) in agents.iter().flat_map(|agent| agent.at(now)) {
-                if blobs.len() < MAX_AGENT_BLOBS && only.as_ref().is_none_or(|only| only == repository) {
+                if blobs.len() < MAX_AGENT_BLOBS && selects(only.as_ref(), Some(repository)) {
                     blobs.insert((repository.clone(), download.blob));
                 }
             }
             blobs
         };
         let agent_blobs = self.parts.host.blocking.run(find_blobs).await;
-        let (fills, is_cut) = self.parts.transfer.recent_fills();
+        let (fills, is_cut) = self.fills();
         Activity {
-            fills: fills.into_iter().map(|fill| (recent.repository_of(&fill.blob), fill)).collect(),
+            fills,
             images: recent.images(),
             warmings: self.warm.recent(),
             is_cut: is_cut || agent_blobs.len() >= MAX_AGENT_BLOBS,
@@ -209,14 +212,30 @@ impl Rollouts {
         }
     }
 
-    async fn sum_agents(&self, SumRequest { only, images }: SumRequest) -> AgentSums {
+    /// Returns this node's fills, with its failed requests for other blobs, and whether some are missing.
+    fn fills(&self) -> (Vec<(Option<Name>, Progress)>, bool) {
+        let ((fills, is_cut), mut listed) = (self.parts.transfer.recent_fills(), self.pull.recent.failures());
+        let begun: HashSet<Digest> = fills.iter().filter(|it| !it.is_refused()).map(|it| it.blob).collect();
+        listed.retain(|(_, it)| !begun.contains(&it.blob));
+        let failed: HashSet<Digest> = listed.iter().map(|(_, it)| it.blob).collect();
+        let others = fills.into_iter().filter(|it| !failed.contains(&it.blob));
+        listed.extend(others.map(|fill| (self.pull.recent.repository_of(&fill.blob), fill)));
+        for (_, fill) in listed.iter_mut().filter(|(_, it)| it.is_refused()) {
+            fill.held = self.parts.blobs.available_len(&fill.blob).0;
+        }
+        (listed, is_cut)
+    }
+
+    async fn sum_agents(&self, SumRequest { only, mut images }: SumRequest) -> AgentSums {
+        // Agents do not report small blobs, so no retry would clear the refusal of one.
+        images.iter_mut().for_each(|image| image.blobs.retain(|_, len| *len > MAX_UNSHARED.0));
         let (fleet, now) = (self.fleet.clone(), Instant::now());
         let sum = move || {
             let ((agents, is_cut), catalog) = (fleet.downloads(), Catalog::new(&images));
             let mut all = BTreeMap::<Subject, RolloutMachines>::new();
             for agent in &agents {
                 let downloads = agent.at(now).map(|(name, download)| (Some(name), download));
-                let wanted = downloads.filter(|(name, _)| only.is_none() || *name == only.as_ref());
+                let wanted = downloads.filter(|(name, _)| selects(only.as_ref(), *name));
                 for (subject, tally) in catalog.tally(wanted) {
                     let machine = tally.of_machine(&agent.address.to_string(), &agent.zone);
                     sums::merge(all.entry(subject).or_default(), machine);
@@ -229,6 +248,13 @@ impl Rollouts {
         };
         self.parts.host.blocking.run(sum).await
     }
+}
+
+/// Returns whether a repository is the `only` one that is wanted, or lies below it.
+fn selects(only: Option<&Name>, repository: Option<&Name>) -> bool {
+    let Some(only) = only else { return true };
+    let rest = repository.and_then(|name| name.as_str().strip_prefix(only.as_str()));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Gives a fill that runs for another node the repository that this other node knows.

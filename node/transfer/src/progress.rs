@@ -31,6 +31,18 @@ pub struct Progress {
     pub idle_ms: u64,
 }
 
+impl Progress {
+    /// Describes a download that failed `age` ago, before any source gave the blob's length.
+    pub fn refused(blob: Digest, age: Duration) -> Self {
+        let age_ms = age.as_millis() as u64;
+        Self { is_running: false, age_ms, idle_ms: age_ms, ..Meter::start(0).read(blob) }
+    }
+
+    pub fn is_refused(&self) -> bool {
+        !self.is_running && self.wanted == 0
+    }
+}
+
 /// The bytes that a download has received, by their source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supplied {
@@ -141,10 +153,9 @@ impl FillLog {
     pub(crate) fn list(&self) -> (Vec<Progress>, bool) {
         let mut fills = self.fills.lock();
         fills.retain(|(_, meter)| !meter.lock().has_ended_for(LISTED_FOR));
-        // A fill that never learned a length was a request for a blob that no source has.
         let listed = fills.iter().map(|(blob, meter)| meter.lock().read(*blob));
         let is_cut = self.cut_until.lock().is_some_and(|until| Instant::now() < until);
-        (listed.filter(|fill| fill.is_running || fill.wanted > 0).collect(), is_cut)
+        (listed.collect(), is_cut)
     }
 }
 

@@ -56,7 +56,8 @@ fn a_pushed_blob_is_shared(site: &Site, agents: &[Agent; 3]) {
     let rollout = rollout_once(site, "team/app", |agents| agents["groups"][0]["done"] == 3);
     assert_eq!(rollout["imageTag"], "v1");
     let bytes = ["heldBytes", "bytesFromAgents", "bytesFromNodes"].map(|name| rollout["agents"][name].clone());
-    assert_eq!(bytes, [6 * MIB, 4 * MIB, 2 * MIB]);
+    let layer = image.blobs.iter().map(Content::len).max().unwrap();
+    assert_eq!(bytes, [3 * layer, 2 * layer, layer]);
 }
 
 /// Waits for a rollout of the repository whose agents meet the condition.

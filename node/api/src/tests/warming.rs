@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::{
     policies::{policy_set, user},
+    upstream::digest_of,
     world::{ACCOUNT, World},
 };
 
@@ -93,6 +94,44 @@ async fn a_warmed_image_is_a_rollout_for_those_who_may_see_its_repository() {
     let key = user(&world, "denied", policy_set(&policy.to_string(), &[])).await;
     let seen = world.json_as(key.pair(), Flotilla, "ListRollouts", json!({})).await.unwrap().to_string();
     assert!(seen.contains("quay/open") && !seen.contains("secret"), "{seen}");
+}
+
+#[tokio::test]
+async fn a_rollout_whose_layer_is_refused_has_stopped() {
+    let world = World::new(false).await;
+    let (layer, config) = (vec![7; 40_000], b"{}");
+    let part = |kind: &str, bytes: &[u8]| {
+        let media_type = format!("application/vnd.oci.image.{kind}");
+        json!({"mediaType": media_type, "digest": digest_of(bytes).to_string(), "size": bytes.len()})
+    };
+    let media_type = "application/vnd.oci.image.manifest.v1+json";
+    let manifest = json!({"schemaVersion": 2, "mediaType": media_type, "config": part("config.v1+json", config),
+        "layers": [part("layer.v1.tar", &layer)]})
+    .to_string();
+    for reference in ["v1".to_owned(), digest_of(manifest.as_bytes()).to_string()] {
+        world.upstream.put(format!("/v2/app/manifests/{reference}"), media_type, manifest.as_bytes());
+    }
+    world.upstream.put_blob("app", digest_of(config), config);
+    assert_eq!(world.pull("/v2/quay/app/manifests/v1", &[]).await.status, 200);
+    let key = "A".repeat(43);
+    let contact = json!({"secret": key, "fingerprint": key, "address": "127.0.0.1:5002", "zone": "", "version": "", "uptime_ms": 0});
+    let ask = format!("flotilla-agent: {}", json!({"join": {"contact": contact, "known": 0}}));
+    for (blob, status) in [(&config[..], 200), (&layer[..], 404), (&b"of no image"[..], 404)] {
+        assert_eq!(world.pull(&format!("/v2/quay/app/blobs/{}", digest_of(blob)), &[&ask]).await.status, status);
+    }
+    let input = ListRolloutsInput { repository_name: Some("quay".into()) };
+    let stopped = async {
+        loop {
+            let rollouts = world.call::<ListRollouts>(&input).await.unwrap().rollouts;
+            if !rollouts[0].state.is_running() {
+                return rollouts;
+            }
+        }
+    };
+    let rollouts = tokio::time::timeout(DEADLINE, stopped).await.expect("the fills must end in time");
+    let lanes =
+        Vec::from_iter(rollouts.iter().flat_map(|it| [&it.nodes, &it.agents]).map(|it| (it.state(), it.wanted_bytes)));
+    assert_eq!(lanes, [(RolloutState::Stopped, 40_002), (RolloutState::Stopped, 40_000)]);
 }
 
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).

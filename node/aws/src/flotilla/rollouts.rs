@@ -120,6 +120,12 @@ impl RolloutState {
 }
 
 impl ListRolloutsOutput {
+    /// Names the state of a rollout. The machines that the list lacks may not be done.
+    pub fn word_for(&self, state: RolloutState) -> &'static str {
+        let is_partial = self.truncated || !self.silent_nodes.is_empty();
+        if is_partial && state == RolloutState::Done { "done where known" } else { state.word() }
+    }
+
     /// Says what the list lacks.
     pub fn gaps(&self) -> Vec<String> {
         let silent = (!self.silent_nodes.is_empty()).then(|| {
@@ -159,7 +165,9 @@ impl RolloutMachines {
 
     /// Returns the bytes per second: of the last seconds, or on average once all downloads have ended.
     pub fn rate(&self) -> u64 {
-        let average = self.received().saturating_mul(1_000) / self.duration_ms().max(1);
+        // Each node reads its ages at a slightly different time. Rounding keeps an ended rollout's average steady.
+        let step_ms = if self.count > 1 { 1_000 } else { 100 };
+        let average = self.received().saturating_mul(1_000 / step_ms) / self.duration_ms().div_ceil(step_ms).max(1);
         if self.state().is_running() { self.bytes_per_second } else { average }
     }
 

@@ -30,7 +30,7 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 pub enum RolloutCommand {
     /// Show what nodes and agents are downloading, or have downloaded in the last ten minutes
     List {
-        /// Show only this repository
+        /// Show only this repository, or this prefix
         repository: Option<String>,
         /// Keep the list up to date, until interrupted; with --json, print one line for each update
         #[arg(long, short)]
@@ -42,7 +42,10 @@ pub(crate) async fn run(command: RolloutCommand, session: &Session) -> Result<Re
     let RolloutCommand::List { repository, follow } = command;
     let mut input = ListRolloutsInput::default();
     if let Some(repository) = repository {
-        input.repository_name = Some(names::repository(&repository, session).await?);
+        input.repository_name = Some(match repository.ends_with(['/', '*']) {
+            true => names::prefix(&repository).map_err(|why| CliError::Usage(format!("'{repository}': {why}")))?,
+            false => names::repository_for(names::Purpose::Read, &repository, session).await?,
+        });
     }
     let listed = session.call::<ListRollouts>(&input).await.map_err(|error| {
         let is_too_old = error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0);
@@ -101,7 +104,9 @@ fn show(frame: &str, is_json: bool) -> io::Result<()> {
 fn text(listed: &ListRolloutsOutput) -> String {
     let rows = listed.rollouts.iter().flat_map(|rollout| {
         let lanes = [("nodes", &rollout.nodes), ("agents", &rollout.agents)].into_iter();
-        lanes.filter(|(_, machines)| machines.count > 0).map(move |(kind, machines)| row(rollout, kind, machines))
+        lanes
+            .filter(|(_, machines)| machines.count > 0)
+            .map(move |(kind, machines)| row(listed, rollout, kind, machines))
     });
     let rollouts = match listed.rollouts.is_empty() {
         true => "no downloads are reported for the last ten minutes\n".to_owned(),
@@ -113,14 +118,14 @@ fn text(listed: &ListRolloutsOutput) -> String {
     rollouts + "\n" + &table(["WARMING JOB", "STATE", "HELD", "FAILED", "SIZE"], listed.warmings.iter().map(job_row))
 }
 
-fn row(rollout: &Rollout, kind: &str, machines: &RolloutMachines) -> [String; 8] {
+fn row(listed: &ListRolloutsOutput, rollout: &Rollout, kind: &str, machines: &RolloutMachines) -> [String; 8] {
     let name = match (&rollout.repository_name, &rollout.image_tag, &rollout.image_digest) {
         (Some(name), Some(tag), _) => format!("{name}:{tag}"),
         (Some(name), None, Some(digest)) => format!("{name}@{}", short_digest(digest)),
         (Some(name), None, None) => name.clone(),
         (None, ..) => "(other blobs)".to_owned(),
     };
-    let mut state = machines.state().word().to_owned();
+    let mut state = listed.word_for(machines.state()).to_owned();
     for other in [RolloutState::Stalled, RolloutState::Stopped] {
         if other != machines.state() && machines.count_of(other) > 0 {
             state += &format!(", {} {}", machines.count_of(other), other.word());
@@ -162,13 +167,15 @@ mod tests {
 
     #[test]
     fn a_moving_rollout_does_not_hide_its_stalled_machine_or_a_silent_node() {
-        let listed = br#"{"silentNodes": ["n3"], "rollouts": [{"repositoryName": "app", "imageTag": "v2", "agents": {
+        let listed = br#"{"silentNodes": ["n3"], "rollouts": [{"repositoryName": "app", "imageTag": "v2",
+            "nodes": {"count": 2, "groups": [{"done": 2}]}, "agents": {
             "count": 4, "wantedBytes": 4096, "heldBytes": 3072, "bytesPerSecond": 1024, "bytesFromAgents": 2304,
             "bytesFromNodes": 768, "groups": [{"done": 2, "stalled": 1, "moving": [0,0,0,0,0,1,0,0,0,0]}],
             "slowest": [{"name": "10.0.0.7:5002", "state": "STALLED", "wantedBytes": 1024, "heldBytes": 512}]}}]}"#;
         let shown = frame(&json::decode(listed).unwrap(), false);
         let row = "app:v2  agents  moving, 1 stalled  2 of 4  75% of 4 KiB  1 KiB/s  nodes 25%, agents 75%  \
                    10.0.0.7:5002 (stalled at 50%)\n";
+        assert!(shown.contains("nodes   done where known"), "{shown}");
         assert!(shown.contains(row) && shown.ends_with("older release: n3\n"), "{shown}");
     }
 }

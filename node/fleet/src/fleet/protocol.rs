@@ -4,6 +4,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Router, Serve};
 use flotilla_runtime::ByteStream;
 
@@ -57,6 +58,10 @@ protocol!(
     CountAgent = 0x0506, 3, Report => (), |fleet, report| fleet.record(report)
 );
 protocol!(
+    /// Tells the node that counts a machine, with its zone, that its request for a blob has failed.
+    CountRefusal = 0x051A, 1, (Machine, String, Name, Digest) => (), |fleet, refusal| fleet.record_refusal(refusal)
+);
+protocol!(
     /// Asks for a node's part of the overview.
     TakeCensus = 0x0507, 1, () => FleetOverview, |fleet, ()| fleet.count_here()
 );
@@ -65,6 +70,7 @@ impl Fleet {
     /// Registers the handlers for other nodes' requests.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
+        let router = router.mount::<CountRefusal>(self);
         router.mount::<PlaceAgent>(self).mount::<AvoidMachine>(self).mount::<CountAgent>(self).mount::<TakeCensus>(self)
     }
 }

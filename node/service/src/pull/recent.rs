@@ -1,16 +1,21 @@
 //! Remembers what this node's clients have lately asked for. A download knows only its blob's digest, and the state has
 //! no index from blobs to images, so rollouts get their names from here.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, VecDeque},
+    time::Duration,
+};
 
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_runtime::TtlCache;
+use flotilla_transfer::{LISTED_FOR, Progress};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 const MAX_IMAGES: usize = 768;
 const MAX_BLOBS: usize = 2_048;
+const MAX_FAILURES: usize = 256;
 /// How long a blob's repository is remembered. It covers a slow fill.
 const BLOB_TTL: Duration = Duration::from_secs(6 * 3600);
 
@@ -34,11 +39,13 @@ struct Requests {
 pub(crate) struct Recent {
     images: Mutex<HashMap<(Name, Digest), Requests>>,
     blobs: TtlCache<Digest, Name>,
+    /// The requests for blobs that have failed, newest first. Many fail before they start a fill.
+    failures: Mutex<VecDeque<(Name, Digest, Instant)>>,
 }
 
 impl Default for Recent {
     fn default() -> Self {
-        Self { images: Mutex::default(), blobs: TtlCache::new(MAX_BLOBS) }
+        Self { images: Mutex::default(), blobs: TtlCache::new(MAX_BLOBS), failures: Mutex::default() }
     }
 }
 
@@ -57,6 +64,19 @@ impl Recent {
 
     pub(crate) fn note_blob(&self, repository: &Name, blob: Digest) {
         self.blobs.put(blob, repository.clone(), BLOB_TTL);
+    }
+
+    pub(crate) fn note_failure(&self, repository: &Name, blob: Digest) {
+        let mut failures = self.failures.lock();
+        failures.retain(|(name, other, _)| *other != blob || name != repository);
+        failures.push_front((repository.clone(), blob, Instant::now()));
+        failures.truncate(MAX_FAILURES);
+    }
+
+    pub(crate) fn failures(&self) -> Vec<(Option<Name>, Progress)> {
+        let failures = self.failures.lock();
+        let listed = failures.iter().filter(|(.., at)| at.elapsed() < LISTED_FOR);
+        listed.map(|(name, blob, at)| (Some(name.clone()), Progress::refused(*blob, at.elapsed()))).collect()
     }
 
     pub(crate) fn repository_of(&self, blob: &Digest) -> Option<Name> {

@@ -38,8 +38,9 @@ impl Subject {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Image {
     pub requested: RecentImage,
-    /// Those of its blobs, and of its children's, that any machine has downloaded.
-    pub blobs: BTreeSet<Digest>,
+    /// Those of its blobs, and of its children's, that any machine has asked for. Each has its length, except for a
+    /// layer with `urls`, which the repository need not have.
+    pub blobs: BTreeMap<Digest, u64>,
 }
 
 impl Image {
@@ -73,7 +74,7 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
     let (tables, mut images, mut children) = (view.tables(), Vec::new(), BTreeSet::new());
     let (mut lookups, mut room) = (0..MAX_LOOKUPS, MAX_BLOBS);
     for requested in requested {
-        let (mut waiting, mut blobs) = (vec![requested.digest], BTreeSet::new());
+        let (mut waiting, mut blobs) = (vec![requested.digest], BTreeMap::new());
         while let Some(digest) = waiting.pop()
             && lookups.next().is_some()
         {
@@ -81,7 +82,9 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
             let Some(manifest) = tables.parsed_manifest(&record)? else { continue };
             children.extend((digest != requested.digest).then(|| Subject::image(&requested.repository, digest)));
             waiting.extend(manifest.child_digests());
-            blobs.extend(manifest.named_blobs().map(|blob| blob.digest).filter(|blob| active.contains(blob)));
+            let foreign = manifest.foreign_layers.iter().map(|layer| (layer.digest, 0));
+            let named = foreign.chain(manifest.blobs.iter().map(|blob| (blob.digest, blob.size.0)));
+            blobs.extend(named.filter(|(blob, _)| active.contains(blob)));
         }
         if blobs.len() <= room && (!blobs.is_empty() || active.contains(&requested.digest)) {
             room -= blobs.len();
@@ -102,7 +105,7 @@ impl<'a> Catalog<'a> {
     pub(super) fn new(images: &'a [Image]) -> Self {
         let mut by_blob = HashMap::<_, Vec<usize>>::new();
         for (at, image) in images.iter().enumerate() {
-            for key in image.blobs.iter().flat_map(|blob| [(Some(&image.requested.repository), *blob), (None, *blob)]) {
+            for key in image.blobs.keys().flat_map(|blob| [(Some(&image.requested.repository), *blob), (None, *blob)]) {
                 let candidates = by_blob.entry(key).or_default();
                 candidates.extend((candidates.len() < MAX_CANDIDATES).then_some(at));
             }
@@ -125,11 +128,18 @@ impl<'a> Catalog<'a> {
         }));
         let (mut blobs, mut tallies) = (BTreeMap::<usize, usize>::new(), BTreeMap::<Subject, Tally>::new());
         downloads.iter().flat_map(|(.., candidates)| *candidates).for_each(|at| *blobs.entry(*at).or_default() += 1);
-        for (repository, download, candidates) in downloads {
+        for (repository, mut download, candidates) in downloads {
             let best = candidates.iter().copied().max_by_key(|at| {
                 let requested = &self.images[*at].requested;
                 (requested.age_ms + AGE_TOLERANCE_MS >= download.age_ms, blobs[at], Reverse(requested.idle_ms))
             });
+            if download.wanted == 0 {
+                download.wanted = best.map_or(0, |at| self.images[at].blobs[&download.blob]);
+                // A refusal matters only if an image needs the blob, and the machine still lacks it.
+                if !download.is_running && download.held >= download.wanted {
+                    continue;
+                }
+            }
             let unknown = || Subject { repository: repository.cloned(), image: None };
             tallies.entry(best.map_or_else(unknown, |at| self.images[at].subject())).or_default().add(&download);
         }

@@ -68,7 +68,7 @@ fn a_shared_layer_counts_for_the_image_that_the_machine_pulls() {
     let [app, other]: [Name; 2] = ["app", "other"].map(|name| name.parse().unwrap());
     let image = |own: u8, age_ms| Image {
         requested: RecentImage { repository: app.clone(), digest: digest(own), tag: None, age_ms, idle_ms: age_ms },
-        blobs: [digest(0), digest(own)].into(),
+        blobs: [(digest(0), 100), (digest(own), 100)].into(),
     };
     let images = [image(1, 9_000), image(2, 8_000), image(3, 1_000)];
     for (repository, blobs, expected) in [
