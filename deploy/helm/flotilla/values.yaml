@@ -74,7 +74,7 @@ hosts: []
 # Cache rules by prefix. Set one to null to drop it. Besides `upstream`, a rule may have:
 #   upstreamPrefix  replaces the rule's prefix in the name at the upstream
 #   loginSecret     a Secret with the keys `username` and `password` for the upstream
-#   mirror, anonymous, allowPush, offline, allow, deny, prefetch    as in `flotilla rule set --help`
+#   mirror, anonymous, allowPush, offline, allow, deny, prefetch    as in `flotilla rule update --help`
 rules:
   docker-hub: {upstream: registry-1.docker.io, mirror: true}
   ecr-public: {upstream: public.ecr.aws, mirror: true}

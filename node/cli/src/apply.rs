@@ -165,7 +165,7 @@ async fn remote_warnings(plan: &Plan, own: &str, session: &Session) -> Vec<Strin
     let warning = |(account, region)| {
         format!(
             "{WARNING}nothing is replicated to account {account} in {region} until a remote stands for it: \
-             `flotilla remote add NAME HOST --account {account} --region {region}`"
+             `flotilla remote create NAME HOST --account {account} --region {region}`"
         )
     };
     others.into_iter().filter(|to| !is_served(to)).map(warning).collect()

@@ -1,7 +1,7 @@
 //! `flotilla mirror`: generates the configuration that makes a container engine pull through the nodes, and checks that
 //! pulls arrive there.
 //!
-//! The files are printed, or written with `--write`. Nothing outside the `--write` folder is touched.
+//! The files are printed, or written with `--output`. Nothing outside the `--output` folder is touched.
 
 mod ca;
 mod check;
@@ -40,13 +40,14 @@ pub enum MirrorCommand {
         configuration. docker asks its mirrors for Docker Hub's images only, and Docker Hub itself when they fail. \
         It sends its Docker Hub login to a mirror, so use https:// for a node on another machine.\n\n\
         Example:\n  \
-        flotilla mirror docker --endpoint https://10.0.0.7:5001 --write /etc/docker")]
+        flotilla mirror docker --endpoint https://10.0.0.7:5001 --output /etc/docker")]
     Docker(MirrorOptions),
     /// Configure containerd to pull from every registry through the nodes (certs.d/…/hosts.toml); this also covers
     /// Kubernetes and nerdctl
     #[command(after_long_help = "Examples:\n  \
         flotilla mirror containerd --endpoint https://10.0.0.7:5000 --ca /etc/flotilla/ca.pem\n  \
-        flotilla mirror containerd --endpoint http://a:5000 --endpoint http://b:5000 --write /etc/containerd/certs.d\n  \
+        flotilla mirror containerd --endpoint http://a:5000 --endpoint http://b:5000 --output \
+        /etc/containerd/certs.d\n  \
         flotilla mirror containerd --endpoint https://a.example --fallback-region eu-west-1\n  \
         flotilla mirror containerd --endpoint https://a.example --agent\n  \
         flotilla mirror containerd --registry docker.io --registry quay.io --fail-closed\n  \
@@ -56,7 +57,7 @@ pub enum MirrorCommand {
     #[command(
         after_long_help = "Asks the node for its rules with --mirror, or takes them from --registry HOST=PREFIX.\n\n\
         Examples:\n  \
-        flotilla mirror podman --write /etc/containers/registries.conf.d\n  \
+        flotilla mirror podman --output /etc/containers/registries.conf.d\n  \
         flotilla mirror podman --endpoint http://10.0.0.7:5000 --registry docker.io=docker-hub"
     )]
     Podman(MirrorOptions),
@@ -64,7 +65,7 @@ pub enum MirrorCommand {
     Crio(MirrorOptions),
     /// Configure k3s or RKE2 to pull from every registry through the nodes (registries.yaml)
     #[command(after_long_help = "Example:\n  \
-        flotilla mirror k3s --endpoint http://10.0.0.7:5000 --write /etc/rancher/k3s")]
+        flotilla mirror k3s --endpoint http://10.0.0.7:5000 --output /etc/rancher/k3s")]
     K3s(MirrorOptions),
     /// Check whether containerd on this machine is set up, and whether a pull reaches the nodes
     #[command(after_long_help = "Examples:\n  \
@@ -97,13 +98,13 @@ pub struct MirrorOptions {
     /// Path from which the container engine reads the nodes' certificate authority (PEM)
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// File with the login for the nodes: a key from `key create --write`, USER:PASSWORD, or an Authorization header
+    /// File with the login for the nodes: a key from `key create --output`, USER:PASSWORD, or an Authorization header
     #[arg(long, value_name = "FILE")]
     pub authorization_file: Option<PathBuf>,
     /// Write the files into this folder instead of printing them; a backup of each replaced file is kept next to it
     #[arg(long = "output", short = 'o', value_name = "DIR")]
     pub write: Option<PathBuf>,
-    /// Undo an earlier --write, and restore the files that it replaced
+    /// Undo an earlier --output, and restore the files that it replaced
     #[arg(long, requires = "write")]
     pub remove: bool,
 }

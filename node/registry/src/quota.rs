@@ -34,7 +34,7 @@ impl fmt::Display for OverLimit {
             f,
             "the quota of {prefix} would be exceeded: {used} of {limit} are used, and this needs at least {added} \
              more. Delete images there, or ask an administrator to raise the limit: \
-             flotilla quota set --prefix {prefix} bytes SIZE"
+             flotilla quota update --prefix {prefix} bytes SIZE"
         )
     }
 }

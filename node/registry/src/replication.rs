@@ -64,7 +64,9 @@ impl ReplicationFailure {
             Self::LayersMissing => "no node has all of its layers",
             Self::CopyFailed => "its layers could not be copied; the logs of the region's nodes say why",
             Self::NoNodes => "the cluster has no node in the region",
-            Self::OtherRegistry => "no remote stands for that account and region: add one with `flotilla remote add`",
+            Self::OtherRegistry => {
+                "no remote stands for that account and region: add one with `flotilla remote create`"
+            }
             Self::AccessDenied => "the other registry refuses the remote's login, or does not let it push",
             Self::Unreachable => "the other registry cannot be reached",
             Self::NoRepository => "the other registry lacks the repository, and does not create it",

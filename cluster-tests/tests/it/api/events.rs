@@ -1,4 +1,4 @@
-//! Tests event delivery to a webhook, to files and to `events tail`, and the audit log, on a cluster of two nodes.
+//! Tests event delivery to a webhook, to files and to `events list`, and the audit log, on a cluster of two nodes.
 
 use std::fs;
 

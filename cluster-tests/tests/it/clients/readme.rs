@@ -120,7 +120,7 @@ fn the_production_example_works_verbatim() {
 
     // Also test `--fail-closed`, which puts the certificate and the login in another section of the hosts file, and use
     // relative paths.
-    let closed = "flotilla mirror containerd --endpoint https://cache.internal:5000 --fail-closed --write closed";
+    let closed = "flotilla mirror containerd --endpoint https://cache.internal:5000 --fail-closed --output closed";
     let closed = format!("{} --ca etc/flotilla/ca.pem --authorization-file etc/flotilla/nodes.key", moved(closed));
     run(&mut shell(&closed));
     for hosts in ["closed", "etc/containerd/certs.d"] {

@@ -107,9 +107,9 @@ fn real_shells_complete_commands_aliases_options_and_values() {
         for (line, word) in [
             ("flotilla reposi", "repository"),
             ("flotilla rule del", "delete"),
-            ("flotilla rule add --allow-pu", "--allow-push"),
+            ("flotilla rule create --allow-pu", "--allow-push"),
             ("flotilla login-password --endp", "--endpoint"),
-            ("flotilla template add --mutability immu", "immutable"),
+            ("flotilla template create --mutability immu", "immutable"),
         ] {
             let mut command = Command::new("timeout");
             command.arg("60").arg(&tool.0).args(["-c", script]).current_dir(&home);
@@ -130,7 +130,7 @@ fn man_shows_a_page_for_each_command() {
     for (page, text) in [
         ("flotilla", "flotilla-rule(1)"),
         ("flotilla-apply", "flotilla apply -f cache.yaml --dry-run"),
-        ("flotilla-events-rule-add", "--endpoint"),
+        ("flotilla-events-rule-create", "--endpoint"),
     ] {
         let mut command = Command::new(&man.0);
         let (code, shown, warnings) =

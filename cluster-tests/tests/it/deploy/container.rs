@@ -118,7 +118,7 @@ fn the_quick_start_of_the_trivy_variant_caches_and_scans_an_image_and_survives_a
     host.sh("docker start node");
     wait_until_healthy(&host, "node");
     // The files of an encrypted image's scan go to /dev/shm instead of the volume.
-    host.sh("docker exec node flotilla admin template add docker-hub --encryption KMS");
+    host.sh("docker exec node flotilla admin template create docker-hub --encryption KMS");
     pull_and_scan("encrypted");
 }
 

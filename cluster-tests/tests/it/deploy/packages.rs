@@ -161,7 +161,7 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     assert!(machine.run("dpkg-query --show --showformat '${Depends}' flotilla").contains("libc6 (>= 2."));
     assert_eq!(machine.run("systemctl --root / is-enabled flotilla flotilla-agent || true"), "disabled\ndisabled\n");
     machine.run(
-        "cd /usr/share; ls man/man1/flotilla-rule-add.1.gz bash-completion/completions/flotilla \
+        "cd /usr/share; ls man/man1/flotilla-rule-create.1.gz bash-completion/completions/flotilla \
          zsh/vendor-completions/_flotilla fish/vendor_completions.d/flotilla.fish",
     );
     assert!(machine.run("docker-credential-flotilla --help").contains("credential helper"));

@@ -241,7 +241,7 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
     wait_until_lost(&cluster, 0, 1);
     let token = cluster.token(&json!({}));
     let _unmarked = cluster.replacement(1, &token).env("FLOTILLA_NODE_DR", "false").start();
-    assert!(warnings(&cluster).contains(&format!("`flotilla node remove {id}`")), "{}", warnings(&cluster));
+    assert!(warnings(&cluster).contains(&format!("`flotilla node delete {id}`")), "{}", warnings(&cluster));
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
     assert!(!warnings(&cluster).contains("node.dr"), "{}", warnings(&cluster));
 }
@@ -281,7 +281,7 @@ fn warnings_name_an_unmarked_recovery_node_and_a_lost_node_whose_name_is_taken()
     wait_until_lost(&cluster, 0, 1);
     let token = cluster.token(&json!({}));
     let _namesake = cluster.replacement(1, &token).env("FLOTILLA_NODE_REGION", "mistyped").start();
-    assert!(warnings(&cluster).contains(&format!("`flotilla node remove {id}`")), "{}", warnings(&cluster));
+    assert!(warnings(&cluster).contains(&format!("`flotilla node delete {id}`")), "{}", warnings(&cluster));
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
     assert!(!warnings(&cluster).contains("is lost") && !warnings(&cluster).contains("node.dr"));
 }

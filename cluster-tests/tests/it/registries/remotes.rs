@@ -66,7 +66,7 @@ fn a_remote_is_added_checked_and_removed_and_its_secret_serves_only_it() {
     assert_prints(&node, &format!("rule add private {HOST} --secret reader"), 0, "private");
     assert_prints(&node, &format!("remote add dr {HOST} --secret reader"), 1, "needs a secret of its own");
 
-    assert_prints(&node, "remote remove dr", 0, "flotilla secret remove remote/dr/quay.io --now");
+    assert_prints(&node, "remote remove dr", 0, "flotilla secret delete remote/dr/quay.io --now");
     assert_prints(&node, "remote check dr", 1, "remote 'dr' does not exist");
     wait_for("the audit records", WAIT_TIMEOUT, || {
         let log = node.run(&["audit"]);
@@ -138,7 +138,7 @@ fn the_status_says_what_a_destination_lacks_and_how_far_a_remote_is_behind() {
     let (mut registry, node, aws) = start();
     replicate_to(&aws, "eu-west-1");
     for command in ["status", "replication status"] {
-        assert_prints(&node, command, 0, "flotilla remote add NAME HOST --account 222222222222 --region eu-west-1");
+        assert_prints(&node, command, 0, "flotilla remote create NAME HOST --account 222222222222 --region eu-west-1");
     }
     let add = format!("remote add dr {HOST} --account {OTHER} {}", login(&node, "right"));
     assert_prints(&node, &add, 0, "stands for account 222222222222 in eu-west-1");

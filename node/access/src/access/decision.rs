@@ -188,9 +188,11 @@ impl Denial {
                 "attach a policy to the principal, or allow it in the repository policy or the registry policy"
             }
             Self::Expired => "renew the robot: `flotilla key rotate ID --expires WHEN`",
-            Self::Action => "create a robot that pushes with `flotilla key create --push`, or a user with a policy",
+            Self::Action => {
+                "create a robot that pushes with `flotilla robot create NAME --push`, or a user with a policy"
+            }
             Self::NotPullOrPush => "robots cannot delete or change settings; create a user and attach a policy",
-            Self::PushRepository => "create a robot for this name: `flotilla key create --push --prefix PREFIX`",
+            Self::PushRepository => "create a robot for this name: `flotilla robot create NAME --push --prefix PREFIX`",
             Self::Repository => "none of the robot's globs matches the name: `flotilla key create --repositories GLOB`",
             Self::NotReplication => "no policy can extend that; create a user or a robot for other access",
             Self::NotGranted(_) => {
@@ -201,7 +203,7 @@ impl Denial {
                 "set access.anonymous.pull and list the address in access.anonymous.networks, or sign in"
             }
             Self::Rule => "add the rule's prefix to access.anonymous.rules, or sign in",
-            Self::Credential => "`flotilla rule set PREFIX --anonymous` opens it to everybody; or sign in",
+            Self::Credential => "`flotilla rule update PREFIX --anonymous` opens it to everybody; or sign in",
             Self::Private => "content fetched with a credential stays closed to anonymous callers; sign in",
             Self::Create => "set access.anonymous.create_repositories, or pull the image once after signing in",
             Self::Signing => "name the principal with `aws signer add-profile-permission`",

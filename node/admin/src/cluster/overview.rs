@@ -189,7 +189,7 @@ fn missing_warning(cluster: &Cluster, lost: &NodeRecord) -> String {
     // The name stands for the node that has it now, or had it last.
     let is_taken = namesakes.any(|other| !other.state.is_gone() || other.joined_at >= lost.joined_at);
     let handle = if is_taken { id.to_string() } else { name.clone() };
-    format!("node '{name}' in '{region}' is lost: bring it back, replace it, or run `flotilla node remove {handle}`")
+    format!("node '{name}' in '{region}' is lost: bring it back, replace it, or run `flotilla node delete {handle}`")
 }
 
 /// Returns a warning for each node of a disaster recovery region that has joined without `node.dr`.
@@ -202,7 +202,7 @@ fn unmarked_warnings(cluster: &Cluster) -> Vec<String> {
         let NodeRecord { name, region, .. } = &node.record;
         let other = &marked.iter().find(|other| other.record.region == *region)?.record;
         let remedy = match other.state {
-            NodeState::Lost => format!("replace that node, or run `flotilla node remove {}`", other.id),
+            NodeState::Lost => format!("replace that node, or run `flotilla node delete {}`", other.id),
             _ => "replace the one that is wrong".to_owned(),
         };
         Some(format!("node '{}' in '{region}' joined with `node.dr`, but node '{name}' did not: {remedy}", other.name))

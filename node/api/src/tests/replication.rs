@@ -60,7 +60,7 @@ async fn status_and_backfills_work_once_a_remote_stands_for_the_account() {
     assert_eq!(statuses(&world, "v1").await, ["DESTINATION_REGISTRY_NOT_SERVED"]);
     let start = StartReplicationBackfillInput { destination: Some(destination(OTHER_ACCOUNT)), registry_id: None };
     let refused = world.call::<StartReplicationBackfill>(&start).await.unwrap_err();
-    assert!(refused.message.contains("flotilla remote add"), "{refused:?}");
+    assert!(refused.message.contains("flotilla remote create"), "{refused:?}");
 
     let (name, host, registry_id) = ("other".into(), "quay.io".into(), Some(OTHER_ACCOUNT.into()));
     world.call::<PutRemote>(&PutRemoteInput { name, host, registry_id, ..Default::default() }).await.unwrap();

@@ -180,7 +180,7 @@ async fn rotate(
     }
     report.notes.push(format!(
         "once all clients use the new key, run `flotilla key disable {id}`, and if nothing breaks, \
-         `flotilla key remove {id}`"
+         `flotilla key delete {id}`"
     ));
     Ok(report)
 }

@@ -49,7 +49,7 @@ impl PasswordArgs {
 #[command(group = ArgGroup::new("who").requires("password"))]
 #[command(group = ArgGroup::new("password").requires("who"))]
 pub struct LoginArgs {
-    /// Sign in with this credential of `flotilla secret put`
+    /// Sign in with this credential of `flotilla secret create`
     #[arg(long, value_name = "NAME", conflicts_with_all = ["role", "who", "password"])]
     secret: Option<String>,
     /// Sign in to Amazon ECR with this role, which must be in the nodes' aws.allowed_roles

@@ -33,10 +33,11 @@ const PASSWORD_FILE_LIMIT: ByteLen = ByteLen::kib(64);
 pub enum SecretCommand {
     /// Store a credential, or replace it
     #[command(after_long_help = "Examples:\n  \
-        echo \"$TOKEN\" | flotilla secret put hub --username robot --password-stdin\n  \
-        flotilla secret put hub --username robot --password-file token.txt\n  \
-        flotilla secret put ecr --aws-access-key-id AKIA… --password-file secret-access-key.txt\n\n\
-        Then: flotilla rule add docker-hub --secret hub, or for an existing rule: flotilla rule set-secret docker-hub hub\n\n\
+        echo \"$TOKEN\" | flotilla secret create hub --username robot --password-stdin\n  \
+        flotilla secret create hub --username robot --password-file token.txt\n  \
+        flotilla secret create ecr --aws-access-key-id AKIA… --password-file secret-access-key.txt\n\n\
+        Then: flotilla rule create docker-hub --secret hub, or for an existing rule: flotilla rule \
+        update docker-hub --secret hub\n\n\
         A new value is used at once. In the AWS API the credential is called ecr-pullthroughcache/NAME.")]
     #[command(visible_alias = "update")]
     Create(PutSecret),
@@ -80,8 +81,8 @@ pub(crate) async fn run(command: SecretCommand, session: &Session) -> Result<Rep
                 Stored::Created(made) => session.report(&made, || {
                     let name = short(&made.name);
                     format!(
-                        "{} is stored\nuse it with `flotilla rule add … --secret {name}`, or \
-                         `flotilla rule set-secret PREFIX {name}`\n",
+                        "{} is stored\nuse it with `flotilla rule create … --secret {name}`, or \
+                         `flotilla rule update PREFIX --secret {name}`\n",
                         plain(&made.name)
                     )
                 }),
@@ -152,7 +153,7 @@ pub(crate) async fn arn(name: &str, session: &Session) -> Result<String, CliErro
     match secret {
         Ok(secret) => Ok(secret.arn),
         Err(error) if is_missing(&error) => Err(CliError::Outcome(format!(
-            "there is no secret {name}: create it with `flotilla secret put {name} --username USER --password-stdin`"
+            "there is no secret {name}: create it with `flotilla secret create {name} --username USER --password-stdin`"
         ))),
         Err(error) => Err(error),
     }

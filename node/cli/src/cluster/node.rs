@@ -119,11 +119,11 @@ pub(crate) async fn run(command: NodeCommand, session: &Session) -> Result<Repor
 fn removed(done: &RemoveNodeOutput) -> String {
     let mut text = format!("removed {} ({})\n", plain(&done.node.node_name), plain(&done.node.node_id));
     if !done.secrets_to_replace.is_empty() {
-        text += "the node could decrypt these secrets: change them at their upstreams, then `flotilla secret put`\n";
+        text += "the node could decrypt these secrets: change them at their upstreams, then `flotilla secret create`\n";
         text += &done.secrets_to_replace.iter().map(|name| format!("  {}\n", plain(name))).collect::<String>();
     }
     if !done.access_keys_to_replace.is_empty() {
-        text += "the node could decrypt these access keys: `flotilla key rotate`, then `flotilla key remove`\n";
+        text += "the node could decrypt these access keys: `flotilla key rotate`, then `flotilla key delete`\n";
         text += &done.access_keys_to_replace.iter().map(|id| format!("  {}\n", plain(id))).collect::<String>();
     }
     text

@@ -21,7 +21,7 @@ use crate::{
 pub enum TokenCommand {
     /// Create a token that admits one new node, and print it
     #[command(after_long_help = "Examples:\n  \
-        flotilla token create --name n4 --write n4.token\n  \
+        flotilla token create --name n4 --output n4.token\n  \
         flotilla token create --network 10.0.0.0/8 --approve\n\n\
         The token is shown once, and is good for half an hour.")]
     Create {

@@ -42,7 +42,8 @@ const MAX_RETRIES: u32 = 5;
     docker save nginx:1.27 -o nginx.tar && flotilla image import nginx.tar --to team/nginx:1.27\n\n\
     Takes what `flotilla image export`, `skopeo copy … oci-archive:FILE`, `docker save` and `podman save \
     --format oci-archive` write, and folders of that form. Missing repositories are created from creation templates \
-    for pushes. To import below the prefix of a cache rule, allow it first: `flotilla rule set PREFIX --allow-push`.")]
+    for pushes. To import below the prefix of a cache rule, allow it first: `flotilla rule update \
+    PREFIX --allow-push`.")]
 pub struct ImportOptions {
     /// A tar archive or a folder with an image layout
     #[arg(value_name = "FILE")]

@@ -21,7 +21,7 @@ const MAX_NAMED: usize = 4;
 #[derive(Subcommand, Clone, Debug)]
 pub enum VexCommand {
     /// Add or replace a document, and apply it to all scanned images
-    #[command(after_help = "Example:\n  flotilla image vex add base-images base.openvex.json")]
+    #[command(after_help = "Example:\n  flotilla image vex create base-images base.openvex.json")]
     #[command(visible_alias = "update")]
     Create {
         /// Name under which the document is kept

@@ -35,7 +35,8 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
             }
             text.push_str(&format!("  {}:\n", quoted(endpoint.authority())));
             if let Some(login) = basic {
-                let shown = if config.print_only { "<from the authorization file; --write puts it in>" } else { login };
+                let shown =
+                    if config.print_only { "<from the authorization file; --output puts it in>" } else { login };
                 text.push_str(&format!("    auth:\n      auth: {}\n", quoted(shown)));
             }
             if let Some(ca) = ca {

@@ -31,7 +31,7 @@ impl Engine {
     }
 
     /// Returns the container engine's default configuration folder. It is only shown to the user: files are written
-    /// only to the folder given with `--write`.
+    /// only to the folder given with `--output`.
     pub(super) const fn folder(self) -> &'static str {
         match self {
             Self::Docker => "/etc/docker",
@@ -82,7 +82,7 @@ impl MirrorConfig {
     /// the terminal.
     pub(super) fn authorization(&self) -> Option<&str> {
         let value = self.authorization.as_ref()?.expose_str()?;
-        Some(if self.print_only { "<from the authorization file; --write puts it in>" } else { value })
+        Some(if self.print_only { "<from the authorization file; --output puts it in>" } else { value })
     }
 
     pub(super) fn ca(&self) -> Option<String> {
@@ -155,7 +155,7 @@ pub(super) fn authorization(file: &Path) -> Result<Secret, CliError> {
     value.map(Secret::from).ok_or_else(wrong)
 }
 
-/// Returns `ID:SECRET` from an AWS credentials file, such as one written by `flotilla key create --write`.
+/// Returns `ID:SECRET` from an AWS credentials file, such as one written by `flotilla key create --output`.
 fn access_key(text: &str) -> Option<String> {
     let profile = ini::section(text, "default")?;
     Some(format!("{}:{}", ini::value(&profile, "aws_access_key_id")?, ini::value(&profile, "aws_secret_access_key")?))

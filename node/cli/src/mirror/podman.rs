@@ -83,10 +83,12 @@ pub(super) fn routes_from_rules(rules: &[CacheRuleOptions], config: &MirrorConfi
     let served =
         |wanted: &str| routes.iter().any(|route| route.registry.split('/').next().is_some_and(|host| host == wanted));
     if let Some(missing) = registries.iter().find(|registry| !served(registry)) {
-        return Err(CliError::Usage(format!("no cache rule mirrors '{missing}': `flotilla rule set PREFIX --mirror`")));
+        return Err(CliError::Usage(format!(
+            "no cache rule mirrors '{missing}': `flotilla rule update PREFIX --mirror`"
+        )));
     }
     if routes.is_empty() && config.ecr_hosts.is_empty() && !config.has_agent {
-        return Err(CliError::Usage("no cache rule is a mirror: `flotilla rule set PREFIX --mirror`".into()));
+        return Err(CliError::Usage("no cache rule is a mirror: `flotilla rule update PREFIX --mirror`".into()));
     }
     routes.sort();
     Ok(routes)

@@ -37,8 +37,9 @@ pub enum EventsCommand {
 pub enum EventRuleCommand {
     /// Send events to a webhook from now on, or change which ones it receives
     #[command(after_long_help = "Examples:\n  \
-        flotilla events rule add ops --url https://hooks.example.com/ecr\n  \
-        flotilla events rule add prod --url https://ci.example.com/x --type 'ECR Image Action' --repositories prod/\n\n\
+        flotilla events rule create ops --url https://hooks.example.com/ecr\n  \
+        flotilla events rule create prod --url https://ci.example.com/x --type 'ECR Image Action' \
+        --repositories prod/\n\n\
         Deliveries are signed with a secret that is shown only once; docs/events.md shows how a receiver verifies \
         them.")]
     #[command(visible_alias = "update")]

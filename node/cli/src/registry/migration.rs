@@ -140,7 +140,7 @@ pub(crate) async fn migrate(options: MigrateOptions, session: &Session) -> Resul
     let started = login.undo_if_refused(session.call::<StartMigration>(&input).await, session).await?.migration;
     let mut report = if options.background {
         let id = plain(&started.migration_id);
-        let text = format!("migration {id} is running: `flotilla migration show {id} --watch` follows it\n");
+        let text = format!("migration {id} is running: `flotilla migration show {id} --wait` follows it\n");
         session.report(&MigrationWithNotes { migration: started, notes: Vec::new() }, || text)
     } else {
         follow(started, session).await?
@@ -205,7 +205,7 @@ async fn follow(migration: MigrationDescription, session: &Session) -> Result<Re
     let ended = match ended {
         Ok(ended) => ended,
         Err(error) if error.is_transient() => {
-            let advice = format!("the run goes on: `flotilla migration show {id} --watch` follows it on any node");
+            let advice = format!("the run goes on: `flotilla migration show {id} --wait` follows it on any node");
             return Ok(Report { text: String::new(), notes: vec![advice], outcome: Err(error) });
         }
         Err(error) => return Err(error),

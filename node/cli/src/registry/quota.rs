@@ -26,8 +26,8 @@ pub enum QuotaCommand {
     },
     /// Set a limit
     #[command(after_long_help = "Examples:\n  \
-        flotilla quota set repositories 200000\n  \
-        flotilla quota set --prefix team/ bytes 10GiB\n\n\
+        flotilla quota update repositories 200000\n  \
+        flotilla quota update --prefix team/ bytes 10GiB\n\n\
         The limit `bytes` applies to the pushed images below a prefix, and counts a shared layer once. It refuses \
         pushes, never pulls.")]
     Update {

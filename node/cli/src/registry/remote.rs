@@ -29,9 +29,11 @@ const MAX_COMPARISON_WAIT: Duration = Duration::from_hours(24);
 pub enum RemoteCommand {
     /// Add a registry that replication rules can name, or give it a new credential; then check the sign-in
     #[command(after_long_help = "Examples:\n  \
-        flotilla remote add standby standby.example.com --account 222222222222 --username KEY_ID --password-stdin\n  \
-        flotilla remote add harbor harbor.example.com --account 333333333333 --prefix backup --secret harbor-push\n  \
-        flotilla remote add aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --secret aws-keys\n\n\
+        flotilla remote create standby standby.example.com --account 222222222222 --username KEY_ID \
+        --password-stdin\n  \
+        flotilla remote create harbor harbor.example.com --account 333333333333 --prefix backup \
+        --secret harbor-push\n  \
+        flotilla remote create aws 444444444444.dkr.ecr.eu-west-1.amazonaws.com --secret aws-keys\n\n\
         Exits with 1 if the sign-in fails. The remote is stored all the same.")]
     #[command(visible_alias = "update")]
     Create(Box<AddRemote>),
@@ -79,7 +81,7 @@ pub(crate) async fn run(
     options: &ClientOptions,
     environment: &Environment,
 ) -> Result<Report, CliError> {
-    // The `--region` of `add` is the remote's, although clap also passes it to the global option of that name.
+    // The `--region` of `create` is the remote's, although clap also passes it to the global option of that name.
     let region = options.region.clone().filter(|_| !matches!(command, RemoteCommand::Create(_)));
     let session = &Session::new(&ClientOptions { region, ..options.clone() }, environment)?;
     match command {
@@ -203,7 +205,7 @@ fn leftovers(remote: &RemoteDescription) -> Vec<String> {
     let RemoteDescription { registry_id, region, .. } = remote;
     let rules = (remote.rules > 0).then(|| format!("a replication rule still names account {registry_id} in {region}"));
     let secret = remote.credential_arn.as_deref().map(|arn| {
-        format!("its secret stays: `flotilla secret remove {} --now` deletes it", shell_quote(secret::name_in(arn)))
+        format!("its secret stays: `flotilla secret delete {} --now` deletes it", shell_quote(secret::name_in(arn)))
     });
     rules.into_iter().chain(secret).collect()
 }

@@ -51,12 +51,12 @@ const WELL_KNOWN: &[(&str, &str)] = &[
 pub enum RuleCommand {
     /// Add a cache rule, which fetches the repositories below a prefix from an upstream registry
     #[command(after_long_help = "Examples:\n  \
-        flotilla rule add docker-hub                      # a well-known prefix needs no upstream\n  \
-        flotilla rule add hub registry-1.docker.io\n  \
-        flotilla rule add team quay.io --upstream-prefix our-team\n  \
-        flotilla rule add quay --mirror --deny 'secret-org/*'\n  \
-        flotilla rule add private ghcr.io --secret ghcr   # after `flotilla secret put ghcr`\n  \
-        flotilla rule add ROOT registry-1.docker.io       # every name no other rule covers\n\n\
+        flotilla rule create docker-hub                   # a well-known prefix needs no upstream\n  \
+        flotilla rule create hub registry-1.docker.io\n  \
+        flotilla rule create team quay.io --upstream-prefix our-team\n  \
+        flotilla rule create quay --mirror --deny 'secret-org/*'\n  \
+        flotilla rule create private ghcr.io --secret ghcr # after `flotilla secret create ghcr`\n  \
+        flotilla rule create ROOT registry-1.docker.io    # every name no other rule covers\n\n\
         Well-known prefixes: chainguard, docker-hub, ecr-public, gcr, ghcr, gitlab, k8s, lscr, mcr, nvcr, quay, redhat.")]
     Create {
         /// Prefix of the repository names that the rule covers, or ROOT for all names that no other rule covers
@@ -66,7 +66,7 @@ pub enum RuleCommand {
         /// Replace the rule's prefix with this one to form the repository's name at the upstream
         #[arg(long, value_name = "PREFIX")]
         upstream_prefix: Option<String>,
-        /// Credential for signing in to the upstream, stored with `flotilla secret put`
+        /// Credential for signing in to the upstream, stored with `flotilla secret create`
         #[arg(long, value_name = "NAME", conflicts_with = "credential_arn")]
         secret: Option<String>,
         /// Credential for signing in to the upstream, given by its ARN
@@ -109,10 +109,10 @@ pub enum RuleCommand {
     },
     /// Change how a rule works
     #[command(after_long_help = "Examples:\n  \
-        flotilla rule set docker-hub --revalidate-after 1h\n  \
-        flotilla rule set docker-hub --mirror=false\n  \
-        flotilla rule set quay --allow 'our-org/*' --allow 'prometheus/*'\n  \
-        flotilla rule set quay --no-allow                   # allow everything again")]
+        flotilla rule update docker-hub --revalidate-after 1h\n  \
+        flotilla rule update docker-hub --mirror=false\n  \
+        flotilla rule update quay --allow 'our-org/*' --allow 'prometheus/*'\n  \
+        flotilla rule update quay --no-allow                # allow everything again")]
     Update {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
@@ -129,7 +129,7 @@ pub enum RuleCommand {
     #[command(
         after_long_help = "While rules are offline, only stored images are served, and no upstream is contacted for a \
             pull. For a single rule: \
-        flotilla rule set PREFIX --offline"
+        flotilla rule update PREFIX --offline"
     )]
     Offline {
         /// on: contact no upstream; off: back to normal
@@ -321,7 +321,8 @@ fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
     WELL_KNOWN.iter().find(|(known, _)| *known == prefix).map(|(_, host)| (*host).to_owned()).ok_or_else(|| {
         let known: Vec<&str> = WELL_KNOWN.iter().map(|(known, _)| *known).collect();
         CliError::Usage(format!(
-            "'{prefix}' is not a well-known prefix ({}): name its upstream, as in `flotilla rule add {prefix} quay.io`",
+            "'{prefix}' is not a well-known prefix ({}): name its upstream, as in `flotilla rule \
+            create {prefix} quay.io`",
             known.join(", ")
         ))
     })

@@ -23,10 +23,11 @@ use crate::{
 pub enum TemplateCommand {
     /// Set how repositories below a prefix are configured when they are created
     #[command(after_long_help = "Examples:\n  \
-        flotilla template add docker-hub --mutability immutable --exclude-tag 'latest*'\n  \
-        flotilla template add ROOT --tag team=platform      # every name no other template covers\n  \
-        flotilla template add team --applied-for create-on-push   # `docker push …/team/app` creates its repository\n  \
-        flotilla template add team --applied-for create-repository --kms-key alias/team   # made by hand")]
+        flotilla template create docker-hub --mutability immutable --exclude-tag 'latest*'\n  \
+        flotilla template create ROOT --tag team=platform   # every name no other template covers\n  \
+        flotilla template create team --applied-for create-on-push # `docker push …/team/app` \
+        creates its repository\n  \
+        flotilla template create team --applied-for create-repository --kms-key alias/team # made by hand")]
     Create {
         /// Prefix of the repository names that the template covers, or ROOT for all names that no other template covers
         prefix: String,

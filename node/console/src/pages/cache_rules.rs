@@ -160,7 +160,7 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     form.finish(page, steps, &url(PATH, &[]), "saved").await
 }
 
-/// The fields have the names of the options of `flotilla rule set`.
+/// The fields have the names of the options of `flotilla rule update`.
 fn option_fields(options: &CacheRuleOptions) -> [Field; 6] {
     [
         Field::text("allow", "Allowed names")
@@ -193,7 +193,8 @@ fn options_step(cx: &Context<'_>, form: &Form<'_>, prefix: &str) -> Option<Step>
         });
     let options = OptionsToSet { allow, deny, mirror, anonymous_allowed, allow_push, offline, ..Default::default() };
     let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix.to_owned(), options };
-    let command: Vec<&str> = ["rule", "set", prefix].into_iter().chain(arguments.iter().map(String::as_str)).collect();
+    let command: Vec<&str> =
+        ["rule", "update", prefix].into_iter().chain(arguments.iter().map(String::as_str)).collect();
     (!arguments.is_empty()).then(|| Step::new::<PutCacheRuleOptions>(&input).shown_as_flotilla(cx, &command))
 }
 

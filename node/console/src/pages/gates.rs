@@ -10,7 +10,7 @@ const PATH: &str = "/registry/gates";
 const TITLE: &str = "Gates";
 const SCOPE: &str = "repositoryName";
 const SEVERITY: &str = "severity";
-/// The names of the checkboxes, which are those of the options of `flotilla repository gate`.
+/// The names of the checkboxes, which are those of the options of `flotilla gate update`.
 const FINDINGS_SWITCHES: [&str; 2] = ["refuse-unchecked", "ignore-unfixed"];
 const REPORT_ONLY: &str = "report-only";
 const REPORT_UNSIGNED: &str = "report-unsigned";
@@ -132,12 +132,12 @@ fn report_unsigned_field(is_on: bool) -> Field {
         .shown_if("if-signer")
 }
 
-/// Returns the step that stores `gate`, shown as `flotilla repository gate` with these `options`.
+/// Returns the step that stores `gate`, shown as `flotilla gate update` with these `options`.
 fn put(cx: &Context<'_>, gate: ScanGate, options: &[String]) -> Step {
     // The ids follow from `acceptances` if they are absent.
     let gate = ScanGate { accepted_vulnerabilities: None, warnings: None, ..gate };
     let scope = Some(gate.repository_name.as_str()).filter(|scope| !scope.starts_with('-') && !scope.is_empty());
-    let words = ["repository", "gate", scope.unwrap_or("SCOPE")].into_iter().chain(options.iter().map(String::as_str));
+    let words = ["gate", "update", scope.unwrap_or("SCOPE")].into_iter().chain(options.iter().map(String::as_str));
     Step::new::<PutScanGate>(&gate).shown_as_flotilla(cx, &words.collect::<Vec<_>>())
 }
 
@@ -217,7 +217,7 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     if let Some(invalid) = step.invalid() {
         return Err(invalid);
     }
-    let step = step.shown_as_flotilla(cx, &["repository", "gate", scope, "--off"]);
+    let step = step.shown_as_flotilla(cx, &["gate", "delete", scope]);
     let warning = format!(
         "The gate `{scope}` will no longer refuse any pull, neither for findings nor for a missing signature. Its \
          accepted findings and its list of signers are deleted too."

@@ -148,7 +148,7 @@ pub(crate) async fn change(cx: &Context<'_>) -> Reply {
         Some("disable") => ("Disable key", "disable", "and its logins will be refused at once", update(false)),
         _ => {
             let step = Step::new::<DeleteAccessKey>(&DeleteAccessKeyInput { access_key_id: id.to_owned() });
-            ("Delete key", "remove", "and its logins will be refused at once, and for good", step)
+            ("Delete key", "delete", "and its logins will be refused at once, and for good", step)
         }
     };
     let text = format!("The key `{id}`{whose} {effect}.");
@@ -158,7 +158,7 @@ pub(crate) async fn change(cx: &Context<'_>) -> Reply {
     };
     let next = key.as_ref().map_or(Owner::Root, Owner::of).url();
     let (page, step) = (Page::new(title).below(TITLE, url(PATH, &[])), step.shown_as_flotilla(cx, &["key", verb, id]));
-    form.finish(page, vec![step], &next, if verb == "remove" { "deleted" } else { "saved" }).await
+    form.finish(page, vec![step], &next, if verb == "delete" { "deleted" } else { "saved" }).await
 }
 
 /// Checks a key's id from the URL, so that a link cannot put an option into the equivalent command.

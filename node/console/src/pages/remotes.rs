@@ -79,7 +79,7 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
         ("--prefix", input.prefix.as_deref()),
         ("--secret", input.credential_arn.as_deref()),
     ];
-    let mut words = vec!["remote", "add", &input.name, &input.host];
+    let mut words = vec!["remote", "create", &input.name, &input.host];
     words.extend(options.into_iter().filter_map(|(option, value)| Some([option, value?])).flatten());
     let steps = new_secret.into_iter().chain([Step::new::<PutRemote>(&input).shown_as_flotilla(cx, &words)]).collect();
     let page = replication::page_below("Add remote").intro("Images are sent there once a rule names the remote.");
@@ -94,6 +94,6 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     );
     let form = Form::confirm(cx, "Remove remote", &warning, Vec::new());
     let step = Step::new::<DeleteRemote>(&RemoteNameInput { name: name.to_owned() });
-    let steps = vec![step.shown_as_flotilla(cx, &["remote", "remove", name])];
+    let steps = vec![step.shown_as_flotilla(cx, &["remote", "delete", name])];
     form.finish(replication::page_below("Remove remote"), steps, &url(replication::PATH, &[]), "deleted").await
 }

@@ -75,11 +75,11 @@ pub(crate) async fn create(cx: &Context<'_>) -> Reply {
         push_repositories: if pushes { own } else { Vec::new() },
         expires_at: expiry(cx, &mut form),
     };
-    let mut options = vec![format!("--name={}", input.robot_name)];
+    let mut options = Vec::from_iter(pushes.then(|| "--push".to_owned()));
     options.extend(prefixes.iter().map(|prefix| format!("--prefix={prefix}")));
     options.extend(form.list("repositories").iter().map(|glob| format!("--repositories={glob}")));
     options.extend(form.optional("expiresAt").map(|days| format!("--expires={days}d")));
-    let command = ["key", "create", if pushes { "--push" } else { "--pull-only" }];
+    let command = ["robot", "create", positional(&input.robot_name)];
     let words: Vec<&str> = command.into_iter().chain(options.iter().map(String::as_str)).collect();
     let step = Step::new::<CreateRobot>(&input).shown_as_flotilla(cx, &words);
     let next = robot_url("/show", &input.robot_name);
@@ -95,7 +95,7 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
     let warning = format!("This deletes the robot `{name}` and its keys. Its clients are refused at once.");
     let step = Step::new::<DeleteRobot>(&DeleteRobotInput { robot_name: name.to_owned() })
-        .shown_as_flotilla(cx, &["key", "remove", &format!("--robot={name}")]);
+        .shown_as_flotilla(cx, &["robot", "delete", positional(name)]);
     let (page, list) = (Page::new("Delete robot").below(TITLE, url(PATH, &[])), url(PATH, &[]));
     Form::confirm(cx, "Delete robot", &warning, Vec::new()).finish(page, vec![step], &list, "deleted").await
 }
@@ -158,4 +158,9 @@ fn expires(cx: &Context<'_>, robot: &Robot) -> Html {
             text(format!("In {}", duration(at.since(cx.request.now).as_secs()))) + detail(at.to_rfc3339())
         }
     }
+}
+
+/// Returns a placeholder for a name that a command would not read as its argument.
+fn positional(name: &str) -> &str {
+    if name.is_empty() || name.starts_with('-') { "NAME" } else { name }
 }

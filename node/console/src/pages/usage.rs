@@ -98,7 +98,7 @@ pub(crate) async fn set_limit(cx: &Context<'_>) -> Reply {
     let value = limit.map(|limit| limit.0);
     let size = value.map(|limit| exact_size(limit).replace(' ', ""));
     let words: Vec<&str> =
-        ["quota", "set", "--prefix", &prefix, BYTES_QUOTA].into_iter().chain(size.as_deref()).collect();
+        ["quota", "update", "--prefix", &prefix, BYTES_QUOTA].into_iter().chain(size.as_deref()).collect();
     let input = PutQuotaInput { name: BYTES_QUOTA.to_owned(), value, prefix: Some(prefix.clone()) };
     let step = Step::new::<PutQuota>(&input).shown_as_flotilla(cx, &words).only_if(form.has_changed(&["value"]));
     form.finish(page, vec![step], &url(PATH, &[("prefix", &prefix)]), "saved").await

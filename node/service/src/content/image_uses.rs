@@ -227,7 +227,7 @@ fn problem(reporter: &Reporter) -> Option<String> {
             flotilla_base::count(MAX_REPORTER_SILENCE.saturating_sub(reporter.silence).as_secs() / 86_400, "day");
         return Some(format!(
             "Cluster {cluster} has stopped reporting its images. Retention does not spare its new ones, and releases \
-             the others in {days}. If the cluster is gone, run `flotilla in-use forget {cluster}`."
+             the others in {days}. If the cluster is gone, run `flotilla in-use delete {cluster}`."
         ));
     }
     (reporter.reported_at.since(reporter.complete_at) > OUTDATED_AFTER).then(|| {

@@ -201,7 +201,7 @@ impl Replications {
         let is_own = to.account_id == view.settings.account_id;
         if !is_own && view.documents.remote_for(&to).is_none() {
             return Err(invalid(
-                "must be a region of this registry, or have a remote: add one with `flotilla remote add`",
+                "must be a region of this registry, or have a remote: add one with `flotilla remote create`",
             ));
         }
         let is_named = match is_own {

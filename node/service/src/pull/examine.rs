@@ -251,18 +251,21 @@ fn examine_tag(target: &Target, reference: &Reference, cached: &CacheState, exis
 fn hint(error: &UpstreamError, rule: &Prefix) -> String {
     match error {
         _ if error.credential_failure().is_some() => {
-            format!("replace the credential of rule '{rule}', in its form or with `flotilla secret put`")
+            format!("replace the credential of rule '{rule}', in its form or with `flotilla secret create`")
         }
         UpstreamError::NotFound { .. } => {
             "check the name and the tag; Docker Hub's official images are library/NAME".to_owned()
         }
         UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } => {
             format!(
-                "it does not exist there, or rule '{rule}' needs a credential that may read it: `flotilla secret put`"
+                "it does not exist there, or rule '{rule}' needs a credential that may read it: \
+                `flotilla secret create`"
             )
         }
         UpstreamError::Throttled { .. } | UpstreamError::Reserved { .. } => {
-            format!("most registries have higher limits for signed-in users: `flotilla rule set-secret {rule} NAME`")
+            format!(
+                "most registries have higher limits for signed-in users: `flotilla rule update {rule} --secret NAME`"
+            )
         }
         UpstreamError::Blocked { .. } => {
             "upstream.allow_hosts, allow_networks and realm_allow list the allowed destinations".to_owned()

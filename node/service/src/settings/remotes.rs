@@ -143,7 +143,7 @@ pub fn unserved_destinations(view: &View) -> BTreeSet<&Destination> {
 /// region is a registry of its own.
 fn advice(documents: &Documents, to: &Destination) -> String {
     let Destination { account_id, region } = to;
-    let add = format!("`flotilla remote add NAME HOST --account {account_id} --region {region}`");
+    let add = format!("`flotilla remote create NAME HOST --account {account_id} --region {region}`");
     let start = format!("a replication rule names account {account_id} in {region}, but nothing is sent there");
     match documents.all::<Remote>().find(|(_, remote)| remote.destination.account_id == *account_id) {
         Some((_, Remote { name, destination, .. })) => format!(

@@ -59,7 +59,7 @@ fn kubelet_pulls_for_a_trusted_service_account_and_for_no_other() {
         r#"export PATH=$PWD/bin:$PATH AWS_SHARED_CREDENTIALS_FILE=node/credentials
         kubectl create namespace shop; kubectl -n shop create serviceaccount web
         {give_role}
-        flotilla rule add docker-hub
+        flotilla rule create docker-hub
         flotilla login-password | skopeo login --tls-verify=false --authfile root.json -u AWS --password-stdin {HOST}
         skopeo copy -q --src-tls-verify=false --authfile root.json docker://{HOST}/docker-hub/library/app:v1 dir:app
         kubectl -n shop create serviceaccount batch

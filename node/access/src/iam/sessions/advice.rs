@@ -42,7 +42,7 @@ impl Sessions {
             let role = role_for(WebIdentity { audience: client.to_owned(), ..identity.clone() })?;
             Some(format!(
                 "the role {role} trusts the client {client}, but not {}: give its groups again with `flotilla team \
-                 update` or `flotilla role trust`",
+                 update` or `flotilla role update`",
                 identity.audience
             ))
         }));

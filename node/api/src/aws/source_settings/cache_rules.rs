@@ -30,7 +30,7 @@ impl Origin {
     /// Returns the command that adds a rule. All of its parts have been parsed, so none needs quotes.
     fn command(&self, prefix: &Prefix) -> String {
         let below = self.prefix.as_ref().map(|name| format!(" --upstream-prefix {name}")).unwrap_or_default();
-        format!("flotilla rule add {prefix} {}{below}", self.host)
+        format!("flotilla rule create {prefix} {}{below}", self.host)
     }
 }
 
@@ -92,7 +92,7 @@ async fn bring_one(step: &mut Step<'_>, source: &Prefix, theirs: &PullThroughCac
         return if Origin::of(own).as_ref() != Some(&origin) {
             Err(step.differs(format!("the rule {prefix} here keeps its own upstream")))
         } else if signs_in(theirs) && own.credential_arn.is_none() && own.custom_role_arn.is_none() {
-            Err(step.differs(format!("the rule {prefix} here has no credential; see `flotilla rule set-secret`")))
+            Err(step.differs(format!("the rule {prefix} here has no credential; see `flotilla rule update --secret`")))
         } else {
             Ok(())
         };
@@ -104,7 +104,7 @@ async fn bring_one(step: &mut Step<'_>, source: &Prefix, theirs: &PullThroughCac
         let secret = prefix.as_str().replace('/', "-");
         let user = if is_ecr(theirs) { "--aws-access-key-id ID" } else { "--username USER" };
         return Err(Problem::lasting(format!(
-            "its credential cannot be read. Run `flotilla secret put {secret} {user} --password-stdin` and \
+            "its credential cannot be read. Run `flotilla secret create {secret} {user} --password-stdin` and \
              `{add} --secret {secret}`"
         )));
     }

@@ -46,7 +46,7 @@ impl OciError {
                 let text = "the image is not stored here, and its cache rule is offline";
                 Self::new(StatusCode::NOT_FOUND, ErrorCode::ManifestUnknown, text)
                     .reason("rule-offline")
-                    .hint("to fetch it from the upstream registry: flotilla rule set PREFIX --offline=false")
+                    .hint("to fetch it from the upstream registry: flotilla rule update PREFIX --offline=false")
             }
             E::Blocked { reason, .. } => {
                 Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, format!("this image is blocked: {reason}"))
@@ -97,7 +97,7 @@ fn from_objection(objection: &Objection) -> OciError {
         OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, objection.reason.clone())
             .retry_after(Duration::from_secs(5))
     };
-    let signers = "flotilla explain shows who signed the image; flotilla repository gate shows the trusted signers";
+    let signers = "flotilla explain shows who signed the image; flotilla gate show lists the trusted signers";
     match objection.kind {
         ObjectionKind::Pending | ObjectionKind::Postponed if objection.is_about_signatures => {
             later().reason("signature-pending").hint(signers)
@@ -108,10 +108,10 @@ fn from_objection(objection: &Objection) -> OciError {
         ObjectionKind::Unsigned => denied().reason("unsigned").hint(signers),
         ObjectionKind::Unchecked => denied()
             .reason("unchecked")
-            .hint("flotilla image scan shows why; flotilla repository gate can accept unsupported images"),
+            .hint("flotilla image scan shows why; flotilla gate update can accept unsupported images"),
         ObjectionKind::Vulnerable => denied()
             .reason("vulnerable")
-            .hint("flotilla image scan lists the findings; flotilla repository gate can accept them"),
+            .hint("flotilla image scan lists the findings; flotilla gate update can accept them"),
     }
 }
 
@@ -220,7 +220,7 @@ fn from_unmapped(unmapped: &MappingError) -> OciError {
     match unmapped {
         MappingError::NoRule { .. } => unknown(unmapped.to_string())
             .reason("mirror-no-rule")
-            .hint("flotilla rule set PREFIX --mirror makes a cache rule mirror its upstream host"),
+            .hint("flotilla rule update PREFIX --mirror makes a cache rule mirror its upstream host"),
         MappingError::Ambiguous { host, name, .. } => {
             why("mirror-ambiguous", unknown(format!("more than one cache rule mirrors '{name}' of '{host}'")))
         }
@@ -266,7 +266,7 @@ fn from_push(error: &PushError) -> OciError {
             let text = "a cache rule covers this name and does not allow pushes";
             OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text)
                 .reason("rule-no-push")
-                .hint("to allow them: flotilla rule set PREFIX --allow-push")
+                .hint("to allow them: flotilla rule update PREFIX --allow-push")
         }
         PushError::Full => {
             let text = "no disk space left for pushed images";

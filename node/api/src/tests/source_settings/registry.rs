@@ -91,9 +91,9 @@ async fn a_cache_moves_as_its_rule_and_other_settings_are_noted() {
     assert_eq!(here.repository("old/cache/tool").await, None);
     for (subject, text) in [
         ("cache/tool", "is a cache of the source's rule cache"),
-        ("cache rule private", "`flotilla rule add old/private quay.io --secret old-private`"),
-        ("cache rule taken", "`flotilla rule add old/taken quay.io --allow-push`"),
-        ("cache rule ROOT", "`flotilla rule add old quay.io --allow-push`"),
+        ("cache rule private", "`flotilla rule create old/private quay.io --secret old-private`"),
+        ("cache rule taken", "`flotilla rule create old/taken quay.io --allow-push`"),
+        ("cache rule ROOT", "`flotilla rule create old quay.io --allow-push`"),
     ] {
         assert_eq!(report.noted(subject, text), NotBrought);
     }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  flotilla node drain n3 --wait && flotilla node remove n3")]
+#[command(after_help = "Example:\n  flotilla node drain n3 --wait && flotilla node delete n3")]
 pub struct DrainOptions {
     /// Name or id
     pub node: String,
@@ -52,7 +52,7 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
         done.node.drained = true;
     }
     let mut report = session.report(&done, || match options.wait {
-        true => format!("{name} is drained: `flotilla node remove {name}` removes it\n"),
+        true => format!("{name} is drained: `flotilla node delete {name}` removes it\n"),
         false => format!("{name} is draining: `flotilla node drain {name} --wait` shows the progress\n"),
     });
     report.notes.extend(done.warnings);
@@ -143,7 +143,7 @@ mod tests {
         let line = ["node", "drain", "n2", "--wait", "--every-ms", "1"];
         let node = FakeNode::start(&replies).await;
         let report = execute_line(&node, &line).await.unwrap();
-        assert_eq!(report.text, "n2 is drained: `flotilla node remove n2` removes it\n");
+        assert_eq!(report.text, "n2 is drained: `flotilla node delete n2` removes it\n");
         assert_eq!(calls(&node).len(), 4);
         let node = FakeNode::start(&replies).await;
         let report = execute_line(&node, &[&line[..], &["--json"]].concat()).await.unwrap();

@@ -56,7 +56,7 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
         let folders: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
         let text = "neither _default/hosts.toml nor";
         return Err(format!(
-            "{}: {text} {host}/hosts.toml exists: `flotilla mirror containerd --write` creates it",
+            "{}: {text} {host}/hosts.toml exists: `flotilla mirror containerd --output` creates it",
             folders.join(":")
         ));
     };
@@ -64,7 +64,7 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     if !hosts.contains_key("host") {
         return Err(format!(
             "{} has no [host] table, so containerd 1.x ignores it and asks the registry itself: run `flotilla mirror \
-             containerd --write` again",
+             containerd --output` again",
             file.display()
         ));
     }

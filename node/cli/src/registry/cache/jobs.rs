@@ -19,11 +19,11 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Maximum consecutive failed polls before `--watch` gives up. This is enough to outlast a restart of the node.
+/// Maximum consecutive failed polls before `--wait` gives up. This is enough to outlast a restart of the node.
 const FAILURES_MAX: u32 = 30;
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  flotilla cache jobs 1f0a3b9c --watch && kubectl rollout restart deployment/web")]
+#[command(after_help = "Example:\n  flotilla cache jobs 1f0a3b9c --wait && kubectl rollout restart deployment/web")]
 pub struct JobsOptions {
     /// Show only this job, and list its failed images
     #[arg(value_name = "ID")]

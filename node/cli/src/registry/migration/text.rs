@@ -68,7 +68,7 @@ pub(super) fn summary(migration: &MigrationDescription) -> String {
     }
     let in_mode = |mode| migration.mode == mode;
     let is_compared = in_mode(MigrationMode::Compare) && migration.status == MigrationStatus::Complete;
-    let every = |seconds| format!("{} after each run, until `flotilla migration remove`", duration(seconds));
+    let every = |seconds| format!("{} after each run, until `flotilla migration delete`", duration(seconds));
     facts([
         (kind(migration), Some(migration.migration_id.clone())),
         ("source", Some(migration.host.clone())),

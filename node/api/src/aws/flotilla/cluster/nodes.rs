@@ -83,13 +83,16 @@ impl Handle for RemoveNode {
                 let tokens = exposed.join_tokens.iter();
                 output.warnings.extend(tokens.map(|id| format!("join token {id} was revoked: create a new one")));
                 let waiting = exposed.join_requests.iter();
-                output.warnings.extend(waiting.map(|name| format!("the pending join request of '{name}' was rejected")));
+                output
+                    .warnings
+                    .extend(waiting.map(|name| format!("the pending join request of '{name}' was rejected")));
                 output.secrets_to_replace = exposed.secrets;
                 output.access_keys_to_replace = exposed.access_keys;
             }
             // The node has been removed, so report the failed key rotation as a warning instead of failing the call.
             Err(_) => output.warnings.push(format!(
-                "the node is removed, but the keys are not all renewed: run `flotilla node remove {} --compromised` again",
+                "the node is removed, but the keys are not all renewed: run `flotilla node delete \
+                {} --compromised` again",
                 input.node
             )),
         }

@@ -141,7 +141,7 @@ async fn image(call: Call<'_>, text: &str) -> Result<(Name, Reference), Failure>
             // The mapping error can reveal cache rules, so check the permission first. A caller without it gets only a
             // denial.
             allow_warming(call, &image.name).await?;
-            let hint = "`flotilla rule set PREFIX --mirror` makes a rule a mirror";
+            let hint = "`flotilla rule update PREFIX --mirror` makes a rule a mirror";
             Err(InvalidParameter::new("image", format!("{text}: {unmapped} ({hint})")).into())
         }
         Err(error) => Err(error.into()),

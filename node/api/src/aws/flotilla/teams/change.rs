@@ -94,7 +94,7 @@ impl Planner<'_> {
             if !services.push.rule_allows(&covered) {
                 return Err(refusal(format!(
                     "the cache rule {rule} covers {prefix}/ and refuses pushes: choose another prefix, or run \
-                     `flotilla rule set {rule} --allow-push`"
+                     `flotilla rule update {rule} --allow-push`"
                 )));
             }
             self.plan
@@ -246,7 +246,7 @@ impl Planner<'_> {
         let Some(stored) = GroupTrust::parse(stored) else {
             return Err(refusal(format!(
                 "the trust policy of the role {role_name} was edited, and new groups would undo that: change it with \
-                 `flotilla role trust`"
+                 `flotilla role update`"
             )));
         };
         let trust = self.trust(groups).await?;
