@@ -114,7 +114,8 @@ async fn a_rollout_whose_layer_is_refused_has_stopped() {
     world.upstream.put_blob("app", digest_of(config), config);
     assert_eq!(world.pull("/v2/quay/app/manifests/v1", &[]).await.status, 200);
     let key = "A".repeat(43);
-    let contact = json!({"secret": key, "fingerprint": key, "address": "127.0.0.1:5002", "zone": "", "version": "", "uptime_ms": 0});
+    let contact = json!({"secret": key, "fingerprint": key, "address": "127.0.0.1:5002",
+        "zone": "", "version": "", "uptime_ms": 0});
     let ask = format!("flotilla-agent: {}", json!({"join": {"contact": contact, "known": 0}}));
     for (blob, status) in [(&config[..], 200), (&layer[..], 404), (&b"of no image"[..], 404)] {
         assert_eq!(world.pull(&format!("/v2/quay/app/blobs/{}", digest_of(blob)), &[&ask]).await.status, status);
