@@ -110,7 +110,7 @@ impl Sessions {
         }
     }
 
-    /// Replaces the issuers, and forgets their keys and endpoints. Sessions that have begun stay valid.
+    /// Replaces the issuers, whose keys and endpoints are then read again. Sessions that have begun stay valid.
     pub fn set_issuers(&self, issuers: Vec<OidcIssuer>) {
         self.issuers.replace(issuers);
     }

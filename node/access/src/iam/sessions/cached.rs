@@ -12,14 +12,19 @@ const TTL: Duration = Duration::from_secs(3600);
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Cached<T> {
-    /// The document, and when it was last requested.
-    last: Mutex<Option<(Arc<T>, Instant)>>,
+    /// The document, and when it was last requested. Without a time, it serves only if the next load fails.
+    last: Mutex<Option<(Arc<T>, Option<Instant>)>>,
     loads: SingleFlight<(), Result<Arc<T>, String>>,
 }
 
 impl<T: Send + Sync + 'static> Cached<T> {
     pub(super) fn new() -> Self {
         Self { last: Mutex::new(None), loads: SingleFlight::default() }
+    }
+
+    /// Returns a cache that loads the document again at its first use, and falls back on this one's.
+    pub(super) fn expired(&self) -> Self {
+        Self { last: Mutex::new(self.last.lock().clone().map(|(value, _)| (value, None))), ..Self::new() }
     }
 
     /// Returns the document. Runs `load` if it has expired or does not satisfy `is_enough`.
@@ -32,7 +37,7 @@ impl<T: Send + Sync + 'static> Cached<T> {
         load: impl Future<Output = Result<T, String>>,
     ) -> Result<Arc<T>, String> {
         let last = self.last.lock().clone();
-        if let Some((value, at)) = &last
+        if let Some((value, Some(at))) = &last
             && (at.elapsed() < MIN_RELOAD_INTERVAL || (is_enough(value) && at.elapsed() < TTL))
         {
             return Ok(value.clone());
@@ -41,7 +46,7 @@ impl<T: Send + Sync + 'static> Cached<T> {
             Flight::Lead(lead) => {
                 // If the load fails, keep the old document: an unreachable issuer has not withdrawn it.
                 let value = load.await.map(Arc::new).or_else(|error| last.map(|(value, _)| value).ok_or(error));
-                *self.last.lock() = value.clone().ok().map(|value| (value, Instant::now()));
+                *self.last.lock() = value.clone().ok().map(|value| (value, Some(Instant::now())));
                 lead.publish(value.clone());
                 value
             }
@@ -73,5 +78,8 @@ mod tests {
         assert_eq!(get(true, None).await, Some(2));
         tokio::time::advance(TTL).await;
         assert_eq!(get(true, Some(3)).await, Some(3));
+        for (loaded, expected) in [(Ok(4), 4), (Err("down".to_owned()), 3)] {
+            assert_eq!(cached.expired().get(|_| true, async { loaded }).await, Ok(Arc::new(expected)));
+        }
     }
 }

@@ -47,12 +47,19 @@ impl Issuers {
     pub(super) fn replace(&self, mut configured: Vec<OidcIssuer>) {
         // People come first. If a workload's entry had the same audience, they could otherwise choose their names.
         configured.sort_by_key(|config| config.client_id.is_none());
-        let issuer = |config| Issuer {
-            config: Arc::new(config),
-            host: self.host.clone(),
-            upstreams: self.upstreams.clone(),
-            keys: Cached::new(),
-            endpoints: Cached::new(),
+        let before = self.all();
+        let key_source = |it: &OidcIssuer| (it.issuer.clone(), it.jwks_url.clone(), it.jwks_file.clone());
+        let issuer = |config: OidcIssuer| {
+            // The issuer may be down just now, which must not lock out its users.
+            let same = before.iter().filter(|old| key_source(&old.config) == key_source(&config));
+            let same = same.max_by_key(|old| old.config.audience() == config.audience());
+            Issuer {
+                host: self.host.clone(),
+                upstreams: self.upstreams.clone(),
+                keys: same.map_or_else(Cached::new, |old| old.keys.expired()),
+                endpoints: same.map_or_else(Cached::new, |old| old.endpoints.expired()),
+                config: Arc::new(config),
+            }
         };
         *self.entries.write() = configured.into_iter().map(issuer).map(Arc::new).collect();
     }
