@@ -17,11 +17,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, causes, store::StoreError};
+use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, Timestamp, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_peer::Peers;
-use flotilla_runtime::{ByteStream, File, Host, Published};
+use flotilla_runtime::{ByteStream, File, Host, Published, TtlCache};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::{Evictable, Keyring};
@@ -56,6 +56,8 @@ pub struct Backups {
     audit: Arc<Audit>,
     peers: Peers,
     lister: OnceLock<BackupLister>,
+    /// The last verdict on the destination, by the time of the backup that it should hold.
+    verdict: TtlCache<Timestamp, Option<String>>,
     /// Tells which cached blobs have no upstream any more.
     eviction: EvictionPolicy,
     bucket_faults: BucketFaults,
@@ -110,6 +112,7 @@ impl Backups {
             audit: audit.clone(),
             peers: parts.peers.clone(),
             lister: OnceLock::new(),
+            verdict: TtlCache::new(1),
             eviction: EvictionPolicy::new(parts.view.clone()),
             bucket_faults: BucketFaults::new(),
             export_slot: Semaphore::new(1),

@@ -176,6 +176,16 @@ impl Migrations {
         Ok(all)
     }
 
+    /// Returns the repeating migrations whose last run has left something behind, as this node knows them.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn failing(&self, _: Permit<'_>) -> Result<Vec<Migration>, ServiceError> {
+        let all = StoredMigration::all(&self.view.load())?.into_iter().map(|stored| stored.migration);
+        let has_failed = |it: &Migration| it.run.reason.is_some() || it.run.ended_at.is_some() && !it.run.is_complete();
+        Ok(all.filter(|it| it.settings.interval.is_some()).filter(has_failed).collect())
+    }
+
     /// Returns the migration with this id.
     ///
     /// # Errors

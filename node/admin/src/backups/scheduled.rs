@@ -15,6 +15,9 @@ use super::Backups;
 
 /// How long a node waits for its destination's list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the status waits for that list, and how long a display that refreshes itself reuses the verdict.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const VERDICT_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of nodes that are asked for a bucket's list if the schedule's node cannot give it.
 const MAX_SUBSTITUTES: usize = 4;
 
@@ -99,11 +102,36 @@ impl Backups {
         self.view.load().cluster.get(node).map_or_else(|| node.to_string(), |node| node.record.name.clone())
     }
 
+    /// Returns why the recorded backup cannot be found. Unless `is_fresh` is set, the answer may be a minute old.
+    pub async fn missing(&self, permit: Permit<'_>, is_fresh: bool) -> Option<String> {
+        let history = self.history(permit);
+        let (schedule, taken_at) = (history.schedule?, history.last_good?.taken_at);
+        if let Some(verdict) = self.verdict.get(&taken_at).filter(|_| !is_fresh) {
+            return verdict;
+        }
+        let verdict = match timeout(CHECK_TIMEOUT, self.list(permit, &schedule)).await {
+            Ok(listed) => listed.err(),
+            Err(_) => Some(format!("the backups in {} could not be listed in time", schedule.destination)),
+        };
+        self.verdict.put(taken_at, verdict.clone(), VERDICT_TTL);
+        verdict
+    }
+
     /// Lists the backups at the schedule's destination.
     ///
     /// # Errors
-    /// Returns the reason why the schedule's node cannot list them, unless another node can.
-    pub async fn list(&self, _: Permit<'_>, schedule: &BackupSchedule) -> Result<BackupList, String> {
+    /// Returns the reason why the schedule's node cannot list them, unless another node can. Also fails if they
+    /// have vanished.
+    pub async fn list(&self, permit: Permit<'_>, schedule: &BackupSchedule) -> Result<BackupList, String> {
+        let (last_good, found) = (self.history(permit).last_good, self.list_anywhere(schedule).await?);
+        let subfolder = format!("{}/cluster-", schedule.destination.trim_end_matches('/'));
+        let vanished = last_good.filter(|good| found.count == 0 && good.destination.starts_with(&subfolder));
+        let Some(good) = vanished else { return Ok(found) };
+        let (node, at) = (self.node_name(schedule.node), good.taken_at.to_rfc3339());
+        Err(format!("{node} finds no backup in {}, although one was made there at {at}", good.destination))
+    }
+
+    async fn list_anywhere(&self, schedule: &BackupSchedule) -> Result<BackupList, String> {
         let why = match self.list_on(schedule.node, &schedule.destination).await {
             Ok(list) => return Ok(list),
             Err(why) => format!("{} cannot list the backups: {why}", self.node_name(schedule.node)),

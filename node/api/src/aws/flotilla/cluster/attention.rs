@@ -24,18 +24,24 @@ const NAMED_REPOSITORIES: usize = 3;
 /// The first level that knows each repository's worst finding.
 const FINDINGS_LEVEL: u64 = 14;
 
-/// Returns all that needs attention. `upstreams` has what all nodes have seen.
+/// Returns all that needs attention. `upstreams` has what all nodes have seen. `is_fresh` forbids reusing the
+/// last look at the backups.
 pub(super) async fn concerns(
     call: Call<'_>,
     status: &GetStatusOutput,
     upstreams: &[UpstreamStatus],
+    is_fresh: bool,
 ) -> Result<Vec<Concern>, Failure> {
     let now = call.app.host.clock.now().seconds();
     let regions = describe_replication(call, DescribeReplicationInput {}).await?.regions;
     let findings = if status.cluster.level >= FINDINGS_LEVEL { critical_findings(call).await? } else { None };
     let mut concerns = of_status(status, now);
+    concerns.extend(about(ConcernTopic::Backups, call.admin().backups.missing(call.permit, is_fresh).await));
     concerns.extend(about(ConcernTopic::Upstreams, upstreams.iter().flat_map(upstream)));
     concerns.extend(about(ConcernTopic::Replication, regions.iter().flat_map(|region| replication(region, now))));
+    let failing = call.services().migrations.failing(call.permit)?.into_iter();
+    let failing = failing.map(|it| format!("the repeating migration {} cannot copy all of its source", it.id));
+    concerns.extend(about(ConcernTopic::Replication, failing));
     concerns.extend(about(ConcernTopic::Findings, findings));
     Ok(concerns)
 }

@@ -149,12 +149,6 @@ async fn list(call: Call<'_>, input: ListBackupsInput) -> Result<ListBackupsOutp
         Ok(found) => found,
         Err(why) => return Ok(ListBackupsOutput { listing_failure: Some(why), ..output }),
     };
-    let subfolder = format!("{}/cluster-", schedule.destination.trim_end_matches('/'));
-    if let Some(good) = history.last_good.filter(|good| found.count == 0 && good.destination.starts_with(&subfolder)) {
-        let (node, at) = (call.admin().backups.node_name(schedule.node), good.taken_at.to_rfc3339());
-        let why = format!("{node} finds no backup in {}, although one was made there at {at}", good.destination);
-        return Ok(ListBackupsOutput { listing_failure: Some(why), ..output });
-    }
     let backups = found.newest.into_iter().map(|backup| ListedBackup {
         entry: backup.entry,
         taken_at: backup.taken_at.seconds(),

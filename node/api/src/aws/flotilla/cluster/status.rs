@@ -126,7 +126,7 @@ impl Handle for GetStatus {
         };
         if input.attention {
             let upstreams = Vec::from_iter(admin.reports.upstreams(call.permit).await.into_iter().map(upstream_shape));
-            output.attention = Some(attention::concerns(call, &output, &upstreams).await?);
+            output.attention = Some(attention::concerns(call, &output, &upstreams, input.largest).await?);
             output.last_day = traffic::last_day(call)?;
         }
         Ok(output)
