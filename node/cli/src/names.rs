@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::io::Write;
+use std::{convert::Infallible, io::Write};
 
 use flotilla_aws::{
     ErrorCode,
@@ -87,7 +87,9 @@ pub(crate) async fn pulled(text: &str, session: &Session) -> Result<String, CliE
 /// Resolves a gate's scope: a repository, a prefix with its slash, or `ROOT`.
 pub(crate) async fn scope(text: &str, session: &Session) -> Result<String, CliError> {
     if text == "ROOT" || text.ends_with(['/', '*']) {
-        let prefix = prefix(text).map_err(|why| CliError::Usage(format!("'{text}' is not a prefix: {why}")))?;
+        let own = text.strip_prefix(session.client.endpoint().authority()).and_then(|rest| rest.strip_prefix('/'));
+        let prefix =
+            prefix(own.unwrap_or(text)).map_err(|why| CliError::Usage(format!("'{text}' is not a prefix: {why}")))?;
         return Ok(if prefix == "ROOT" { prefix } else { prefix + "/" });
     }
     let typed = TypedName::parse(text, session.client.endpoint().authority())?;
@@ -106,6 +108,11 @@ pub(crate) fn prefix(text: &str) -> Result<String, String> {
         true => Ok(name.to_owned()),
         false => Err(format!("write it like shop, shop/ or shop/*, with {NAME_FORM}")),
     }
+}
+
+/// Reads a pattern of names. No name ends in a slash, so `shop/` means `shop/*`.
+pub(crate) fn pattern(text: &str) -> Result<String, Infallible> {
+    Ok(if text.ends_with('/') { format!("{text}*") } else { text.to_owned() })
 }
 
 /// Splits off the first part of a name if docker would take it for a host.

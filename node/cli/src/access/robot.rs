@@ -62,7 +62,7 @@ pub struct NewRobot {
     #[arg(long = "prefix", value_name = "PREFIX")]
     pub(super) prefixes: Vec<String>,
     /// Repositories that the robot may pull from, where `*` matches any text; default: its prefixes, or all
-    #[arg(long, value_name = "GLOB", num_args = 1..)]
+    #[arg(long, value_name = "GLOB", value_parser = crate::names::pattern, num_args = 1..)]
     pub(super) repositories: Vec<String>,
     /// When the robot expires: after a duration such as 90d, 12h or 30m, or at a time such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN")]

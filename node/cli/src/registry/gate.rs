@@ -136,8 +136,36 @@ pub(crate) async fn run(command: GateCommand, session: &Session) -> Result<Repor
     if let Some(name) = options.changes.as_mut().and_then(|changes| changes.only_in.as_mut()) {
         *name = names::repository_for(Purpose::Change, name, session).await?;
     }
-    options.name = Some(names::scope(&scope.name, session).await?);
-    run_options(options, session).await
+    let name = find_scope(&scope.name, session).await?;
+    if options.off {
+        let deleted = session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await?;
+        return Ok(session.report(&deleted, || format!("deleted the gate of {}\n", scope_in_words(&name))));
+    }
+    options.name = Some(name.clone());
+    let mut report = run_options(options, session).await?;
+    if !session.json {
+        report.text = format!("gate of {}:\n{}", scope_in_words(&name), report.text);
+    }
+    Ok(report)
+}
+
+/// Resolves a scope. A name that is no repository also means a prefix that has a gate, but no repository yet.
+async fn find_scope(text: &str, session: &Session) -> Result<String, CliError> {
+    let name = names::scope(text, session).await?;
+    let get = async |name: &str| session.call::<GetScanGate>(&ScanGateInput { repository_name: name.into() }).await;
+    let is_unknown = |error: CliError| error.service_code() == Some(ErrorCode::REPOSITORY_NOT_FOUND.0);
+    let prefix = format!("{name}/");
+    let is_prefix =
+        !ScanGate::is_prefix(&name) && get(&name).await.is_err_and(is_unknown) && get(&prefix).await.is_ok();
+    Ok(if is_prefix { prefix } else { name })
+}
+
+fn scope_in_words(name: &str) -> String {
+    match name {
+        "ROOT" => "all repositories".to_owned(),
+        _ if ScanGate::is_prefix(name) => format!("all repositories below {name}"),
+        _ => format!("the one repository {name}"),
+    }
 }
 
 /// Lists, shows, changes or deletes gates, depending on which options are given.

@@ -29,9 +29,11 @@ calls! {
 }
 
 async fn start(call: Call<'_>, input: StartMigrationInput) -> Result<MigrationOutput, Failure> {
+    // No name ends in a slash, so such a pattern means a prefix.
+    let glob = |text: String| Glob(if text.ends_with('/') { text + "*" } else { text });
     let filter = |include: Vec<String>, exclude: Vec<String>| GlobFilter {
-        include: include.into_iter().map(Glob).collect(),
-        exclude: exclude.into_iter().map(Glob).collect(),
+        include: include.into_iter().map(glob).collect(),
+        exclude: exclude.into_iter().map(glob).collect(),
     };
     let settings = MigrationSettings {
         host: input.host,
