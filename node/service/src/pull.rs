@@ -60,7 +60,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 use self::recent::Recent;
-pub(crate) use self::recent::RecentImage;
+pub(crate) use self::recent::{RecentImage, RecentRefusal};
 use self::{
     blob::BlobProver, context::PullContext, import::Importer, lists::ListFetcher, manifest::ManifestResolver,
     metrics::Kind, provisional::Provisional,
@@ -337,6 +337,9 @@ impl Pull {
         };
         if let Ok(ServedManifest { digest, freshness: Freshness::Miss, .. }) = &served {
             self.lists.record_cached_referrers(target, digest);
+        }
+        if let Err(ServiceError::Gated(_) | ServiceError::Blocked { .. }) = &served {
+            self.recent.note_refusal(&target.repository, reference);
         }
         self.audit_denied_import(permit, target, served.as_ref().err());
         self.context.metrics.pulled(Kind::Manifest, served.as_ref().map(|served| served.freshness));

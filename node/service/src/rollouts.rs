@@ -29,7 +29,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::images::{Catalog, Image, Subject};
-use crate::{Access, Parts, Permit, Pull, ServiceError, Warmer, pull::RecentImage, warming::warm::RecentWarming};
+use crate::{
+    Access, Parts, Permit, Pull, ServiceError, Warmer,
+    pull::{RecentImage, RecentRefusal},
+    warming::warm::RecentWarming,
+};
 
 /// Maximum number of rollouts in the list.
 const MAX_LISTED: usize = 20;
@@ -44,6 +48,7 @@ struct Activity {
     /// Each fill, with its repository if a client of this node has asked for the blob.
     fills: Vec<(Option<Name>, Progress)>,
     agent_blobs: HashSet<(Name, Digest)>,
+    refusals: Vec<RecentRefusal>,
     images: Vec<RecentImage>,
     warmings: Vec<RecentWarming>,
     is_cut: bool,
@@ -145,6 +150,12 @@ impl Rollouts {
                     tallies.entry(subject.clone()).or_default().add_warming(warming, warmed);
                 }
             }
+            for refusal in activity.iter().flat_map(|it| &it.refusals) {
+                let requested = images.iter().map(|it| &it.requested);
+                for image in requested.filter(|it| refusal.idle_ms <= it.idle_ms && refusal.concerns(it)) {
+                    tallies.entry(Subject::image(&image.repository, image.digest)).or_default().add_refusal();
+                }
+            }
             for (subject, tally) in tallies {
                 sums::merge(
                     &mut rollouts.entry(subject).or_default().nodes,
@@ -205,6 +216,8 @@ impl Rollouts {
         let (fills, is_cut) = self.fills();
         Activity {
             fills,
+            // Refusals are read first, so that none seems older than its own request.
+            refusals: recent.refusals(),
             images: recent.images(),
             warmings: self.warm.recent(),
             is_cut: is_cut || agent_blobs.len() >= MAX_AGENT_BLOBS,

@@ -69,4 +69,10 @@ fn on_the_command_line(site: &Fixture, deploy: impl Fn(usize)) {
             site.must("rollout list").lines().position(|line| expected.iter().all(|part| line.contains(part)))
         });
     }
+
+    let is_refused = || site.must("rollout list").lines().any(|it| it.contains("app:3") && it.contains("refused"));
+    assert!(!is_refused());
+    site.must(&format!("image block {APP}:3 --reason leak"));
+    assert_eq!(client(site.cluster.node(0)).get(&manifest_path(APP, "3")).status, 403);
+    assert!(is_refused(), "a rollout that a block halts must not look done");
 }

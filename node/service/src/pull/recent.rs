@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_runtime::TtlCache;
 use flotilla_transfer::{LISTED_FOR, Progress};
 use parking_lot::Mutex;
@@ -30,6 +30,22 @@ pub(crate) struct RecentImage {
     pub idle_ms: u64,
 }
 
+/// The last request for a manifest that a gate or a block has refused.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RecentRefusal {
+    repository: Name,
+    reference: String,
+    pub idle_ms: u64,
+}
+
+impl RecentRefusal {
+    pub(crate) fn concerns(&self, image: &RecentImage) -> bool {
+        self.repository == image.repository
+            && (image.tag.as_ref().is_some_and(|tag| tag.as_str() == self.reference)
+                || image.digest.to_string() == self.reference)
+    }
+}
+
 struct Requests {
     tag: Option<Tag>,
     first: Instant,
@@ -41,11 +57,17 @@ pub(crate) struct Recent {
     blobs: TtlCache<Digest, Name>,
     /// The requests for blobs that have failed, newest first. Many fail before they start a fill.
     failures: Mutex<VecDeque<(Name, Digest, Instant)>>,
+    refusals: Mutex<VecDeque<(Name, Reference, Instant)>>,
 }
 
 impl Default for Recent {
     fn default() -> Self {
-        Self { images: Mutex::default(), blobs: TtlCache::new(MAX_BLOBS), failures: Mutex::default() }
+        Self {
+            images: Mutex::default(),
+            blobs: TtlCache::new(MAX_BLOBS),
+            failures: Mutex::default(),
+            refusals: Mutex::default(),
+        }
     }
 }
 
@@ -77,6 +99,22 @@ impl Recent {
         let failures = self.failures.lock();
         let listed = failures.iter().filter(|(.., at)| at.elapsed() < LISTED_FOR);
         listed.map(|(name, blob, at)| (Some(name.clone()), Progress::refused(*blob, at.elapsed()))).collect()
+    }
+
+    pub(crate) fn note_refusal(&self, repository: &Name, reference: &Reference) {
+        let mut refusals = self.refusals.lock();
+        refusals.retain(|(name, other, _)| other != reference || name != repository);
+        refusals.push_front((repository.clone(), reference.clone(), Instant::now()));
+        refusals.truncate(MAX_FAILURES);
+    }
+
+    pub(crate) fn refusals(&self) -> Vec<RecentRefusal> {
+        let refusals = self.refusals.lock();
+        let listed = refusals.iter().filter(|(.., at)| at.elapsed() < LISTED_FOR).map(|(name, reference, at)| {
+            let idle_ms = at.elapsed().as_millis() as u64;
+            RecentRefusal { repository: name.clone(), reference: reference.to_string(), idle_ms }
+        });
+        listed.collect()
     }
 
     pub(crate) fn repository_of(&self, blob: &Digest) -> Option<Name> {
