@@ -67,12 +67,13 @@ fn concern(cx: &Context<'_>, concern: &Concern) -> Html {
         ConcernTopic::Disks => ("Disks", "/cluster", true),
         ConcernTopic::Zones => ("Zones", "/cluster", true),
         ConcernTopic::Replication => ("Replication", "/cluster", true),
-        ConcernTopic::Backups => ("Backups", "/cluster/backups", true),
+        ConcernTopic::Backups => ("Backups", "/cluster/backups", cx.allows::<ListBackups>(Scope::Cluster)),
         ConcernTopic::Findings => ("Findings", "/findings", true),
         ConcernTopic::Upstreams => {
             ("Upstreams", "/registry/cache-rules", cx.allows::<DescribePullThroughCacheRules>(Scope::Registry))
         }
     };
+    let topic = format!("{topic}:");
     let topic = if is_allowed { link(topic, &url(page, &[])) } else { text(topic) };
     topic + prose(sentence(&concern.message))
 }
