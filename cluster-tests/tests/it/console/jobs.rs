@@ -37,7 +37,7 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
 
     fs::remove_dir_all(&to).unwrap();
     assert!(words(&page(&session, "/cluster/backups")).contains("although one was made there"));
-    assert!(cluster.node(1).run(&["status"]).contains("although one was made there"));
+    assert!(cluster.node(0).run(&["status"]).contains("although one was made there"));
     fs::write(&to, "no folder").unwrap();
     for (line, reason) in [(&["create", "--wait"][..], "the backup failed"), (&["list"], "cannot list")] {
         let output = backup(1, line);
