@@ -24,7 +24,7 @@ use crate::{
 /// The form of a repository's name, for errors.
 pub(crate) const NAME_FORM: &str = "lower-case letters and digits, which `.`, `_`, `-` or `/` may separate";
 
-/// What a command does with a name.
+/// The use that a command makes of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Takes only the repository of that very name, as a script expects that tests for it or deletes it twice.

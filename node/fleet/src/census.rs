@@ -65,7 +65,7 @@ fn count(counts: &mut BTreeMap<String, u64>, label: &str, agents: u64) {
     }
 }
 
-/// What an agent has done since its last report.
+/// An agent's activity since its last report.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub machine: Machine,

@@ -42,7 +42,7 @@ const MAX_SUMS: usize = 100;
 /// Maximum number of different blobs that one node names for its agents.
 const MAX_AGENT_BLOBS: usize = 1_024;
 
-/// What one node knows of recent downloads.
+/// One node's records of recent downloads.
 #[derive(Serialize, Deserialize)]
 struct Activity {
     /// Each fill, with its repository if a client of this node has asked for the blob.

@@ -1,4 +1,4 @@
-//! What needs an operator's attention, which `GetStatus` returns.
+//! The concerns that need an operator's attention, which `GetStatus` returns.
 
 use serde::{Deserialize, Serialize};
 

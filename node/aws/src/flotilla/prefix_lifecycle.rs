@@ -26,7 +26,7 @@ operation!(
     Flotilla::PreviewPrefixLifecyclePolicy(PrefixLifecycleInput) -> PrefixLifecyclePreview, check = check
 );
 
-/// What happens to the policies that repositories and longer prefixes have of their own.
+/// The choice between keeping and replacing the own policies of repositories and longer prefixes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum OwnPolicies {

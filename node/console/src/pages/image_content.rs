@@ -1,4 +1,4 @@
-//! What is in an image: its configuration, layers and history, packages and manifest.
+//! The contents of an image: its configuration, layers and history, packages and manifest.
 
 use super::{affected, image, prelude::*};
 

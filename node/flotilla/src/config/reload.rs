@@ -69,7 +69,7 @@ pub(crate) struct LiveParts<'a> {
     pub admin: &'a Admin,
     pub upstreams: &'a Upstreams,
     pub backup: Publisher<BackupSettings>,
-    /// What the cluster has recorded about the node.
+    /// The cluster's record of the node.
     pub record: Option<ClusterNode>,
 }
 

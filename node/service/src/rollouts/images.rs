@@ -22,7 +22,7 @@ const MAX_CANDIDATES: usize = 8;
 /// The error that is allowed for when ages from two machines are compared.
 const AGE_TOLERANCE_MS: u64 = 250;
 
-/// What a rollout is about, as far as that is known.
+/// The repository and the image of a rollout, as far as they are known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Subject {
     pub repository: Option<Name>,
@@ -38,7 +38,7 @@ impl Subject {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Image {
     pub requested: RecentImage,
-    /// Those of its blobs, and of its children's, that any machine has asked for. Each has its length, except for a
+    /// The blobs of the image and its children that any machine has asked for. Each has its length, except for a
     /// layer with `urls`, which the repository need not have.
     pub blobs: BTreeMap<Digest, u64>,
 }

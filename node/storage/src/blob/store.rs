@@ -129,7 +129,7 @@ pub struct BlobUsage {
     pub used: ByteLen,
     /// The configured limit.
     pub max: ByteLen,
-    /// What blobs can take: the limit, or less if the disk would reach its reserve first.
+    /// The room for blobs: the limit, or less if the disk would reach its reserve first.
     pub capacity: ByteLen,
     /// Free space on the file system, as measured when a blob was last started, published or removed.
     pub free: ByteLen,

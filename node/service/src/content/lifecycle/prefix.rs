@@ -34,7 +34,7 @@ const MAX_NAMED: usize = 100;
 /// Tells whether the caller may act on a repository.
 type Check<'a> = &'a (dyn Fn(&Name) -> Result<(), ServiceError> + Sync);
 
-/// What a change of a prefix's lifecycle policy involves.
+/// The plan for a change of a prefix's lifecycle policy.
 pub struct PrefixPlan {
     pub policy: PrefixPolicy,
     pub templates: TemplatePlan,
@@ -49,7 +49,7 @@ pub struct PrefixPlan {
     pub outer: Option<Prefix>,
 }
 
-/// What the lifecycle policies below a prefix would do now.
+/// The effect that the lifecycle policies below a prefix would have now.
 #[derive(Default)]
 pub struct PrefixEffect {
     pub counts: LifecycleCounts,
