@@ -1,5 +1,7 @@
 //! A blob that local clients or partners are using. Each of its blocks may be in a fill's memory, in the blob's file,
 //! or in a *part*: a small file of the cache, for a blob that is not stored whole.
+//!
+//! To the store, parts are blobs, so they need no eviction, encryption or damage check of their own.
 
 mod callers;
 mod hashes;

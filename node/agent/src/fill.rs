@@ -3,6 +3,9 @@
 //! `partners` opens the exchanges, `feed` reads from the nodes, and `keep` moves the blocks from memory to the cache. A
 //! fill that writes the whole blob's file runs to its end. Any other stays a window ahead of its foremost reader, and
 //! ends soon after the last one has left.
+//!
+//! A node's fill cannot be reused here, because it believes its sources, and depends on the ring, the leases and the
+//! failure detector. The window is in memory, because the blob store can only append.
 
 mod feed;
 mod keep;

@@ -1,5 +1,7 @@
 //! Checks this node's clock against the other voters' clocks. A leader timestamps log entries with its own clock only
 //! while that clock agrees with a majority of the voters.
+//!
+//! When a cluster starts, state time stands still for a second or two, until the voters know each other's clocks.
 
 use std::{collections::BTreeSet, time::Duration};
 

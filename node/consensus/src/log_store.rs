@@ -4,6 +4,9 @@
 //! openraft made them.
 //!
 //! A failed write halts the node, because the log's contents are then unknown until the log is reopened.
+//!
+//! This crate uses `storage` directly, because an injected log would be a trait with one implementation. Tests replace
+//! the disk below the log, and the key-value store below the state.
 
 pub(crate) mod applied_mark;
 pub(crate) mod entry_cache;

@@ -3,6 +3,9 @@
 //!
 //! Invariant: a file named `*.snapshot` is complete and synced, because it is written under a temporary name and then
 //! renamed.
+//!
+//! A snapshot includes the manifests' bytes, although its receiver may have them. Sending digests would need a second
+//! protocol, and a state between "installed" and "complete". An interrupted transfer starts from the beginning.
 
 pub(crate) mod builder;
 pub(crate) mod download;

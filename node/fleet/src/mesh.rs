@@ -2,6 +2,8 @@
 //!
 //! The members of a zone stand on several circles, each in another order, and exchange with the two beside them on
 //! each. All therefore have about equally many partners, in whatever order they arrive.
+//!
+//! If each newcomer took random earlier members, the first would have many partners and the last too few.
 
 use flotilla_base::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,7 @@
 //! A *ticket* lets one agent get one blob from one partner. A node seals it with the partner's own secret. The partner
 //! therefore needs no key of the cluster to check it, and cannot use it at any other agent.
+//!
+//! A signature of the cluster would also need clocks that agree.
 
 use std::time::Duration;
 

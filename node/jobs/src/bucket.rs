@@ -3,6 +3,8 @@
 //! - `probe` checks that this node reaches the cluster's bucket.
 //! - `uploads` uploads and checks this node's share of the blobs.
 //! - `sweep` runs on one node, and deletes the objects that nothing needs.
+//!
+//! Each node adds or removes only itself as a user of the bucket, so a rolling restart cannot switch it back and forth.
 
 mod holders;
 mod metrics;

@@ -16,6 +16,8 @@
 //! - No request is served before stages 2 and 3 have succeeded.
 //! - Every wait has a timeout, and every table has a size limit.
 //! - A peer's identity comes from its certificate, never from a message that it sends.
+//!
+//! All classes can share one socket, because its task only sorts packets. Each connection decrypts in its own task.
 
 mod accept;
 mod admission;

@@ -1,5 +1,7 @@
 //! Gets a blob's piece hashes from the nodes. All of them belong to one download there, and the last one is given only
 //! after the digest has matched. Blocks that match them therefore never complete a wrong blob.
+//!
+//! The hashes are not signed. They depend only on the content, so any node can continue where another stopped.
 
 use std::time::Duration;
 

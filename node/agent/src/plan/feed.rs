@@ -2,6 +2,9 @@
 //!
 //! The importers of a zone divide the stripes without any agreement: each stripe belongs to the one that draws the
 //! highest number for it. Importers that do not see each other therefore fetch a stripe twice, and never leave one out.
+//!
+//! A single importer's link would limit the whole zone. Stripes come in one long response, whereas claiming ranges
+//! would cost a request for each.
 
 use std::time::Duration;
 

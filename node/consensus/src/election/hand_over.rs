@@ -1,4 +1,7 @@
 //! Transfers leadership to another node, so that the cluster does not have to wait for an election timeout.
+//!
+//! A leader that hands over within 0.8 s of its election (3 s with the `wan` profile) is bound by its own leader lease.
+//! With five voters, the next election then takes up to 4 s.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 

@@ -2,6 +2,9 @@
 //!
 //! The folder then looks as if the node had installed a snapshot. The node has acknowledged nothing to any leader, so
 //! it may throw the folder away and start over.
+//!
+//! The state does not come through Raft. A second Raft instance beside the serving one would acknowledge entries and
+//! could get a vote.
 
 use std::{
     path::{Path, PathBuf},

@@ -3,6 +3,9 @@
 //!
 //! The listening sockets stay open across `exec`. The new program finds them through the environment variables of
 //! systemd's socket activation (`sd_listen_fds(3)`).
+//!
+//! The `listenfd` crate takes the sockets over, which avoids `unsafe` code here. Clients wait in the kernel meanwhile,
+//! so a starting node holds their requests for 2 s before it answers that it is not yet a member.
 
 use std::{
     io,

@@ -5,6 +5,9 @@
 //! - New entries are scanned within a second.
 //! - Full scans take only a small fraction of one CPU core.
 //! - Retries that keep failing add only about a dozen entries per minute to the Raft log.
+//!
+//! Images with unreachable layers are retried 128 at a time, so each of 100,000 gets a turn about once an hour. With
+//! such a backlog, an index is reported as replicated up to 30 s after its images.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Runs one claimed task: it scans the manifest, and records the outcome for every repository that requested the scan.
 //! It then stores the SBOM and the analysis, if they are new.
+//!
+//! The SBOM comes last because it starts Trivy a second time, while pulls may be waiting for the outcome. If the node
+//! stops in between, the next scan reads the layers again.
 
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 

@@ -16,6 +16,8 @@
 //!
 //! Any other attachment is *detached*: its image is gone, or the rule does not select that image. It expires like an
 //! image, but is counted only against other detached attachments, so that it never takes an image's place.
+//!
+//! All of the repository's images are in memory meanwhile, at about 200 bytes each.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

@@ -1,6 +1,9 @@
 //! Ends the grants of a deleted principal, so that a later one of the same name does not inherit them.
 //!
 //! The results are stored in the replicated state, so a change here needs a new level.
+//!
+//! The deleting command rewrites the grants. Comparing times instead would revive a grant whenever its policy is
+//! edited.
 
 use super::json::Json;
 

@@ -5,6 +5,8 @@
 //!
 //! The copies lie beside the blobs. A keyring that only this node has encrypts them, because a rotation of the
 //! cluster's keyring can be void too.
+//!
+//! With a bucket, a void key stays as long as its former log, because an object may need it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

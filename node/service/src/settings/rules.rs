@@ -1,4 +1,7 @@
 //! Creates, changes, validates and deletes pull-through cache rules.
+//!
+//! A rule and its options are created by one command. Retries are recognised by the call's id, so a second command
+//! under that id would be taken for a repetition.
 
 pub(crate) mod budget;
 pub(crate) mod content;

@@ -3,6 +3,9 @@
 //!
 //! A pack is a sequence of pairs, compressed with LZ4. The first pair is the range's start and the number of the flush
 //! that wrote the pack. Each further pair is a row's full key and its cell (see `values`).
+//!
+//! Larger packs would need fewer pages, but sled exceeds its cache by about 8,000 pages, whatever their size. LZ4 is
+//! chosen for its speed, because a pull unpacks several packs.
 
 use std::io;
 

@@ -3,6 +3,8 @@
 //!
 //! A row's *cell* is a tag byte, and then either the value itself or its offset and length in the file. There the value
 //! is a zstd frame and the CRC-32 of that frame and the row's key.
+//!
+//! zstd is chosen because it halves a hexadecimal digest.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 

@@ -2,6 +2,9 @@
 //!
 //! A list has a first line, one nonce per line in hex, and a last line that reveals truncation. A cluster's list also
 //! covers every object that has its id and epoch in the name.
+//!
+//! A list for each node would be rewritten every hour at the size of the state, and a node without access to the bucket
+//! could not write its own.
 
 use std::fmt::Write;
 

@@ -1,4 +1,6 @@
 //! Lets nodes compare what they see in the bucket. See `docs/design/bucket.md#one-bucket`.
+//!
+//! The oldest object reveals an emptied bucket or a lifecycle rule, and the newest reveals an outdated copy.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,5 +1,7 @@
 //! Finds out whether recorded objects can be read now. A record only says that an object was there once, so an
 //! eviction, a drain or a push that is about to rely on one asks here first.
+//!
+//! Reading each whole object would double the traffic of a cache that turns over.
 
 use std::time::Duration;
 

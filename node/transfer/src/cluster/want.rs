@@ -1,4 +1,7 @@
 //! Downloads a blob from another node: the requester's side of a `Want` or `Relay` request.
+//!
+//! Bytes are written as they arrived, and packet buffers are reused, because the first touch of a page is expensive in
+//! a virtual machine. A piece's hash travels with its bytes, so that the writer need not compute it again.
 
 use std::{
     collections::VecDeque,

@@ -5,6 +5,8 @@
 //! same frames again, possibly with other bytes.
 //!
 //! The format has no end mark. The blob's digest reveals a file that was cut between two frames.
+//!
+//! An unfinished frame is written only at a sync. After a crash, writing resumes at the first torn frame.
 
 use std::{
     cell::RefCell,

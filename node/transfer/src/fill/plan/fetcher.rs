@@ -1,5 +1,7 @@
 //! The decisions of a fill that fetches the blob for its region: from a complete copy, from the lease holder, or under
 //! the lease from partial copies, then from the bucket, and then from an origin.
+//!
+//! If an object counted as a complete copy, it would end the claim, and each region would read it.
 
 use std::cmp::Reverse;
 

@@ -2,6 +2,9 @@
 //!
 //! The lease orders the regions: the holder's comes first, and the others follow in the order of their guests. Once the
 //! lease has moved, the former holder's region may wait for the guest's, so the guest must stop waiting for it.
+//!
+//! Ranks across regions would exclude that cycle, but a whole region would need new ranks whenever its head got one. A
+//! complete copy has no lease, and therefore no guests.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
