@@ -11,7 +11,7 @@ x-confined: &confined
 x-node: &node
   <<: *confined
   read_only: true
-  image: flotilla:0.3.0${IMAGE_VARIANT:+-}${IMAGE_VARIANT:-}
+  image: flotilla:0.4.0${IMAGE_VARIANT:+-}${IMAGE_VARIANT:-}
   # n1 builds the image if it is missing. Docker Hub must not be asked for this name.
   pull_policy: never
   # The script generates the secrets in their volume, and adds the cache rules.

@@ -1,5 +1,5 @@
 # Flotilla's image. Build it in the repository's root, with BuildKit (docs/containers.md):
-#   docker build -f deploy/container/Dockerfile -t flotilla:0.3.0 .
+#   docker build -f deploy/container/Dockerfile -t flotilla:0.4.0 .
 
 # The base must provide glibc, libgcc, CA certificates, and a shell with the usual tools; the tag `debug` adds busybox.
 # The builder's glibc must not be newer than the base's. The builder needs make, which the `slim` images lack.
@@ -58,7 +58,7 @@ ARG FLOTILLA_COMMIT
 LABEL org.opencontainers.image.title="Flotilla" \
     org.opencontainers.image.description="A container registry and pull-through cache with the API of Amazon ECR" \
     org.opencontainers.image.licenses="Apache-2.0" \
-    org.opencontainers.image.version="0.3.0" \
+    org.opencontainers.image.version="0.4.0" \
     org.opencontainers.image.revision="${FLOTILLA_COMMIT}"
 
 FROM ${TRIVY_IMAGE} AS trivy-release
