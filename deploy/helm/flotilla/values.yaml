@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values by task, and values.schema.json checks them.
+# docs/kubernetes.md has the procedures, and values.schema.json checks these values.
 
 image:
   # Required. Build deploy/container/Dockerfile, and push it to a registry other than this cluster.
@@ -43,11 +43,15 @@ backup:
 
 restore:
   # The backups' URL. If all volumes are empty, the cluster starts from a backup there; otherwise this does nothing.
+  # It may stay set: a pod that loses its volume later joins the running cluster. Blobs in bucket.url stay there, and
+  # all others must fit on the first pod's volume.
   from: ""
   # The backup's name, as `flotilla backup verify` lists it. Default: the newest.
   at: ""
 
 # The nodes' service account. Default: the namespace's.
+# The nodes and the restore get its cloud identity, but the Jobs and the DaemonSet do not. For IRSA, annotate it. For
+# EKS Pod Identity, associate the role with its name.
 serviceAccount:
   create: false
   # Default with `create`: the name of the resources.
@@ -62,10 +66,15 @@ tls:
   # internal: the chart generates a CA and a certificate.
   # secret: secretName holds tls.crt, tls.key and, for a private CA, ca.crt.
   # certManager: issuerRef issues the certificate. It must sign the Service's names, which no public CA does.
+  #   It must also fill in ca.crt.
+  # Nodes load a new certificate without a restart. The Jobs and the DaemonSet verify it, so set hooks.endpoint and
+  # mirror.endpoint if it lacks the Service's name.
   mode: internal
   secretName: ""
   issuerRef: {}
   # For `internal`: the CAs that clients trust, each `ca` or `ca-SUFFIX`. The first signs. Missing ones are generated.
+  # Each lasts ten years, and is in a Secret such as flotilla-ca. ca.crt in the Secret flotilla-tls holds them all.
+  # Replace one as in docs/kubernetes.md#replace-the-ca, and not with `flotilla ca rotate --clients`.
   authorities: [ca]
 
 # Further DNS names under which clients reach the Service. They go into the certificate and http.allowed_hosts.
@@ -89,12 +98,14 @@ templates: {}
 # Gates by scope, with the properties of Flotilla::Registry::Gate. A severity needs an image with Trivy. For example:
 #   docker-hub/: {Severity: HIGH, IgnoreUnfixed: true}
 #   team/: {Severity: NONE, Signers: [{ProfileName: release}]}
+# A signer's profile must exist, or be in extraResources.
 gates: {}
 
 # Further CloudFormation resources for `flotilla apply`, by logical id. They appear in a Job, so put no secret here.
 extraResources: {}
 
 # Pulls without a login. They cover only the rules above, never your own repositories.
+# To cover rules that you create by hand, list them in config.access.anonymous.rules.
 anonymousPull:
   enabled: true
   # Default: loopback and all private networks. Required with an Ingress, a NodePort or a LoadBalancer.
@@ -105,14 +116,16 @@ region:
   name: us-east-1
   dr: false
   # Peer addresses (host:port) in an existing cluster. This release then joins it, and applies no rules, templates
-  # or gates.
+  # or gates. Its nodes are named REGION-POD. A load balancer in front of several pods does not work.
   join: []
   # A domain in which POD.DOMAIN resolves to each pod from all regions. Default: that of the headless Service.
+  # Give the names a short TTL: until a replaced pod's record expires, changes that are sent to that pod fail.
   peerDomain: ""
 
 # Any key of `flotilla config default`, such as {storage: {max_bytes: 40 GiB}}. It overrides what the chart sets, and
 # goes into a ConfigMap: pass secrets through extraEnv or extraVolumes. A change restarts the pods, except in
-# rules.allowed_upstreams, upstream.hosts, access.oidc, limits and backup.
+# rules.allowed_upstreams, upstream.hosts, access.oidc, limits and backup. Those reach the running nodes in a minute or
+# two, which --wait does not cover. An invalid value in them fails the upgrade: read `kubectl logs job/flotilla-drain`.
 config: {}
 
 service:
@@ -142,7 +155,7 @@ ingress:
     nginx.ingress.kubernetes.io/proxy-body-size: "0"
     nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
 
-# Each list holds NetworkPolicy peers.
+# Closes the peer port to all but the nodes, and limits no outgoing connection. Each list holds NetworkPolicy peers.
 networkPolicy:
   enabled: false
   # Who may reach the registry. Default: everyone. Pulls and agents come from the machines' addresses, not from pods.
@@ -166,6 +179,7 @@ monitoring:
   metricRelabelings: []
 
 # A DaemonSet that makes containerd on every machine pull through the cache. It runs as root and writes to the machine.
+# An upgrade starts a machine's new pod before it stops the old one, so each machine needs room for two.
 mirror:
   enabled: false
   # The config_path of containerd's registry settings.
@@ -173,8 +187,11 @@ mirror:
   # Default: every registry that has no folder of its own in hostsDir.
   registries: []
   # A URL that the machines can reach. Default: the Service, whose name is then added to their /etc/hosts.
+  # Images can then also be named flotilla.flotilla.svc:5000/team/app. If that file is read-only, set a URL here, and
+  # add its host to `hosts`.
   endpoint: ""
   # A Secret whose key `credentials` holds a robot's key. Default: anonymous pulls.
+  # Machines with public addresses need either this or anonymousPull.networks.
   loginSecret: ""
   nodeSelector: {}
   tolerations: [{operator: Exists}]
@@ -185,9 +202,11 @@ mirror:
 
 # Runs `flotilla agent` on every machine, so that machines take blobs from each other. Its pods replace the mirror's,
 # use the machine's network, and follow the values of `mirror`, whether or not that is enabled.
+# No NetworkPolicy covers them. The agent itself runs as user 10001, and finds its zone as the nodes do. In an upgrade,
+# the new agent may log errors until the old one has stopped.
 agent:
   enabled: false
-  # The port on the machine's loopback address, for containerd.
+  # The port on the machine's loopback address, for containerd and /metrics.
   port: 5000
   # The TCP port on the machine's address, which the other machines must be able to reach.
   peerPort: 5002
@@ -225,6 +244,7 @@ resources:
 minReadySeconds: 35
 
 # Default: spread over zones and over machines where possible.
+# From Kubernetes 1.35, a node takes its machine's zone, so that a blob's copies go to different zones.
 topologySpreadConstraints: []
 affinity: {}
 nodeSelector: {}
