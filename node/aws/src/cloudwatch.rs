@@ -27,6 +27,8 @@ pub struct MetricTime {
     pub is_text: bool,
 }
 
+crate::shape::leaves!(MetricTime);
+
 impl Serialize for MetricTime {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if self.is_text { Time(self.at).serialize(serializer) } else { serializer.serialize_u64(self.at.0 / 1000) }

@@ -171,6 +171,8 @@ pub enum RefreshOutcome {
     UpstreamFailed,
 }
 
+crate::shape::leaves!(RefreshOutcome);
+
 fn check_refresh(input: &RefreshImageInput) -> Checked {
     validate::repository_name("repositoryName", &input.repository_name)?;
     match &input.image_tag {

@@ -1,7 +1,4 @@
 //! The deserializer for the members of JSON bodies and Query forms.
-//!
-//! Its methods are compiled once for each of several hundred shapes. `serde_json::Value`'s own deserializer would
-//! generate twice the code for each, because it reads a struct from a list as well as from an object.
 
 use std::fmt;
 

@@ -1,7 +1,5 @@
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
     shape::shapes,
@@ -21,8 +19,7 @@ shapes! {
     }
 }
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct AuthorizationData {
     /// The standard base64 encoding of `AWS:<password>`. The password contains no colon.
     pub authorization_token: String,
@@ -30,6 +27,8 @@ pub struct AuthorizationData {
     /// The registry's URL, with scheme and host but no path.
     pub proxy_endpoint: String,
 }
+
+crate::shape::members!(AuthorizationData, "camelCase": authorization_token, expires_at, proxy_endpoint);
 
 // `Debug` omits the token, which is a credential and must not reach a log.
 impl fmt::Debug for AuthorizationData {

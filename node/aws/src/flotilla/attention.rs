@@ -27,3 +27,5 @@ pub enum ConcernTopic {
     #[serde(other)]
     Cluster,
 }
+
+crate::shape::leaves!(ConcernTopic);

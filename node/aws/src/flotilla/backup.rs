@@ -67,6 +67,8 @@ operation!(
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Base64(pub Vec<u8>);
 
+crate::shape::leaves!(Base64);
+
 impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
@@ -220,6 +222,8 @@ pub enum BackupBlobStatus {
     /// No repository contains the blob any more.
     Gone,
 }
+
+crate::shape::leaves!(BackupBlobStatus);
 
 fn check_turn(input: &HoldBackupTurnInput) -> Checked {
     match (1..=MAX_BACKUP_TURN_SECONDS).contains(&input.seconds) {

@@ -40,6 +40,8 @@ pub enum EvictionEnd {
     Unfinished,
 }
 
+crate::shape::leaves!(EvictionEnd);
+
 shapes! {
     BlobAmount {
         blobs: u64,

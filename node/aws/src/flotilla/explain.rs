@@ -91,6 +91,8 @@ pub enum BlobState {
     Missing,
 }
 
+crate::shape::leaves!(BlobState);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum PullSettingKind {
@@ -117,6 +119,8 @@ pub enum PullSettingKind {
     Other,
 }
 
+crate::shape::leaves!(PullSettingKind);
+
 /// The steps of a pull, in their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -140,6 +144,8 @@ pub enum PullStep {
     Blobs,
 }
 
+crate::shape::leaves!(PullStep);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum StepOutcome {
@@ -149,6 +155,8 @@ pub enum StepOutcome {
     /// The step was not checked, because an earlier step decides the result or the caller did not request it.
     Skipped,
 }
+
+crate::shape::leaves!(StepOutcome);
 
 fn check_explain(input: &ExplainImageInput) -> Checked {
     // The limit leaves room for a host, a name of 256 characters, a tag and a digest.

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 use super::nodes::check_node_name;
 use crate::{
     operation::operation,
@@ -127,8 +125,7 @@ shapes! {
 }
 
 /// A new join token. `Debug` omits `token`, so that it is not logged by accident.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct CreateJoinTokenOutput {
     /// The complete token, which is never returned again.
     pub token: String,
@@ -136,6 +133,8 @@ pub struct CreateJoinTokenOutput {
     /// The `host:port` addresses of existing nodes, through which the new node can join.
     pub peer_addresses: Vec<String>,
 }
+
+crate::shape::members!(CreateJoinTokenOutput, "camelCase": token, join_token, peer_addresses);
 
 impl fmt::Debug for CreateJoinTokenOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

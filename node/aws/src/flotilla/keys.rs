@@ -1,7 +1,6 @@
 //! Operations on robots and access keys. A key's secret is returned only by the call that creates it.
 
 use flotilla_base::shell_quote;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     operation::operation,
@@ -153,13 +152,14 @@ shapes! {
 }
 
 /// A new access key with its secret. `Debug` omits the secret, so that it is not logged by accident.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[derive(Clone, Default, PartialEq)]
 pub struct NewAccessKey {
     pub access_key_id: String,
     pub secret_access_key: String,
     pub principal_arn: String,
 }
+
+crate::shape::members!(NewAccessKey, "camelCase": access_key_id, secret_access_key, principal_arn);
 
 impl NewAccessKey {
     /// Returns the command that signs docker in at `host` with this key.

@@ -46,6 +46,8 @@ pub enum MigrationMode {
     Compare,
 }
 
+crate::shape::leaves!(MigrationMode);
+
 /// The state of a migration's latest run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -60,6 +62,8 @@ pub enum MigrationStatus {
     Failed,
 }
 
+crate::shape::leaves!(MigrationStatus);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum MigrationNoteKind {
@@ -71,6 +75,8 @@ pub enum MigrationNoteKind {
     /// A setting or an image of the source does not carry over, or needs the operator's attention.
     NotBrought,
 }
+
+crate::shape::leaves!(MigrationNoteKind);
 
 shapes! {
     StartMigrationInput {

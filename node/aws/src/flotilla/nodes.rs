@@ -51,6 +51,8 @@ pub enum NodeState {
     Lost,
 }
 
+crate::shape::leaves!(NodeState);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum NodeRole {
@@ -62,6 +64,8 @@ pub enum NodeRole {
     #[default]
     None,
 }
+
+crate::shape::leaves!(NodeRole);
 
 shapes! {
     ClusterNode {

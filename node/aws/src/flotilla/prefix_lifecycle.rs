@@ -27,12 +27,15 @@ operation!(
 );
 
 /// The choice between keeping and replacing the own policies of repositories and longer prefixes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum OwnPolicies {
+    #[default]
     Keep,
     Replace,
 }
+
+crate::shape::leaves!(OwnPolicies);
 
 /// The code of the error that asks for a choice of [`OwnPolicies`].
 pub const OWN_POLICIES_EXIST: &str = "OwnLifecyclePolicyExistsException";

@@ -135,6 +135,8 @@ pub enum PullGapReason {
     NoAnswer,
 }
 
+crate::shape::leaves!(PullGapReason);
+
 fn check_list(input: &ListPullsInput) -> Checked {
     if let Some(name) = &input.repository_name {
         validate::repository_name("repositoryName", name)?;

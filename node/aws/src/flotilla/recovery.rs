@@ -194,6 +194,8 @@ pub enum RecoveryFence {
     Lease,
 }
 
+crate::shape::leaves!(RecoveryFence);
+
 fn check_promotion(input: &PromoteNodeInput) -> Checked {
     input.nodes.iter().try_for_each(|node| check_node_name("nodes", node))
 }

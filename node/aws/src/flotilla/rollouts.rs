@@ -28,6 +28,8 @@ pub enum RolloutState {
     Done,
 }
 
+crate::shape::leaves!(RolloutState);
+
 shapes! {
     ListRolloutsInput {
         + repository_name: String,

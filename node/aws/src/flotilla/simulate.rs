@@ -65,6 +65,8 @@ pub enum PolicyDecision {
     ImplicitDeny,
 }
 
+crate::shape::leaves!(PolicyDecision);
+
 fn check_simulate(input: &SimulatePolicyInput) -> Checked {
     validate::required("action", &input.action)?;
     validate::length("action", &input.action, 3, 128)?;

@@ -236,3 +236,5 @@ pub enum UpstreamContact {
     #[serde(other)]
     Unknown,
 }
+
+crate::shape::leaves!(UpstreamContact);

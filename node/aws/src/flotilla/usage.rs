@@ -97,6 +97,8 @@ pub enum RepositoryOrder {
     WorstFinding,
 }
 
+crate::shape::leaves!(RepositoryOrder);
+
 fn check_summaries(input: &ListRepositorySummariesInput) -> Checked {
     validate::length("text", input.text.as_deref().unwrap_or_default(), 0, 256)?;
     validate::max_results(input.max_results, 1000)

@@ -47,6 +47,8 @@ pub enum WarmingStatus {
     Cancelled,
 }
 
+crate::shape::leaves!(WarmingStatus);
+
 shapes! {
     WarmImageInput {
         /// The image reference as a client would pull it, with or without a host.

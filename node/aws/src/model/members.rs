@@ -1,4 +1,4 @@
-//! Finds the member names of this crate's shapes. A derived `Deserialize` passes those names to its deserializer, and a
+//! Finds the member names of this crate's shapes. A shape's `Deserialize` passes those names to its deserializer, and a
 //! fake one records them.
 
 use std::{cell::Cell, iter};

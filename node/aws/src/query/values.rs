@@ -11,6 +11,8 @@ use crate::{percent, sigv4::time};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub Timestamp);
 
+crate::shape::leaves!(Time);
+
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&time::clamp(self.0).to_rfc3339())
@@ -30,6 +32,8 @@ impl<'de> Deserialize<'de> for Time {
 /// A policy document in a response. IAM percent-encodes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyText(pub String);
+
+crate::shape::leaves!(PolicyText);
 
 impl Serialize for PolicyText {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

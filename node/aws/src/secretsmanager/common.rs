@@ -16,6 +16,8 @@ pub const NAME_PREFIX: &str = "ecr-pullthroughcache/";
 #[serde(transparent)]
 pub struct Sensitive(pub String);
 
+crate::shape::leaves!(Sensitive);
+
 impl fmt::Debug for Sensitive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Sensitive(..)")
