@@ -35,6 +35,7 @@ mod table;
 use bytes::Bytes;
 use flotilla_aws::{ErrorCode, Service, sigv4};
 use flotilla_registry::access::{Action, PrincipalArn};
+use flotilla_server::{AppState, Body, CollectError, ListenerKind, RequestContext, collect, discard};
 use flotilla_service::Caller;
 use http::{Request, Response, header, request};
 use hyper::body::Incoming;
@@ -45,13 +46,6 @@ use self::{
     payload::Payload,
     protocol::Protocol,
     signer::Signer,
-};
-use crate::{
-    AppState,
-    http::{
-        Body, ListenerKind, RequestContext,
-        request_body::{CollectError, collect, discard},
-    },
 };
 
 /// Maximum body size of a request without an AWS signature. It fits an identity token and a session policy, both
@@ -79,15 +73,15 @@ pub(crate) async fn call(
     name: &str,
     input: &[u8],
 ) -> Result<Vec<u8>, AwsError> {
-    let row = Row::find(app.operations, service, name);
+    let row = Row::find(service, name);
     let row = row.ok_or_else(|| AwsError::new(ErrorCode::UNKNOWN_OPERATION, format!("{name} is not served here")))?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
     Ok(row.run(app, context, caller, Payload::Json(Bytes::copy_from_slice(input))).await?.output)
 }
 
 /// Returns the permission that an operation needs.
-pub(crate) fn action(app: &AppState, service: Service, name: &str) -> Option<Action> {
-    Row::find(app.operations, service, name).map(|row| row.action)
+pub(crate) fn action(service: Service, name: &str) -> Option<Action> {
+    Row::find(service, name).map(|row| row.action)
 }
 
 /// Lists the service, name and required permission of every operation, for tests that exercise all of them.
@@ -111,7 +105,7 @@ async fn dispatch(
     if context.listener_kind == ListenerKind::Socket {
         return serve_socket(app, context, protocol, &head, body).await;
     }
-    if !head.headers.contains_key(header::AUTHORIZATION) && protocol.may_be_unsigned(app.operations, &head.headers) {
+    if !head.headers.contains_key(header::AUTHORIZATION) && protocol.may_be_unsigned(&head.headers) {
         return Box::pin(serve_unsigned(app, context, protocol, &head, body)).await;
     }
     // Look up the key first, so that no body is buffered for a caller with an unknown key.
@@ -126,10 +120,10 @@ async fn dispatch(
     // Choose the body size limit from the operation named in a header. The signature is not verified yet, so the caller
     // could alter that header to get a higher limit. That gains nothing, because the signature check below would then
     // fail.
-    let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
+    let limit_bytes = protocol.body_limit_bytes(&head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
-    let (row, payload) = protocol.read(app.operations, &head, &body)?;
+    let (row, payload) = protocol.read(&head, &body)?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
     let caller = signer.verify(app, context, &head, &body, row);
     let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
@@ -156,7 +150,7 @@ async fn serve_unsigned(
     body: Incoming,
 ) -> Result<Reply, AwsError> {
     let body = collect(body, UNSIGNED_LIMIT_BYTES, &app.form_budget).await.map_err(|error| body_error(&error))?;
-    let read = protocol.read(app.operations, head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
+    let read = protocol.read(head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
     let Some((row, payload)) = read else {
         let missing = sigv4::SignatureError::Missing;
         return Err(AwsError::new(missing.code(), missing.to_string()));
@@ -177,10 +171,10 @@ async fn serve_socket(
     head: &request::Parts,
     body: Incoming,
 ) -> Result<Reply, AwsError> {
-    let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
+    let limit_bytes = protocol.body_limit_bytes(&head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
-    let (row, payload) = protocol.read(app.operations, head, &body)?;
+    let (row, payload) = protocol.read(head, &body)?;
     let caller = context.caller(PrincipalArn::root(&app.account_id()));
     context.log.update(|fields| {
         fields.operation = Some(row.action.0);

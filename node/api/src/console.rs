@@ -8,15 +8,12 @@ use flotilla_base::Timestamp;
 use flotilla_console::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, ROOT, Scope, SignOn, Turn};
 use flotilla_registry::access::{PrincipalArn, Resource};
 use flotilla_runtime::BoxFuture;
+use flotilla_server::{AppState, Body, ListenerKind, RequestContext, collect};
 use flotilla_service::{Caller, ConsoleSignInError, ServiceError};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 
-use crate::{
-    AppState,
-    aws::{self, AwsError},
-    http::{Body, ListenerKind, RequestContext, request_body::collect},
-};
+use crate::aws::{self, AwsError};
 
 /// Maximum size of a form from a visitor who is not signed in. It fits an access key, a link or a role's ticket.
 const SIGN_IN_LIMIT_BYTES: usize = 8 << 10;
@@ -170,9 +167,7 @@ impl Backend for Node<'_> {
             Scope::SigningProfile(name) => Some(Resource::SigningProfile(name.to_owned())),
             Scope::Repository(name) => name.parse().ok().map(Resource::Repository),
         };
-        let (Some(user), Some(action), Some(resource)) =
-            (&self.user, aws::action(self.app, service, operation), resource)
-        else {
+        let (Some(user), Some(action), Some(resource)) = (&self.user, aws::action(service, operation), resource) else {
             return false;
         };
         self.app.services.access.would_allow(user, action, &resource)

@@ -11,7 +11,6 @@ pub(crate) mod variables;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use flotilla_api::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
 use flotilla_base::{ByteLen, readable_size};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
@@ -19,6 +18,7 @@ use flotilla_peer::PeerConfig;
 use flotilla_recovery::{BackupConfig, BackupSettings};
 use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
+use flotilla_server::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
 use flotilla_service::{
     AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, PullLogConfig, Rate, RulesConfig,
 };
@@ -406,7 +406,7 @@ fn optional_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<By
 
 #[cfg(test)]
 mod tests {
-    use flotilla_api::TlsConfig;
+    use flotilla_server::TlsConfig;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::net::Ipv4Addr;
 
-use flotilla_api::BindError;
 use flotilla_dev::{DevArguments, Next, layout, single};
+use flotilla_server::BindError;
 
 use crate::{
     Config,

@@ -13,7 +13,7 @@ use std::{
 };
 
 use flotilla_admin::Admin;
-use flotilla_api::{AppState, BindError, BoundListeners};
+use flotilla_api::ManagementRoutes;
 use flotilla_base::ByteLen;
 use flotilla_cli::{CheckStatus, DoctorOptions};
 use flotilla_consensus::Consensus;
@@ -24,6 +24,7 @@ use flotilla_runtime::{
     Host, Publisher,
     signals::{SignalRequest, Signals},
 };
+use flotilla_server::{AppState, BindError, BoundListeners};
 use flotilla_service::Services;
 use flotilla_storage::data_folder::{DataFolder, FolderError};
 use flotilla_upstream::EnvironmentProxies;
@@ -324,7 +325,7 @@ async fn run_node(
     let record = consensus.view().load().cluster.get(folder.record.node).cloned();
     report_warnings(&admin, record.iter().flat_map(|it| member::drift_warnings(it, &config.node)).collect());
     let app_state = AppState::new(services.clone(), admin.clone(), host.clone(), config.api_config(), registry);
-    let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state).await;
+    let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state, &ManagementRoutes).await;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         node = %folder.record.node,

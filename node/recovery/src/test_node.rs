@@ -3,12 +3,13 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use flotilla_admin::Admin;
-use flotilla_api::{AppState, BoundListeners, HttpConfig, ListenersConfig};
+use flotilla_api::ManagementRoutes;
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ConsensusConfig};
 use flotilla_peer::{Health, Peers};
 use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_runtime::{Host, MemoryBucket, Publisher, TASKS_DEADLINE};
+use flotilla_server::{AppState, BoundListeners, HttpConfig, ListenersConfig};
 use flotilla_service::{NodeIdentity, Services, ServicesConfig};
 use flotilla_state::Founding;
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks, data_folder::DataFolder};
@@ -87,7 +88,8 @@ pub(crate) fn start(host: Host, folder: DataFolder, region: String, max_level: u
         let http = HttpConfig { listen: vec!["127.0.0.1:0".parse()?], drain_delay_seconds: 0, ..HttpConfig::default() };
         let config = ListenersConfig { http, ..ListenersConfig::default() };
         let bound = BoundListeners::bind(config.clone())?.with_socket(&folder.join("admin.sock"));
-        let server = bound.serve(AppState::new(services, admin, host.clone(), config, registry)).await;
+        let server =
+            bound.serve(AppState::new(services, admin, host.clone(), config, registry), &ManagementRoutes).await;
         Ok(RunningNode {
             host: host.clone(),
             consensus: consensus.clone(),

@@ -33,6 +33,7 @@ const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-service", 7, false),
     ("flotilla-admin", 8, false),
     ("flotilla-jobs", 9, false),
+    ("flotilla-server", 9, false),
     ("flotilla-api", 10, false),
     ("flotilla-cli", 10, false),
     ("flotilla-dev", 11, false),

@@ -77,7 +77,7 @@ pub(super) async fn get(
         && let Some(part) = single_range(wanted.as_deref().unwrap_or("bytes=0-"), answer.len.0)
     {
         let (len, is_growing, pull) = (answer.len.0, answer.is_growing, Arc::new(pull));
-        // Ollama needs the location, as `with_location` in `flotilla-api` explains.
+        // Ollama needs the location, as `with_location` in `flotilla-server` explains.
         let (status, extra) = match wanted {
             None => (StatusCode::OK, (header::LOCATION, pull.request.target.to_string())),
             Some(_) => (

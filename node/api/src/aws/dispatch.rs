@@ -6,16 +6,13 @@
 use flotilla_aws::{ErrorCode, Service, json, query};
 use flotilla_registry::access::Action;
 use flotilla_runtime::BoxFuture;
+use flotilla_server::{AppState, ListenerKind, RequestContext};
 use flotilla_service::{Caller, Demand, Permit, ServiceError};
 use parking_lot::Mutex;
 
 use super::{
     AwsError, Call, Failure, Handle, OpenTo, Payload, Reply, cloudwatch, demand_of, events, kms, secrets,
     signing_profiles,
-};
-use crate::{
-    AppState,
-    http::{ListenerKind, RequestContext},
 };
 
 type Replying<'a> = BoxFuture<'a, Result<Reply, AwsError>>;

@@ -8,13 +8,12 @@ use flotilla_registry::{
     access::Resource,
     document::{DocumentId, Family, SigningProfile},
 };
+use flotilla_server::OciError;
 use flotilla_service::{Caller, PullFailure, PushError, ServiceError};
 use flotilla_transfer::TransferError;
 use http::StatusCode;
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::oci::OciError;
 
 pub(super) const TOO_LARGE: ErrorCode = ErrorCode("RequestEntityTooLargeException");
 

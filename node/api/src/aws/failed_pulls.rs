@@ -5,10 +5,10 @@ use flotilla_aws::{
     ecr::{BatchGetImage, GetDownloadUrlForLayer, ImageIdentifier},
     json,
 };
+use flotilla_server::AppState;
 use flotilla_service::{Caller, FailedPull};
 
 use super::{AwsError, Row};
-use crate::AppState;
 
 /// Records a call that has failed as a whole, at whichever step, if it is a pull.
 pub(super) fn record_call(app: &AppState, caller: &Caller, row: &Row, body: &[u8], error: &AwsError) {

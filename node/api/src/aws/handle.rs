@@ -4,14 +4,11 @@ use flotilla_admin::Admin;
 use flotilla_aws::{ErrorCode, Operation, validate::InvalidParameter};
 use flotilla_oci::Name;
 use flotilla_registry::access::{Action, Resource};
+use flotilla_server::{AppState, Body, ListenerKind, RequestContext};
 use flotilla_service::{Demand, Permit, ServiceError, Services};
 use parking_lot::Mutex;
 
 use super::AwsError;
-use crate::{
-    AppState,
-    http::{Body, ListenerKind, RequestContext},
-};
 
 /// Maximum size of a request body, unless the operation sets its own limit. The largest request that must fit is a
 /// repository creation template with both a repository policy and a lifecycle policy.

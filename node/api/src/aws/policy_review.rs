@@ -13,7 +13,7 @@ use flotilla_registry::{
     policy::{IdleActions, Kind, Policy},
 };
 
-use super::{AwsError, Call, Failure, Handle, OpenTo, Row};
+use super::{AwsError, Call, Failure, Handle, OpenTo, Row, TABLE};
 
 /// The reports that leave a repository out if their action is denied on it.
 const REPORTS: &str = "DescribeMigrations DescribeReplication DescribeReplicationBackfillResults DescribeWarmings \
@@ -40,9 +40,9 @@ impl Row {
 ///
 /// # Errors
 /// Fails with `MalformedPolicyDocument` if it is invalid, or could not have its effect.
-pub(super) fn check_policy(call: Call<'_>, text: &str, kind: Kind) -> Result<Policy, AwsError> {
+pub(super) fn check_policy(text: &str, kind: Kind) -> Result<Policy, AwsError> {
     let parsed = Policy::parse(text, kind).map_err(|error| causes(&error));
-    let checked = parsed.and_then(|policy| check_effect(call, &policy).map(|()| policy));
+    let checked = parsed.and_then(|policy| check_effect(&policy).map(|()| policy));
     checked.map_err(|why| AwsError::new(ErrorCode::MALFORMED_POLICY_DOCUMENT, why))
 }
 
@@ -50,10 +50,9 @@ pub(super) fn check_policy(call: Call<'_>, text: &str, kind: Kind) -> Result<Pol
 ///
 /// # Errors
 /// Returns the reason.
-pub(super) fn check_effect(call: Call<'_>, policy: &Policy) -> Result<(), String> {
-    let idle = idle_actions(call, policy).iter().find(|idle| idle.is_whole_deny).map(describe);
-    let unchecked =
-        call.app.operations.iter().find(|it| !it.has_own_permission() && policy.denies_by_name(it.action.0));
+pub(super) fn check_effect(policy: &Policy) -> Result<(), String> {
+    let idle = idle_actions(policy).iter().find(|idle| idle.is_whole_deny).map(describe);
+    let unchecked = TABLE.iter().find(|it| !it.has_own_permission() && policy.denies_by_name(it.action.0));
     let unchecked = unchecked.map(|row| match row.open_to {
         OpenTo::HoldersOf(other) => format!("{} has no permission of its own: deny {}", row.action.0, other.0),
         _ => format!("{} has no permission of its own, and cannot be denied", row.action.0),
@@ -61,8 +60,8 @@ pub(super) fn check_effect(call: Call<'_>, policy: &Policy) -> Result<(), String
     policy.refusal().or(idle).or(unchecked).map_or(Ok(()), Err)
 }
 
-fn idle_actions<'a>(call: Call<'_>, policy: &'a Policy) -> Vec<IdleActions<'a>> {
-    let named = call.app.operations.iter().filter(|row| row.action.0.ends_with(row.name) && policy.names(row.action.0));
+fn idle_actions<'a>(policy: &'a Policy) -> Vec<IdleActions<'a>> {
+    let named = TABLE.iter().filter(|row| row.action.0.ends_with(row.name) && policy.names(row.action.0));
     let named = named.filter(|row| !REPORTS.split(' ').any(|name| name == row.name));
     policy.idle_actions(&Vec::from_iter(named.filter(|row| row.takes_no_resource()).map(|row| row.action.0)))
 }
@@ -84,7 +83,7 @@ impl Handle for ReviewPolicy {
         let policy = Policy::parse(&input.policy, Kind::Identity).or_else(|_| Policy::parse(&input.policy, Kind::Key));
         let policy = policy.map_err(|error| InvalidParameter::new("policy", causes(&error)))?;
         let mut warnings = policy.warnings();
-        warnings.extend(idle_actions(call, &policy).iter().map(describe));
+        warnings.extend(idle_actions(&policy).iter().map(describe));
         warnings.extend(call.services().sessions.trust_warnings(call.permit, &policy));
         warnings.extend(names::warnings(call, &input.policy));
         Ok(ReviewPolicyOutput { warnings })

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use flotilla_aws::{ErrorCode, Service, cbor, flotilla::STREAM_MEDIA_TYPE, json, query, signer::rest};
 use flotilla_base::RequestId;
+use flotilla_server::Body;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request};
 
 use super::{AwsError, Payload, Reply, Row, handle::BODY_LIMIT_BYTES};
-use crate::http::Body;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1");
 
@@ -46,9 +46,9 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("2016-11-15", "EC2 is not served here"),
 ];
 
-fn targeted(table: &'static [Row], headers: &HeaderMap) -> Option<&'static Row> {
+fn targeted(headers: &HeaderMap) -> Option<&'static Row> {
     let (service, name) = Service::of_target(headers.get("x-amz-target")?.to_str().ok()?)?;
-    Row::find(table, service, name)
+    Row::find(service, name)
 }
 
 impl Protocol {
@@ -70,17 +70,12 @@ impl Protocol {
     /// # Errors
     /// - `UnknownOperationException`, with a hint, if this server does not offer the operation.
     /// - `SerializationException` if a form or a CBOR body cannot be parsed.
-    pub(super) fn read(
-        self,
-        table: &'static [Row],
-        head: &request::Parts,
-        body: &Bytes,
-    ) -> Result<(&'static Row, Payload), AwsError> {
+    pub(super) fn read(self, head: &request::Parts, body: &Bytes) -> Result<(&'static Row, Payload), AwsError> {
         match self {
             Self::Json => {
                 let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok());
                 let target = target.ok_or_else(|| unknown("the request has no X-Amz-Target"))?;
-                let row = Service::of_target(target).and_then(|(service, name)| Row::find(table, service, name));
+                let row = Service::of_target(target).and_then(|(service, name)| Row::find(service, name));
                 let row = row.ok_or_else(|| {
                     let (prefix, name) = target.split_once('.').unwrap_or((target, target));
                     not_served(prefix, name)
@@ -91,7 +86,7 @@ impl Protocol {
                 let form =
                     query::parse(body).map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
                 let service = query::service_of_version(&form.version);
-                let row = service.and_then(|service| Row::find(table, service, &form.action));
+                let row = service.and_then(|service| Row::find(service, &form.action));
                 let row = row.ok_or_else(|| not_served(&form.version, &form.action))?;
                 Ok((row, Payload::Query(form)))
             }
@@ -103,7 +98,7 @@ impl Protocol {
                 let (service, name) = cbor::target(head.uri.path())
                     .ok_or_else(|| unknown("the path of a CBOR request must end in /service/NAME/operation/NAME"))?;
                 let served = cbor::service_named(service).ok_or_else(|| unknown("Only CloudWatch speaks CBOR here"))?;
-                let row = Row::find(table, served, name).ok_or_else(|| not_served(service, name))?;
+                let row = Row::find(served, name).ok_or_else(|| not_served(service, name))?;
                 let input =
                     cbor::decode(body).map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
                 Ok((row, Payload::Json(json::encode(&input).into())))
@@ -112,21 +107,21 @@ impl Protocol {
                 let read = rest::read(&head.method, &head.uri, body)
                     .map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
                 let (name, input) = read.ok_or_else(|| unknown(SIGNER_HINT))?;
-                let row = Row::find(table, Service::Signer, name).ok_or_else(|| unknown(SIGNER_HINT))?;
+                let row = Row::find(Service::Signer, name).ok_or_else(|| unknown(SIGNER_HINT))?;
                 Ok((row, Payload::Json(input.into())))
             }
         }
     }
 
     /// Returns the body size limit of the operation named in `X-Amz-Target`.
-    pub(super) fn body_limit_bytes(self, table: &'static [Row], headers: &HeaderMap) -> usize {
-        targeted(table, headers).map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
+    pub(super) fn body_limit_bytes(self, headers: &HeaderMap) -> usize {
+        targeted(headers).map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
     }
 
     /// Returns whether the request may be for an operation that needs no signature. A form names its operation only in
     /// its body.
-    pub(super) fn may_be_unsigned(self, table: &'static [Row], headers: &HeaderMap) -> bool {
-        self == Self::Query || targeted(table, headers).is_some_and(|row| row.open_to == super::OpenTo::Unsigned)
+    pub(super) fn may_be_unsigned(self, headers: &HeaderMap) -> bool {
+        self == Self::Query || targeted(headers).is_some_and(|row| row.open_to == super::OpenTo::Unsigned)
     }
 
     pub(super) fn success(self, reply: Reply) -> Response<Body> {
@@ -215,7 +210,7 @@ mod tests {
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
         let protocol = Protocol::of(&head.headers);
-        let row = protocol.read(crate::aws::TABLE, &head, &Bytes::from_static(body.as_bytes()));
+        let row = protocol.read(&head, &Bytes::from_static(body.as_bytes()));
         row.map(|(row, _)| row.name).map_err(|error| error.message().to_owned())
     }
 

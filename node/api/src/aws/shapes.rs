@@ -13,9 +13,9 @@ use flotilla_registry::{
     policy::Tags,
     repository::{Encryption, EncryptionKind, Mutability},
 };
+use flotilla_server::PublicUrl;
 
 use super::{AwsError, Call, Failure};
-use crate::http::PublicUrl;
 
 pub(super) type Filters = Vec<ImageTagMutabilityExclusionFilter>;
 

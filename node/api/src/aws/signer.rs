@@ -6,12 +6,12 @@ use bytes::Bytes;
 use flotilla_aws::{ErrorCode, sigv4};
 use flotilla_base::Secret;
 use flotilla_registry::access::PrincipalArn;
+use flotilla_server::{AppState, RequestContext};
 use flotilla_service::{Caller, ServiceError, SignInError, SignInFailure, SignedIn};
 use flotilla_state::IdempotencyKey;
 use http::{HeaderMap, request};
 
 use super::{AwsError, Row};
-use crate::{AppState, http::RequestContext};
 
 /// Maximum length of the `amz-sdk-invocation-id` header. SDKs send a UUID.
 const MAX_INVOCATION_BYTES: usize = 64;

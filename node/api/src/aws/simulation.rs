@@ -14,7 +14,7 @@ use flotilla_service::{Caller, Demand, Handover, SimulatedDecision};
 use serde_json::json;
 
 use super::{
-    Call, Failure, Handle, OpenTo, Row,
+    Call, Failure, Handle, OpenTo, Row, TABLE,
     flotilla::images::explain::{parse_source_ip, resolve_principal},
     repository,
 };
@@ -44,9 +44,9 @@ impl Handle for SimulatePolicy {
 
     async fn handle(call: Call<'_>, input: SimulatePolicyInput) -> Result<SimulatePolicyOutput, Failure> {
         let caller = call.permit.caller();
-        let action = action(call.app.operations, &input.action)?;
+        let action = action(&input.action)?;
         let resource = input.resource.unwrap_or_else(|| "*".to_owned());
-        let demand = demand(call.app.operations, action, &resource)?;
+        let demand = demand(action, &resource)?;
         let simulated_caller = Caller {
             principal: resolve_principal(call, input.principal.as_deref()),
             access_key: None,
@@ -75,16 +75,16 @@ impl Handle for SimulatePolicy {
 }
 
 /// Looks up an action by name, ignoring case.
-pub(super) fn action(operations: &[Row], name: &str) -> Result<Action, InvalidParameter> {
-    let mut known = operations.iter().map(|row| row.action).chain(IMPLICIT_ACTIONS.map(Action));
+pub(super) fn action(name: &str) -> Result<Action, InvalidParameter> {
+    let mut known = TABLE.iter().map(|row| row.action).chain(IMPLICIT_ACTIONS.map(Action));
     let found = known.find(|action| action.0.eq_ignore_ascii_case(name));
     found.ok_or_else(|| InvalidParameter::new("action", "is not a known action, such as ecr:BatchGetImage"))
 }
 
 /// Returns the demand of the plainest call that names `resource`.
-fn demand(operations: &[Row], action: Action, resource: &str) -> Result<Demand, InvalidParameter> {
+fn demand(action: Action, resource: &str) -> Result<Demand, InvalidParameter> {
     let pushes = action.0 == "flotilla:CreatePushingRobot";
-    let row = operations.iter().find(|row| row.action == action || (pushes && row.name == "CreateRobot"));
+    let row = TABLE.iter().find(|row| row.action == action || (pushes && row.name == "CreateRobot"));
     if row.is_some_and(|row| row.name == "AssumeRoleWithWebIdentity") {
         return Err(InvalidParameter::new("action", "depends on an identity token, and cannot be simulated"));
     }
@@ -160,13 +160,12 @@ fn resource_of(action: Action, sample: Option<&Resource>, text: &str) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::aws::TABLE;
 
     #[test]
     fn simulated_actions_and_resources_are_parsed() {
-        assert_eq!(action(TABLE, "ECR:putimage").unwrap(), Action("ecr:PutImage"));
-        assert_eq!(action(TABLE, "flotilla:GetStatus").unwrap(), Action("flotilla:GetStatus"));
-        assert!(action(TABLE, "s3:GetObject").is_err() && action(TABLE, "ecr:*").is_err());
+        assert_eq!(action("ECR:putimage").unwrap(), Action("ecr:PutImage"));
+        assert_eq!(action("flotilla:GetStatus").unwrap(), Action("flotilla:GetStatus"));
+        assert!(action("s3:GetObject").is_err() && action("ecr:*").is_err());
         let of = |text| resource_of(Action("ecr:PutImage"), None, text);
         let app = Resource::Repository("team/app".parse().unwrap());
         assert_eq!(of("team/app"), Ok(app.clone()));

@@ -17,10 +17,10 @@ use std::sync::{Arc, Weak};
 use flotilla_aws::flotilla::{MigrationNote, MigrationNoteKind};
 use flotilla_oci::Name;
 use flotilla_runtime::BoxFuture;
+use flotilla_server::AppState;
 use flotilla_service::{Brought, SettingsJob, SourceSettings};
 
 use self::step::Step;
-use crate::AppState;
 
 /// Lends the operations of `app` to its migrations.
 pub(crate) fn lend_to_migrations(app: &Arc<AppState>) {

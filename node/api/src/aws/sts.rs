@@ -62,7 +62,7 @@ impl Handle for AssumeRole {
     }
 
     async fn handle(call: Call<'_>, input: AssumeRoleInput) -> Result<AssumeRoleOutput, Failure> {
-        check_policy(call, input.policy.as_deref())?;
+        check_policy(input.policy.as_deref())?;
         let role_arn = input.role_arn.clone();
         let options = AssumeRoleOptions {
             role_arn: input.role_arn,
@@ -91,7 +91,7 @@ impl Handle for AssumeRoleWithWebIdentity {
         call: Call<'_>,
         input: AssumeRoleWithWebIdentityInput,
     ) -> Result<AssumeRoleWithWebIdentityOutput, Failure> {
-        check_policy(call, input.policy.as_deref())?;
+        check_policy(input.policy.as_deref())?;
         let options = AssumeRoleOptions {
             role_arn: input.role_arn,
             session_name: Some(input.role_session_name)
@@ -147,8 +147,8 @@ impl Handle for GetAccessKeyInfo {
     }
 }
 
-fn check_policy(call: Call<'_>, policy: Option<&str>) -> Result<(), AwsError> {
-    policy.map_or(Ok(()), |policy| super::policy_review::check_policy(call, policy, Kind::Identity).map(drop))
+fn check_policy(policy: Option<&str>) -> Result<(), AwsError> {
+    policy.map_or(Ok(()), |policy| super::policy_review::check_policy(policy, Kind::Identity).map(drop))
 }
 
 /// Converts seconds to a `Duration`. They are never negative, because input validation requires at least 15 minutes.

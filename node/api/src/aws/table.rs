@@ -31,11 +31,7 @@ use flotilla_aws::{
 use super::dispatch::{Row, row};
 
 /// All operations that are served. Their handlers are in the modules of their services.
-///
-/// To keep the binary small, this must stay a `const` that only [`crate::AppState::new`] uses. The handlers are then
-/// compiled in the crate that calls that function, the binary's crate. That crate is optimised for size, whereas this
-/// one is optimised for speed.
-pub(crate) const TABLE: &[Row] = &[
+pub(crate) static TABLE: &[Row] = &[
     row::<CreatePullThroughCacheRule>(),
     row::<DescribePullThroughCacheRules>(),
     row::<UpdatePullThroughCacheRule>(),
@@ -374,8 +370,8 @@ pub(crate) const TABLE: &[Row] = &[
 ];
 
 impl Row {
-    pub(super) fn find(table: &'static [Self], service: Service, name: &str) -> Option<&'static Self> {
-        table.iter().find(|row| row.service == service && row.name == name)
+    pub(super) fn find(service: Service, name: &str) -> Option<&'static Self> {
+        TABLE.iter().find(|row| row.service == service && row.name == name)
     }
 }
 
@@ -417,9 +413,9 @@ mod tests {
     #[test]
     fn every_required_operation_is_in_the_table() {
         for (service, name) in REQUIRED_OPERATIONS {
-            assert!(Row::find(TABLE, service, name).is_some(), "{name}");
+            assert!(Row::find(service, name).is_some(), "{name}");
         }
-        assert!(Row::find(TABLE, Service::Sts, "ListImages").is_none());
+        assert!(Row::find(Service::Sts, "ListImages").is_none());
     }
 
     /// [`run`] itself denies every other operation if the caller lacks its action. The operations listed here check

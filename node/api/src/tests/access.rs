@@ -26,6 +26,7 @@ use flotilla_registry::{
     secret::{self, SecretVersion},
 };
 use flotilla_runtime::{Clock, Host};
+use flotilla_server::test_client::{Reply, send};
 use flotilla_service::{AccessConfig, Anonymous};
 use flotilla_state::{ImportImage, Op, TagUpdate};
 
@@ -33,7 +34,6 @@ use super::{
     upstream::digest_of,
     world::{ACCOUNT, KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::{Reply, send};
 
 const MANIFEST: &str = "/v2/quay/a/b/manifests/v1";
 

@@ -8,12 +8,12 @@ use flotilla_aws::{
     },
     json,
 };
+use flotilla_server::test_client::send;
 
 use super::{
     upstream::digest_of,
     world::{ACCOUNT, SECRET, UPSTREAM, World},
 };
-use crate::http::test_client::send;
 
 fn default_with<T: Default>(fill: impl FnOnce(&mut T)) -> T {
     let mut input = T::default();
@@ -372,7 +372,7 @@ async fn sts_uses_the_query_protocol_and_xml() {
 async fn a_signature_is_checked_before_anything_else() {
     let world = World::new(false).await;
     let body = json::encode(&CreateRepositoryInput::default());
-    let error = |reply: crate::http::test_client::Reply| {
+    let error = |reply: flotilla_server::test_client::Reply| {
         let body: flotilla_aws::ErrorBody = serde_json::from_slice(&reply.body).unwrap();
         body.code
     };

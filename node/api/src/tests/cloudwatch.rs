@@ -8,6 +8,7 @@ use flotilla_aws::{
 };
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Clock, Host};
+use flotilla_server::test_client::{Reply, send};
 use flotilla_service::AccessConfig;
 use flotilla_state::{HOUR_MS, Op};
 use http::Request;
@@ -17,7 +18,6 @@ use super::{
     push::manifest,
     world::{KEY_ID, SECRET, World, long_term_credentials},
 };
-use crate::http::test_client::{Reply, send};
 
 /// Returns a node whose repository `own/app` had 5 pulls three hours ago, 7 two hours ago and 3 in this hour, and the
 /// start of this hour in seconds.

@@ -17,6 +17,7 @@ use flotilla_aws::{
 use flotilla_base::{RequestId, Secret};
 use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_runtime::{Clock, Host};
+use flotilla_server::{BoundListeners, HttpConfig, ListenersConfig};
 use flotilla_service::{AccessConfig, Caller, ConsoleSignInError};
 use serde_json::json;
 
@@ -25,7 +26,6 @@ use super::{
     sessions::{assume, assumed_role, keys_of},
     world::{ACCOUNT, KEY_ID, SECRET, World, basic, long_term_credentials},
 };
-use crate::{BoundListeners, HttpConfig, ListenersConfig};
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -1,6 +1,7 @@
 //! Tests of malformed and malicious pushes: nothing invalid is stored, and existing content is unaffected.
 
 use flotilla_aws::flotilla::{PutQuota, PutQuotaInput};
+use flotilla_server::test_client::send;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -11,7 +12,6 @@ use super::{
     push::{codes, manifest, sha256},
     world::{KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::send;
 
 impl World {
     /// Opens a connection, sends `bytes` and returns the stream.

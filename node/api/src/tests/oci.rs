@@ -5,13 +5,13 @@ use flotilla_aws::ecr::{
     UpdateImageStorageClass, UpdateImageStorageClassInput,
 };
 use flotilla_oci::MediaType;
+use flotilla_server::test_client::send;
 
 use super::{
     push::manifest,
     upstream::digest_of,
     world::{ACCOUNT, KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::send;
 
 async fn token(world: &World, lines: &[&str]) -> String {
     let reply = world.get("/v2/token?service=x&scope=repository:quay/a/b:pull%20registry:catalog:*", lines).await;

@@ -1,7 +1,7 @@
 use flotilla_aws::flotilla::{OptionsToSet, PutCacheRuleOptions, PutCacheRuleOptionsInput};
+use flotilla_server::test_client::{get, send};
 
 use super::world::{KEY_ID, World, basic};
-use crate::http::test_client::{get, send};
 
 #[tokio::test]
 async fn health_readiness_and_metrics_need_no_credentials() {

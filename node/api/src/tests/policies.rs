@@ -12,6 +12,7 @@ use flotilla_registry::{
     document::{Document, IdentityPolicies, Role, User},
     policy::managed,
 };
+use flotilla_server::test_client::{Reply, send};
 use flotilla_service::{Caller, ServiceError};
 use flotilla_state::Op;
 use serde_json::{Value, json};
@@ -20,7 +21,6 @@ use super::{
     upstream::digest_of,
     world::{ACCOUNT, World, basic, long_term_credentials},
 };
-use crate::http::test_client::{Reply, send};
 
 const MANIFEST: &str = "/v2/quay/a/b/manifests/v1";
 /// A policy with the minimum permissions needed to pull.

@@ -5,10 +5,10 @@ use flotilla_aws::ecr::{
     ListImageReferrers, ListImageReferrersInput, SubjectIdentifier,
 };
 use flotilla_oci::MediaType;
+use flotilla_server::test_client::send;
 use serde_json::json;
 
 use super::{upstream::digest_of, world::World};
-use crate::http::test_client::send;
 
 const MIB: usize = 1 << 20;
 

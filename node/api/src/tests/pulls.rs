@@ -6,6 +6,7 @@ use flotilla_aws::{
     Service::{Ecr, Flotilla, Iam},
     ecr::{GetAuthorizationToken, GetAuthorizationTokenInput},
 };
+use flotilla_server::test_client::send;
 use serde_json::{Value, json};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     sessions::assumed_role,
     world::{ACCOUNT, KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::send;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const DENIED: &str = "AccessDeniedException";

@@ -15,10 +15,10 @@ use flotilla_aws::{
     },
     flotilla::{OptionsToSet, PutCacheRuleOptions, PutCacheRuleOptionsInput, RefreshImage, RefreshImageInput},
 };
+use flotilla_server::test_client::{Reply, send};
 use serde_json::{Value, json};
 
 use super::world::{ACCOUNT, KEY_ID, SECRET, World, basic};
-use crate::http::test_client::{Reply, send};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 

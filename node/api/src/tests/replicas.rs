@@ -5,6 +5,7 @@ use flotilla_aws::Service::{Ecr, Flotilla, Sts};
 use flotilla_base::RequestId;
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Host;
+use flotilla_server::test_client::{Reply, send};
 use flotilla_service::{AccessConfig, Caller};
 use flotilla_state::Arrival;
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use super::{
     push::{manifest, sha256},
     world::{ACCOUNT, KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::{Reply, send};
 
 const OTHER: &str = "111111111111";
 const HEADER: &str = "flotilla-replica-of: 111111111111/ap-south-1";

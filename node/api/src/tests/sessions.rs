@@ -23,6 +23,7 @@ use flotilla_aws::{
 use flotilla_base::{RequestId, Secret};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_runtime::Host;
+use flotilla_server::test_client::send;
 use flotilla_service::{AccessConfig, Caller, OidcIssuer};
 use http::Request;
 
@@ -30,7 +31,6 @@ use super::{
     iam::{key, user},
     world::{ACCOUNT, KEY_ID, SECRET, World, basic},
 };
-use crate::http::test_client::send;
 
 pub(super) fn keys_of(credentials: &sts::Credentials) -> Credentials {
     Credentials {

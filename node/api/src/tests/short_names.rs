@@ -7,6 +7,7 @@ use flotilla_registry::{
     access::PrincipalArn,
     document::{Block, Document},
 };
+use flotilla_server::test_client::send;
 use flotilla_state::Op;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -15,7 +16,6 @@ use super::{
     upstream::digest_of,
     world::{DOCKER_HUB, World},
 };
-use crate::http::test_client::send;
 
 const SHORT: &str = "hub/app";
 const LONG: &str = "hub/library/app";

@@ -10,6 +10,7 @@ use flotilla_aws::{
     sts::{self, AssumeRole, AssumeRoleWithWebIdentity},
 };
 use flotilla_runtime::Host;
+use flotilla_server::test_client::send;
 use flotilla_service::{AccessConfig, OidcIssuer};
 use serde_json::{Value, json};
 
@@ -17,7 +18,6 @@ use super::{
     sessions::{ISSUER, Issuer, assume, keys_of, role, trust},
     world::{ACCOUNT, World},
 };
-use crate::http::test_client::send;
 
 /// A node that knows one issuer twice: for workloads with the audience `flotilla`, and for people.
 struct Setup {

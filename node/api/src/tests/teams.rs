@@ -2,6 +2,7 @@
 
 use flotilla_aws::{ecr::*, flotilla::*, iam};
 use flotilla_runtime::Host;
+use flotilla_server::test_client::send;
 use flotilla_service::{AccessConfig, OidcIssuer};
 use serde_json::{Value, json};
 
@@ -10,7 +11,6 @@ use super::{
     push::{manifest, sha256},
     world::{ACCOUNT, World, basic},
 };
-use crate::http::test_client::send;
 
 /// Starts a node with an identity provider, which no test contacts.
 async fn world_at(level: u16) -> World {

@@ -11,6 +11,7 @@ use flotilla_registry::{
     document::{DocumentId, HttpAuthority, NextHttpAuthority},
 };
 use flotilla_runtime::Host;
+use flotilla_server::{AppState, BoundListeners, HttpConfig, ListenersConfig, Server, TlsConfig};
 use flotilla_service::AccessConfig;
 use flotilla_state::Op;
 use prometheus_client::registry::Registry;
@@ -23,7 +24,6 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::world::World;
-use crate::{AppState, BoundListeners, HttpConfig, ListenersConfig, Server, TlsConfig};
 
 /// A timeout that is only reached if something is broken.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ async fn open(world: &World, name: &str) -> (SocketAddr, Server) {
     let bound = BoundListeners::bind(config.clone()).unwrap();
     let app =
         AppState::new(world.services.clone(), world.admin.clone(), world.host.clone(), config, Registry::default());
-    let server = bound.serve(app).await;
+    let server = bound.serve(app, &crate::ManagementRoutes).await;
     (server.addresses()[0], server)
 }
 

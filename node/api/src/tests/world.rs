@@ -11,6 +11,10 @@ use flotilla_registry::{
     access::{AccessKey, PrincipalArn},
 };
 use flotilla_runtime::{Host, MemoryDisk, Publisher};
+use flotilla_server::{
+    AppState, BoundListeners, HttpConfig, ListenersConfig, Server,
+    test_client::{Reply, send},
+};
 use flotilla_service::{ACCESS_KEY_PURPOSE, AccessConfig, Anonymous, NodeIdentity, Services, ServicesConfig};
 use flotilla_state::{Founding, MAX_LEVEL};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks};
@@ -20,10 +24,6 @@ use http::Request;
 use prometheus_client::registry::Registry;
 
 use super::upstream::{Upstream, digest_of};
-use crate::{
-    AppState, BoundListeners, HttpConfig, ListenersConfig, Server,
-    http::test_client::{Reply, send},
-};
 
 pub(super) const ACCOUNT: &str = "123456789012";
 pub(super) const KEY_ID: &str = "AKIA0000000000000000";
@@ -181,7 +181,12 @@ impl World {
         };
         let config = listeners(ListenersConfig { http, ..ListenersConfig::default() });
         let bound = BoundListeners::bind(config.clone()).unwrap();
-        let server = bound.serve(AppState::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
+        let server = bound
+            .serve(
+                AppState::new(services.clone(), admin.clone(), host.clone(), config, registry),
+                &crate::ManagementRoutes,
+            )
+            .await;
         let to = server.addresses()[0];
         let world = Self { to, upstream, host, server, consensus, services, admin, blobs, transfer, dir };
         let rule = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {

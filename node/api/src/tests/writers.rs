@@ -2,6 +2,7 @@
 //! the headers of the real clients.
 
 use flotilla_aws::Service::{Ecr, Flotilla, SecretsManager};
+use flotilla_server::test_client::send;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -11,7 +12,6 @@ use super::{
     push::{manifest, sha256},
     world::{KEY_ID, SECRET, UPSTREAM, World, basic},
 };
-use crate::http::test_client::send;
 
 const CONTAINERD_PUSH: &str = "Accept: application/vnd.oci.image.manifest.v1+json, */*";
 const CONTAINERD_PULL: &str =

@@ -10,13 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use flotilla_api::TlsConfig;
 use flotilla_base::causes;
 use flotilla_cli::is_special_file;
 use flotilla_peer::BootstrapSecret;
 use flotilla_recovery::root_keys;
 use flotilla_runtime::Host;
 use flotilla_scanner::ScanningConfig;
+use flotilla_server::TlsConfig;
 use flotilla_storage::data_folder;
 use flotilla_upstream::{BUCKET_KEY_VARIABLES, BucketUrl, Upstreams};
 use prometheus_client::registry::Registry;

@@ -11,10 +11,10 @@ use std::{
 };
 
 use flotilla_admin::Admin;
-use flotilla_api::{ListenersConfig, Server};
 use flotilla_base::causes;
 use flotilla_recovery::BackupSettings;
 use flotilla_runtime::{Host, Publisher};
+use flotilla_server::{ListenersConfig, Server};
 use flotilla_service::Services;
 use flotilla_state::ClusterNode;
 use flotilla_upstream::{Hosts, Upstreams};

@@ -142,8 +142,8 @@ fn typed(text: &str, example: &Value) -> Value {
 mod tests {
     use std::fs;
 
-    use flotilla_api::TlsConfig;
     use flotilla_base::ByteLen;
+    use flotilla_server::TlsConfig;
 
     use super::*;
     use crate::Config;

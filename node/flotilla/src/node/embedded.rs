@@ -5,9 +5,10 @@ use std::{
     path::Path,
 };
 
-use flotilla_api::{AppState, BoundListeners};
+use flotilla_api::ManagementRoutes;
 use flotilla_recovery::{RunningNode, StartingNode};
 use flotilla_runtime::Host;
+use flotilla_server::{AppState, BoundListeners};
 use flotilla_storage::{Watermarks, data_folder::DataFolder};
 use flotilla_upstream::EnvironmentProxies;
 
@@ -56,7 +57,7 @@ async fn start(config: Config, host: Host, folder: DataFolder, max_level: u16) -
     let assembled = assemble(&config, &host, &folder, start_options, context).await?;
     let AssembledNode { consensus, services, admin, blobs, registry, .. } = assembled;
     let app_state = AppState::new(services.clone(), admin, host.clone(), config.api_config(), registry);
-    let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state).await;
+    let server = bound.with_socket(&folder.join("admin.sock")).serve(app_state, &ManagementRoutes).await;
     Ok(RunningNode {
         host: host.clone(),
         consensus: consensus.clone(),

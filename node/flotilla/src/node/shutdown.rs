@@ -2,10 +2,10 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use flotilla_api::Server;
 use flotilla_consensus::{Consensus, RestartReason};
 use flotilla_peer::PeerRefusal;
 use flotilla_runtime::{Host, TASKS_DEADLINE};
+use flotilla_server::Server;
 use flotilla_service::Services;
 use futures_util::future::OptionFuture;
 

@@ -193,7 +193,7 @@ async fn get_download_url_for_layer(
     let found = pull.blob_len(permit, &target, &digest).await;
     found.map_err(|error| upstream_failure(call, &error, "UnableToGetUpstreamLayerException"))?;
     let token = call.services().access.layer_token(call.permit, &name, &digest).await?;
-    let parameter = crate::app_state::LAYER_TOKEN;
+    let parameter = flotilla_server::LAYER_TOKEN;
     let download_url = format!("{}/v2/{name}/blobs/{digest}?{parameter}={token}", call.context.public_url);
     Ok(GetDownloadUrlForLayerOutput { download_url, layer_digest: digest.to_string() })
 }

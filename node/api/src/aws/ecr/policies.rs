@@ -64,7 +64,7 @@ async fn put_registry_policy(
 ) -> Result<PutRegistryPolicyOutput, Failure> {
     let policy_text = input.policy_text.unwrap_or_default();
     if let Ok(policy) = Policy::parse(&policy_text, Kind::Registry) {
-        policy_review::check_effect(call, &policy).map_err(|why| InvalidParameter::new("PolicyText", why))?;
+        policy_review::check_effect(&policy).map_err(|why| InvalidParameter::new("PolicyText", why))?;
     }
     call.services().policies.put_registry(call.permit, policy_text.clone()).await?;
     Ok(PutRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })

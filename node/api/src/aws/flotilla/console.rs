@@ -7,12 +7,10 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_registry::access::{Action, Resource};
+use flotilla_server::{ListenerKind, PublicUrl};
 use flotilla_service::ServiceError;
 
-use crate::{
-    aws::{Call, Failure, Handle, OpenTo},
-    http::{ListenerKind, PublicUrl},
-};
+use crate::aws::{Call, Failure, Handle, OpenTo};
 
 impl Handle for CreateConsoleLink {
     const ACTION: Action = Action("flotilla:CreateConsoleLink");

@@ -20,13 +20,11 @@ use flotilla_registry::{
     access::{Action, Resource},
     template::{Scenario, TemplateChange},
 };
+use flotilla_server::ListenerKind;
 use flotilla_service::{Demand, Need, PrefixPlan, ServiceError};
 
 use super::usage::read_prefix;
-use crate::{
-    aws::{AwsError, Call, Failure, Handle, OpenTo},
-    http::ListenerKind,
-};
+use crate::aws::{AwsError, Call, Failure, Handle, OpenTo};
 
 impl Handle for PutPrefixLifecyclePolicy {
     const ACTION: Action = Action("flotilla:PutPrefixLifecyclePolicy");

@@ -19,7 +19,7 @@ use flotilla_service::DocumentEntry;
 use super::{Call, Failure, Kind, Page, check_policy, page, page_of, serve, tag_map, tag_page, tag_shapes, time};
 
 serve!(CreatePolicy, |call, input| {
-    check_policy(call, &input.policy_document, Kind::Identity)?;
+    check_policy(&input.policy_document, Kind::Identity)?;
     let policy = ManagedPolicy {
         name: input.policy_name,
         path: input.path.unwrap_or_else(|| "/".to_owned()),
@@ -104,7 +104,7 @@ serve!(DeletePolicy, |call, input| {
 });
 
 serve!(CreatePolicyVersion, |call, input| {
-    check_policy(call, &input.policy_document, Kind::Identity)?;
+    check_policy(&input.policy_document, Kind::Identity)?;
     let is_default = input.set_as_default.unwrap_or_default();
     let (arn, text) = (&input.policy_arn, &input.policy_document);
     let (policy, version) = call.principals().add_version(call.permit, arn, text, is_default).await?;

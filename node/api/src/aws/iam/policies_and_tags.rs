@@ -24,7 +24,7 @@ macro_rules! serve_held {
         use crate::aws::iam::{Kind, check_policy, page_of, serve, tag_map, tag_page};
 
         serve!($put, |call, input| {
-            check_policy(call, &input.policy_document, Kind::Identity)?;
+            check_policy(&input.policy_document, Kind::Identity)?;
             let (holder, text) = (&input.owner, &input.policy_document);
             call.principals().put_policy::<Holder>(call.permit, holder, &input.policy_name, text).await?;
             Done {}

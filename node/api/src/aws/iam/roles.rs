@@ -17,7 +17,7 @@ use crate::aws::Call;
 const DEFAULT_MAX_SESSION_SECONDS: i64 = 3600;
 
 serve!(CreateRole, |call, input| {
-    check_policy(call, &input.assume_role_policy_document, Kind::Trust)?;
+    check_policy(&input.assume_role_policy_document, Kind::Trust)?;
     let role = Role {
         name: input.role_name,
         path: input.path.unwrap_or_else(|| "/".to_owned()),
@@ -64,7 +64,7 @@ serve!(UpdateRoleDescription, |call, input| {
 });
 
 serve!(UpdateAssumeRolePolicy, |call, input| {
-    check_policy(call, &input.policy_document, Kind::Trust)?;
+    check_policy(&input.policy_document, Kind::Trust)?;
     let update = RoleUpdate { trust: Some(input.policy_document), ..RoleUpdate::default() };
     call.principals().update_role(call.permit, &input.role_name, update).await?;
     Done {}

@@ -10,12 +10,10 @@ use flotilla_registry::{
     access::{Action, Resource},
     mapping::Namespace,
 };
+use flotilla_server::ListenerKind;
 
 use super::{ImageName, is_own, split_host};
-use crate::{
-    aws::{Call, Failure, Handle, OpenTo, repository},
-    http::ListenerKind,
-};
+use crate::aws::{Call, Failure, Handle, OpenTo, repository};
 
 impl Handle for ResolveImageName {
     const ACTION: Action = Action("flotilla:ResolveImageName");

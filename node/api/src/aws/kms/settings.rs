@@ -35,8 +35,7 @@ calls_on! { "kms" |input, demand|
 /// Validates a policy, and puts it into `key`. Unless `may_lock_out`, it must let the caller change it again.
 pub(super) fn set_policy(call: Call<'_>, key: &mut KmsKey, text: &str, may_lock_out: bool) -> Result<(), Failure> {
     let malformed = |why: String| error(ErrorCode::MALFORMED_POLICY_DOCUMENT.0, why);
-    check_policy(call, text, Kind::Key)
-        .map_err(|why| malformed(format!("The key policy is invalid: {}", why.message())))?;
+    check_policy(text, Kind::Key).map_err(|why| malformed(format!("The key policy is invalid: {}", why.message())))?;
     text.clone_into(&mut key.policy);
     if may_lock_out || call.services().keys.stays_manageable(call.permit, key)? {
         return Ok(());

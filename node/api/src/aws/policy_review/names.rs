@@ -18,7 +18,7 @@ pub(super) fn warnings(call: Call<'_>, policy: &str) -> Vec<String> {
         }
         // Policies from AWS allow many actions that are not served here, which does no harm.
         let denied = texts(&statement["Action"]).filter(|it| statement["Effect"] == "Deny" && !it.contains(['*', '?']));
-        for action in denied.filter(|action| simulation::action(call.app.operations, action).is_err()) {
+        for action in denied.filter(|action| simulation::action(action).is_err()) {
             found.push(format!("the denied action {action} does not exist here"));
         }
     }

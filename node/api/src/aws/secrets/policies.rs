@@ -35,8 +35,7 @@ impl Handle for PutResourcePolicy {
     }
 
     async fn handle(call: Call<'_>, input: PutResourcePolicyInput) -> Result<ResourcePolicyOutput, Failure> {
-        if check_policy(call, &input.resource_policy, Kind::Key)?.is_public() && input.block_public_policy == Some(true)
-        {
+        if check_policy(&input.resource_policy, Kind::Key)?.is_public() && input.block_public_policy == Some(true) {
             return Err(
                 AwsError::new(ErrorCode("PublicPolicyException"), "The policy grants access to everybody.").into()
             );
@@ -95,11 +94,8 @@ impl Handle for ValidateResourcePolicy {
         input.secret_id.as_deref().map_or(Ok(Resource::Registry), resource)
     }
 
-    async fn handle(
-        call: Call<'_>,
-        input: ValidateResourcePolicyInput,
-    ) -> Result<ValidateResourcePolicyOutput, Failure> {
-        let error = check_policy(call, &input.resource_policy, Kind::Key).err().map(|error| ValidationError {
+    async fn handle(_: Call<'_>, input: ValidateResourcePolicyInput) -> Result<ValidateResourcePolicyOutput, Failure> {
+        let error = check_policy(&input.resource_policy, Kind::Key).err().map(|error| ValidationError {
             check_name: "POLICY_SYNTAX".to_owned(),
             error_message: error.message().to_owned(),
         });

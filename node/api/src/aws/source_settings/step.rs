@@ -10,14 +10,11 @@ use flotilla_aws::{
 };
 use flotilla_base::causes;
 use flotilla_registry::{Prefix, upstream::EcrHost};
+use flotilla_server::{AppState, RequestContext};
 use flotilla_service::{Brought, ServiceError, SettingsJob};
 use flotilla_upstream::{EcrCallError, UpstreamError};
 
-use crate::{
-    AppState,
-    aws::{self, AwsError, Handle},
-    http::RequestContext,
-};
+use crate::aws::{self, AwsError, Handle};
 
 /// Maximum number of pages in the source's list of templates or cache rules.
 const MAX_PAGES: usize = 100;

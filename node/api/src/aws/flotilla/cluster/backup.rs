@@ -20,13 +20,11 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::{BackupHistory, GoodBackup},
 };
+use flotilla_server::{Body, slice};
 use flotilla_service::{Demand, Handover, ServiceError};
 use flotilla_transfer::{Blob, TransferError};
 
-use crate::{
-    aws::{AwsError, Call, Failure, Handle, calls_on, handle::StreamedBlob},
-    http::{Body, body::slice},
-};
+use crate::aws::{AwsError, Call, Failure, Handle, calls_on, handle::StreamedBlob};
 
 impl Handle for CreateBackup {
     const ACTION: Action = Action("flotilla:CreateBackup");

@@ -18,15 +18,13 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::Recovery,
 };
+use flotilla_server::ListenerKind;
 use flotilla_state::Promotion;
 
 use super::durability::{backups_shape, bucket_shape};
-use crate::{
-    aws::{
-        AwsError, Call, Failure, Handle,
-        page::{Page, token},
-    },
-    http::ListenerKind,
+use crate::aws::{
+    AwsError, Call, Failure, Handle,
+    page::{Page, token},
 };
 
 impl Handle for GetRecoveryStatus {

@@ -16,14 +16,12 @@ use flotilla_registry::{
     access::{Action, Resource},
     document::{self, WarmingEnd},
 };
+use flotilla_server::ListenerKind;
 use flotilla_service::{self as service, ServiceError, StoredWarming, WarmRequest, WarmingRequest};
 
-use crate::{
-    aws::{
-        Call, Failure, Handle, OpenTo,
-        image_name::{ImageName, reference},
-    },
-    http::ListenerKind,
+use crate::aws::{
+    Call, Failure, Handle, OpenTo,
+    image_name::{ImageName, reference},
 };
 
 /// The handler checks the permission itself, because the repository is only known after the cache rules have mapped the

@@ -12,7 +12,7 @@ use super::body::multipart::{Multipart, RangeSource};
 
 /// A response body. It is an enum rather than a boxed stream, so that manifests need no extra allocation and blobs from
 /// disk are not copied.
-pub(crate) enum Body {
+pub enum Body {
     Empty,
     Full(Bytes),
     Blob(Box<Reader>),
@@ -22,7 +22,7 @@ pub(crate) enum Body {
 
 /// An error that ends a body early. The response is aborted so that the client notices.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BodyError {
+pub enum BodyError {
     #[error("failed to read the rest of the blob")]
     Blob(#[from] TransferError),
     #[error(transparent)]
@@ -83,7 +83,7 @@ impl RangeSource for Reader {
 
 /// Returns the bytes of `range` from a stream that cannot seek. If the stream ends before the range does, the result
 /// ends early too.
-pub(crate) fn slice(stream: ByteStream, range: ByteRange) -> ByteStream {
+pub fn slice(stream: ByteStream, range: ByteRange) -> ByteStream {
     struct Slice {
         stream: ByteStream,
         skip: u64,

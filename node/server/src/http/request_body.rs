@@ -33,7 +33,7 @@ const DISCARD_LIMIT_BYTES: usize = 8 << 20;
 
 /// Why a request's body cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CollectError {
+pub enum CollectError {
     #[error("the body has more than {0} bytes")]
     TooLong(usize),
     #[error("the body did not arrive in time")]
@@ -47,7 +47,7 @@ pub(crate) enum CollectError {
 /// Limits the total bytes of the request bodies that are being read into memory. A body that does not fit is rejected
 /// at once. If it waited for room, one slow client could hold up the others.
 #[derive(Clone)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     left: Arc<Mutex<usize>>,
     /// Whether the bodies are manifests or layer parts, which may take as long as other uploads.
     is_for_uploads: bool,
@@ -93,7 +93,7 @@ impl Drop for Reservation<'_> {
 /// # Errors
 /// Fails if the body is longer than `limit_bytes`, arrives too slowly or is cut off. Also fails if `budget`, the memory
 /// that all request bodies share, is used up.
-pub(crate) async fn collect<B>(body: B, limit_bytes: usize, budget: &MemoryBudget) -> Result<Bytes, CollectError>
+pub async fn collect<B>(body: B, limit_bytes: usize, budget: &MemoryBudget) -> Result<Bytes, CollectError>
 where
     B: http_body::Body<Data = Bytes>,
 {
@@ -132,7 +132,7 @@ where
 }
 
 /// Reads and drops the body of a request that has already been rejected.
-pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
+pub async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
     // The result does not matter, because the response is already decided.
     let _ = collect(body, 0, &MemoryBudget::new(0)).await;
 }

@@ -8,19 +8,19 @@ use tokio::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Reply {
-    pub(crate) status: u16,
+pub struct Reply {
+    pub status: u16,
     /// The response headers, with names in lower case.
-    pub(crate) headers: BTreeMap<String, String>,
-    pub(crate) body: Vec<u8>,
+    pub headers: BTreeMap<String, String>,
+    pub body: Vec<u8>,
 }
 
 impl Reply {
-    pub(crate) fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
 }
@@ -28,7 +28,7 @@ impl Reply {
 /// Sends one request on a new connection and reads until the server closes it.
 ///
 /// `lines` are header lines. `Host` and `Connection: close` are added, and so is `Content-Length` if there is a body.
-pub(crate) async fn send(to: SocketAddr, method: &str, target: &str, lines: &[&str], body: &[u8]) -> Reply {
+pub async fn send(to: SocketAddr, method: &str, target: &str, lines: &[&str], body: &[u8]) -> Reply {
     let mut stream = TcpStream::connect(to).await.unwrap();
     let mut head = format!("{method} {target} HTTP/1.1\r\nConnection: close\r\n");
     if !lines.iter().any(|line| line.to_ascii_lowercase().starts_with("host:")) {
@@ -47,12 +47,12 @@ pub(crate) async fn send(to: SocketAddr, method: &str, target: &str, lines: &[&s
     read(stream).await
 }
 
-pub(crate) async fn get(to: SocketAddr, target: &str, lines: &[&str]) -> Reply {
+pub async fn get(to: SocketAddr, target: &str, lines: &[&str]) -> Reply {
     send(to, "GET", target, lines, b"").await
 }
 
 /// Reads a response to the end of the stream. Panics if the connection is reset.
-pub(crate) async fn read(mut stream: TcpStream) -> Reply {
+pub async fn read(mut stream: TcpStream) -> Reply {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
     let split = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("the response must have a complete head");

@@ -16,7 +16,7 @@ const WELCOME: &str = "flotilla: a pull through container registry cache\n\n\
     AWS_ENDPOINT_URL=http://HOST     makes the aws command line manage this registry\n\
     /healthz /readyz /metrics        for those who run it\n";
 
-pub(crate) fn serve<B>(app: &AppState, context: &RequestContext, request: &Request<B>) -> Response<Body> {
+pub fn serve<B>(app: &AppState, context: &RequestContext, request: &Request<B>) -> Response<Body> {
     let at = context.listener_kind;
     let is_for_operators = matches!(at, ListenerKind::Admin | ListenerKind::Socket);
     context.log.update(|fields| {
@@ -34,7 +34,7 @@ pub(crate) fn serve<B>(app: &AppState, context: &RequestContext, request: &Reque
     }
 }
 
-pub(crate) fn not_found(context: &RequestContext) -> Response<Body> {
+pub fn not_found(context: &RequestContext) -> Response<Body> {
     context.log.update(|fields| fields.api = "operations");
     plain(StatusCode::NOT_FOUND, "not found\n")
 }

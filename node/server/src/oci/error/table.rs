@@ -16,7 +16,7 @@ use super::{OciError, received_range};
 const NO_IMAGE: &str = "Requested image not found";
 
 impl OciError {
-    pub(crate) fn from_service(error: &ServiceError, account_id: &str) -> Self {
+    pub fn from_service(error: &ServiceError, account_id: &str) -> Self {
         use ServiceError as E;
         let mut mapped = match error {
             E::Refused(refusal) => from_refusal(refusal, account_id),

@@ -59,7 +59,7 @@ pub(crate) fn content_range(range: ByteRange, total: ByteLen) -> String {
     format!("bytes {}-{}/{}", range.start, range.end.saturating_sub(1), total.0)
 }
 
-pub(crate) struct Multipart<R> {
+pub struct Multipart<R> {
     framing: Framing,
     source: R,
     waiting: VecDeque<ByteRange>,

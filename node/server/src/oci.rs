@@ -21,7 +21,7 @@ use flotilla_service::{Caller, Lookup, Permit, ServiceError, SignedIn};
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
-pub(crate) use self::error::OciError;
+pub use self::error::OciError;
 use self::{
     attempt::Attempt,
     blobs::BlobFailure,

@@ -15,7 +15,7 @@ use crate::http::{Body, RequestContext};
 /// An error response of the OCI distribution API. Besides the standard code and message, it has a stable `reason` for
 /// programs and an optional `hint` for people. Only signed-in callers see those two.
 #[derive(Debug)]
-pub(crate) struct OciError(Box<ErrorDetails>);
+pub struct OciError(Box<ErrorDetails>);
 
 #[derive(Debug)]
 struct ErrorDetails {
@@ -61,7 +61,7 @@ impl OciError {
         self.0.status
     }
 
-    pub(crate) fn pull_failure(&self) -> PullFailure {
+    pub fn pull_failure(&self) -> PullFailure {
         let ErrorDetails { status, reason, message, cause, .. } = &*self.0;
         // The cause of a refusal only repeats its message.
         PullFailure { reason, message: message.clone(), cause: cause.clone().filter(|_| status.is_server_error()) }

@@ -32,22 +32,22 @@ const CLIENT_GONE: u16 = 499;
 
 /// The fields that handlers contribute to a request's log line.
 #[derive(Default)]
-pub(crate) struct LogFields {
-    pub(crate) api: &'static str,
+pub struct LogFields {
+    pub api: &'static str,
     /// Whether this is a health check on an admin listener. Those come every few seconds, so only failures are logged.
     pub(crate) is_probe: bool,
     /// The AWS operation, for calls to the AWS API.
-    pub(crate) operation: Option<&'static str>,
-    pub(crate) principal: Option<String>,
+    pub operation: Option<&'static str>,
+    pub principal: Option<String>,
     pub(crate) ns: Option<String>,
     /// The repository after name mapping, never the raw name from the request.
-    pub(crate) repository: Option<String>,
-    pub(crate) reference: Option<String>,
+    pub repository: Option<String>,
+    pub reference: Option<String>,
     pub(crate) source: Option<&'static str>,
     /// The counter to which the bytes of a successful response are added, for the traffic history.
     pub(crate) served_bytes: Option<Counter>,
     pub(crate) upstream_status: Option<u16>,
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     pub(crate) on_cut: Option<OnCut>,
 }
 
@@ -57,10 +57,10 @@ type OnCut = Box<dyn FnOnce(String) + Send>;
 /// A shared handle on the log fields of one request. The handler fills in the fields, and the request's `Observation`
 /// writes the log line. The fields outlive the handler, so even a cancelled request is logged with them.
 #[derive(Clone, Default)]
-pub(crate) struct RequestLog(Arc<Mutex<LogFields>>);
+pub struct RequestLog(Arc<Mutex<LogFields>>);
 
 impl RequestLog {
-    pub(crate) fn update(&self, note: impl FnOnce(&mut LogFields)) {
+    pub fn update(&self, note: impl FnOnce(&mut LogFields)) {
         note(&mut self.fields());
     }
 

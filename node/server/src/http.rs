@@ -18,8 +18,8 @@ mod serve_connection;
 mod server;
 mod shared;
 mod socket;
-#[cfg(test)]
-pub(crate) mod test_client;
+#[cfg(any(test, feature = "test-support"))]
+pub mod test_client;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -39,7 +39,7 @@ pub use tls::config::{TlsConfig, TlsFiles};
 
 /// The kind of listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListenerKind {
+pub enum ListenerKind {
     /// The main listener. It serves this cluster's repositories and the AWS API, and also metrics unless `[admin]` has
     /// its own listener.
     Registry,
@@ -52,27 +52,27 @@ pub(crate) enum ListenerKind {
 }
 
 /// Everything that is known about a request before authentication.
-pub(crate) struct RequestContext {
-    pub(crate) listener_kind: ListenerKind,
+pub struct RequestContext {
+    pub listener_kind: ListenerKind,
     /// Whether `mirror.hosts` is set. It lists host names under which this node acts as a mirror of another registry,
     /// without needing a separate port.
-    pub(crate) has_mirror_hosts: bool,
+    pub has_mirror_hosts: bool,
     /// The registry that the client believes it is talking to (`?ns=`).
     pub(crate) ns: Ns,
-    pub(crate) client: IpAddr,
+    pub client: IpAddr,
     /// Whether the connection is safe from eavesdropping: TLS or loopback.
-    pub(crate) private: bool,
-    pub(crate) request_id: RequestId,
+    pub private: bool,
+    pub request_id: RequestId,
     /// The scheme and authority to use when a reply to this client contains a URL of this node.
-    pub(crate) public_url: PublicUrl,
-    pub(crate) ecr_hosts: public_url::EcrHosts,
-    pub(crate) log: observe::RequestLog,
+    pub public_url: PublicUrl,
+    pub ecr_hosts: public_url::EcrHosts,
+    pub log: observe::RequestLog,
 }
 
 impl RequestContext {
     /// Creates the context for the calls of a background job. Policies apply to them, and no client sees the URLs in
     /// their replies.
-    pub(crate) fn in_process(client: IpAddr, private: bool, request_id: RequestId) -> Self {
+    pub fn in_process(client: IpAddr, private: bool, request_id: RequestId) -> Self {
         Self {
             listener_kind: ListenerKind::Registry,
             has_mirror_hosts: false,

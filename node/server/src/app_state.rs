@@ -8,7 +8,6 @@ use http::HeaderMap;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    aws,
     http::{ListenersConfig, PublicUrl, RequestContext, observe::Observer, request_body::MemoryBudget},
     metrics::{ApiMetrics, CertificateLabels, register_node_info},
 };
@@ -37,45 +36,40 @@ const PART_BUDGET_BYTES: usize = 128 << 20;
 
 /// The query parameter that carries the token in URLs returned by `GetDownloadUrlForLayer`. Anyone who has the token
 /// can read that one blob.
-pub(crate) const LAYER_TOKEN: &str = "flotilla-layer";
+pub const LAYER_TOKEN: &str = "flotilla-layer";
 
 /// The state shared by all request handlers.
 pub struct AppState {
-    pub(crate) services: Arc<Services>,
-    pub(crate) admin: Admin,
-    pub(crate) host: Host,
-    /// The operations of the AWS API.
-    pub(crate) operations: &'static [aws::Row],
+    pub services: Arc<Services>,
+    pub admin: Admin,
+    pub host: Host,
     /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
     /// Whether the web console is served (`http.console`).
-    pub(crate) has_console: bool,
+    pub has_console: bool,
     /// The address that replies on the Unix socket name, as in console links. It is set once the listeners are bound.
-    pub(crate) browser_url: Option<PublicUrl>,
+    pub browser_url: Option<PublicUrl>,
     /// The address of console links for a browser behind a forwarded port. It is set together with `browser_url`.
-    pub(crate) forwarded_url: Option<PublicUrl>,
+    pub forwarded_url: Option<PublicUrl>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.
-    pub(crate) mirror_upstream: String,
+    pub mirror_upstream: String,
     /// Whether `mirror.listen` is set, so that the node acts as a registry mirror on separate addresses.
-    pub(crate) has_mirror_listener: bool,
+    pub has_mirror_listener: bool,
     /// Whether metrics and readiness details have their own listener.
     pub(crate) has_admin_listener: bool,
     pub(crate) draining: AtomicBool,
-    pub(crate) call_budget: MemoryBudget,
-    pub(crate) form_budget: MemoryBudget,
+    pub call_budget: MemoryBudget,
+    pub form_budget: MemoryBudget,
     pub(crate) manifest_budget: MemoryBudget,
-    pub(crate) part_budget: MemoryBudget,
+    pub part_budget: MemoryBudget,
     pub(crate) observer: Arc<Observer>,
 }
 
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
-    // Inlining compiles the handlers in `aws::TABLE` in the calling crate, which is optimised for size (see
-    // `docs/development.md#build-profiles`).
-    #[inline]
     pub fn new(
         services: Arc<Services>,
         admin: Admin,
@@ -91,7 +85,7 @@ impl AppState {
             services,
             admin,
             host,
-            operations: aws::TABLE,
+
             registry,
             allow_plaintext: config.http.allow_plaintext,
             has_console: config.http.console,
@@ -113,7 +107,7 @@ impl AppState {
     /// is counted in a metric.
     ///
     /// Call this before checking the credentials, so that even a correct password is rejected.
-    pub(crate) fn refuses_credentials(&self, context: &RequestContext) -> bool {
+    pub fn refuses_credentials(&self, context: &RequestContext) -> bool {
         let refused = !context.private && !self.allow_plaintext;
         if refused {
             self.observer.metrics.count_refused("plaintext");
@@ -153,7 +147,7 @@ impl AppState {
     }
 
     /// Returns the cluster's 12-digit AWS account id.
-    pub(crate) fn account_id(&self) -> String {
+    pub fn account_id(&self) -> String {
         self.admin.account.account_id()
     }
 }
@@ -164,7 +158,7 @@ fn is_valid_hop(hop: &[u8]) -> bool {
 
 impl RequestContext {
     /// Returns a `Caller` for this request that has only a principal, without key or session details.
-    pub(crate) fn caller(&self, principal: PrincipalArn) -> Caller {
+    pub fn caller(&self, principal: PrincipalArn) -> Caller {
         Caller { source_ip: Some(self.client), private: self.private, ..Caller::internal(principal, self.request_id) }
     }
 }

@@ -24,7 +24,7 @@ pub struct PublicUrl {
 }
 
 impl PublicUrl {
-    pub(crate) fn is_loopback(&self) -> bool {
+    pub fn is_loopback(&self) -> bool {
         parse_authority(&self.authority).is_some_and(|host| match address(&host) {
             Some(ip) => ip.to_canonical().is_loopback(),
             None => bare_name(&host).rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost")),
@@ -77,16 +77,16 @@ pub(crate) struct HostPolicy {
 /// The Amazon ECR host names under which clients can reach this cluster (`http.ecr_hosts`). They also appear in the
 /// image URIs that the API returns.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EcrHosts(Arc<[Authority]>);
+pub struct EcrHosts(Arc<[Authority]>);
 
 impl EcrHosts {
-    pub(crate) fn contains(&self, host: &str) -> bool {
+    pub fn contains(&self, host: &str) -> bool {
         self.0.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(host))
     }
 
     /// Returns the configured ECR host for `region`, such as `<account>.dkr.ecr.<region>.amazonaws.com`. If no host
     /// name contains that region, returns the first host.
-    pub(crate) fn of_region(&self, region: &str) -> Option<PublicUrl> {
+    pub fn of_region(&self, region: &str) -> Option<PublicUrl> {
         let has_region = |host: &&Authority| host.host().split('.').any(|label| label.eq_ignore_ascii_case(region));
         let host = self.0.iter().find(has_region).or(self.0.first())?;
         Some(PublicUrl { scheme: "https", authority: host.to_string() })

@@ -155,14 +155,14 @@ impl BoundListeners {
 
     /// Returns the best address at which a browser can sign in. It is the first of `public_url`, `advertise` and the
     /// registry listeners that uses TLS or loopback, or else the first of them.
-    pub(crate) fn browser_url(&self) -> Option<PublicUrl> {
+    pub fn browser_url(&self) -> Option<PublicUrl> {
         let configured = self.config.public_url.iter().chain(&self.config.advertise);
         let all = configured.filter_map(|url| parse_public_url(url).ok()).chain(self.bound_urls());
         all.min_by_key(|url| url.scheme != "https" && !url.is_loopback())
     }
 
     /// Returns the loopback address at which a forwarded port arrives, unless browsers can sign in at `public_url`.
-    pub(crate) fn forwarded_url(&self) -> Option<PublicUrl> {
+    pub fn forwarded_url(&self) -> Option<PublicUrl> {
         let public = self.config.public_url.as_deref().and_then(|url| parse_public_url(url).ok());
         self.bound_urls().find(PublicUrl::is_loopback).filter(|_| public != self.browser_url())
     }
