@@ -1,4 +1,5 @@
-# Pushing a tag such as v0.3.0 publishes the files of deploy/release, and the container images, for amd64 and arm64.
+# Pushing a tag such as v0.4.0 publishes the files of deploy/release and the container images, for amd64 and arm64,
+# and the manual.
 name: release
 
 on:
@@ -121,3 +122,35 @@ jobs:
           [[ $GITHUB_REF_NAME != *-* ]] || options+=(--prerelease)
           gh release create "$GITHUB_REF_NAME" dist/* "${options[@]}" \
             --notes "CHANGELOG.md lists the changes. The container images are \`$image\` and \`$image-trivy\`."
+
+  # In the repository's settings, the source of Pages must be GitHub Actions, and the environment must allow tags.
+  manual:
+    needs: publish
+    if: ${{ !contains(github.ref_name, '-') }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+      id-token: write
+      pages: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/configure-pages@v5
+        id: pages
+      - name: Build the site and check its links
+        env:
+          # The page for unknown addresses finds its style sheets by this path.
+          MDBOOK_OUTPUT__HTML__SITE_URL: ${{ steps.pages.outputs.base_path }}/
+        run: |
+          "$CONDA/bin/conda" create -qy -p "$PWD/target/conda" --override-channels -c conda-forge mdbook=0.5 lychee=0.23
+          deploy/site "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME"
+      - uses: actions/upload-pages-artifact@v4
+        with:
+          path: target/site
+      - uses: actions/deploy-pages@v4
+        id: deploy
