@@ -14,3 +14,4 @@ pub(crate) mod readme;
 pub(crate) mod secrets;
 pub(crate) mod sign_in;
 pub(crate) mod terraform;
+pub(crate) mod tutorial;

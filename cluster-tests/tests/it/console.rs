@@ -23,6 +23,7 @@ mod usage;
 use std::{
     env, fs,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use serde_json::json;
@@ -44,4 +45,18 @@ fn screenshots() {
     let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
     let folder = env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from).join("screenshots");
     browse(&browser, "screenshots.js", &demo.cluster, json!({"folder": folder}));
+}
+
+/// Renews the screenshots of the README and of `docs/console.md`.
+#[test]
+#[ignore = "changes the pictures in the repository"]
+fn tour() {
+    let Some(browser) = chromium() else { return };
+    let Some(demo) = Demo::start() else { return };
+    // The overview's charts lag by up to a minute.
+    let started = Instant::now();
+    demo.pull_while(|| started.elapsed() < Duration::from_secs(70));
+    demo.wait_until_scanned();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/pictures");
+    browse(&browser, "tour.js", &demo.cluster, json!({"folder": folder}));
 }

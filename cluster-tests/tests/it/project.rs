@@ -5,3 +5,5 @@ pub(crate) mod citations;
 pub(crate) mod confinement;
 pub(crate) mod docs;
 pub(crate) mod layers;
+pub(crate) mod manual;
+pub(crate) mod reference;

@@ -1,4 +1,4 @@
-//! Runs the README's shell examples verbatim.
+//! Runs the README's shell example, and the manual's setup of a production node, verbatim.
 
 use std::{fs, net::TcpListener, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
@@ -11,12 +11,12 @@ use tempfile::TempDir;
 
 use crate::support::common::{DOCKER_HUB, MIB, flotilla_wrapper_script};
 
-/// Returns the README's shell block that follows the marker `<!-- ci: NAME -->`.
-fn block(name: &str) -> String {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
+/// Returns the shell block of `page` that follows the marker `<!-- ci: NAME -->`.
+fn block(page: &str, name: &str) -> String {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let text = fs::read_to_string(&file).unwrap();
     let mark = format!("<!-- ci: {name} -->\n```sh\n");
-    let start = text.find(&mark).unwrap_or_else(|| panic!("README.md has no block '{name}'")) + mark.len();
+    let start = text.find(&mark).unwrap_or_else(|| panic!("{page} has no block '{name}'")) + mark.len();
     let len = text[start..].find("\n```").expect("the block ends");
     text[start..start + len].to_owned()
 }
@@ -46,7 +46,8 @@ fn the_quick_start_works_verbatim() {
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
 
     // The trap stops the background node even if a command fails, which frees the port.
-    let script = format!("set -euo pipefail\ntrap 'kill $(jobs -p) && wait' EXIT\n{}\n", block("main-job"));
+    let script =
+        format!("set -euo pipefail\ntrap 'kill $(jobs -p) && wait' EXIT\n{}\n", block("README.md", "main-job"));
     let path = std::env::join_paths(
         [programs, python.programs()].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
     );
@@ -79,7 +80,7 @@ fn the_quick_start_works_verbatim() {
     assert!(digests.contains(image.digest()), "{digests}");
 }
 
-/// Runs the README's production example with `deploy/flotilla.toml`, after substituting the test's own folders, host
+/// Runs the manual's production example with `deploy/flotilla.toml`, after substituting the test's own folders, host
 /// names and ports. The real `ctr` then pulls with the hosts file that the example wrote.
 #[test]
 fn the_production_example_works_verbatim() {
@@ -111,7 +112,7 @@ fn the_production_example_works_verbatim() {
         command
     };
 
-    let block = moved(&block("production"));
+    let block = moved(&block("docs/install.md", "production"));
     let (serve, rest) = block.split_once('\n').unwrap();
     let is_ready = || fs::read_to_string(at("bash.log")).unwrap().contains("ready https://");
     let _node = Daemon::start(&mut shell(&format!("exec {serve}")), home.path(), is_ready);

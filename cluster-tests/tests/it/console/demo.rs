@@ -8,7 +8,7 @@ use cluster_tests::{
     aws::Aws,
     clients::{Trivy, required},
     cluster::Builder,
-    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, FALLBACK_HOST, images},
+    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, images},
     upstream::{Mock, PROFILES},
     wait_for,
 };
@@ -76,8 +76,8 @@ impl Demo {
         publisher.put(DATABASE_NAME, "2", &advisories().artifact(5));
         let program = env::var_os("FLOTILLA_DEMO_PROGRAM").unwrap_or_else(|| crate::FLOTILLA.into());
         let builder = Builder::new(program, 4).regions(&[HOME, HOME, HOME, RECOVERY, RECOVERY]).zones(3);
-        let builder =
-            builder.recovery_region(RECOVERY).upstream(DATABASE_HOST, &publisher).upstream(FALLBACK_HOST, &publisher);
+        // The mock of GHCR also stands in for the second source of the database.
+        let builder = builder.recovery_region(RECOVERY).upstream(DATABASE_HOST, &publisher);
         let builder = builder.config(&Mock::configuration(&mocks)).config("[raft]\nprofile = \"wan\"");
         let mut cluster = builder.config(&format!("[scanning]\ntrivy = \"{}\"", trivy.path().display())).start();
         // The fifth node joins later, because the builder would wait for five voters, and recovery nodes do not vote.
