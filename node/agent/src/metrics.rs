@@ -18,9 +18,17 @@ impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let (received, skipped) = (Labelled::default(), Labelled::default());
         let (sent, fills) = (Counter::default(), Gauge::default());
-        registry.register("flotilla_agent_received_bytes", "Bytes of shared blobs, by source", received.clone());
+        registry.register(
+            "flotilla_agent_received_bytes",
+            "Bytes of shared blobs, received from `agents` or `nodes`",
+            received.clone(),
+        );
         registry.register("flotilla_agent_sent_bytes", "Bytes sent to other agents", sent.clone());
-        registry.register("flotilla_agent_skipped_parents", "Partners that were given up, by reason", skipped.clone());
+        registry.register(
+            "flotilla_agent_skipped_parents",
+            "Partners that were given up, by reason: `gone`, `slow` (answered nothing), `wrong` (sent corrupt bytes)",
+            skipped.clone(),
+        );
         registry.register("flotilla_agent_fills_in_flight", "Blobs being fetched into the cache", fills.clone());
         let [from_agents, from_nodes] =
             ["agents", "nodes"].map(|source| received.get_or_create(&[("source", source)]).clone());

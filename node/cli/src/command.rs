@@ -166,10 +166,17 @@ pub enum ClientCommand {
 
     /// Run a command as root, without keys, through the socket of a node on this machine
     #[command(after_long_help = "Example:\n  flotilla admin --data /var/lib/flotilla key list\n\n\
-        Policies do not apply: anybody who may open the node's folder may do everything.")]
+        Policies do not apply: anybody who may open the node's folder may do everything.\n\n\
+        The socket gives no registry login, so `image export`, `image import`, `login-password` and \
+        `credential-provider` need a key. `ready` exits with 3 until the node has joined a cluster. A session from \
+        `console` depends on an enabled key of root.")]
     Admin(AdminOptions),
 
     /// Show the node and its cluster: readiness, nodes, storage, upstreams
+    ///
+    /// A node that is silent for a second is `not heard`, and an isolated node warns of stale data. With --json,
+    /// `attention` has all warnings with their topics. `warnings` leaves out the topics of --ignore, so a script can
+    /// wait until it is empty.
     Status(StatusOptions),
 
     /// Check that a node is ready to serve, for health checks; needs no keys

@@ -41,9 +41,19 @@ use crate::{
 #[derive(Subcommand, Clone, Debug)]
 pub enum ImageCommand {
     /// List the images of a repository, newest first
+    ///
+    /// The stored images of an index follow it with their platforms, and a signature's row names its image. With
+    /// --json, the list is flat.
     List {
         /// Name of the repository
-        repository: String,
+        #[arg(required_unless_present = "blocked")]
+        repository: Option<String>,
+        /// List its deleted images that can be restored
+        #[arg(long)]
+        deleted: bool,
+        /// List what is blocked in all repositories, by whom and why
+        #[arg(long, conflicts_with_all = ["repository", "deleted"])]
+        blocked: bool,
     },
     /// Show an image's user, entry point, environment, ports, layers, history and packages
     Show(show::ShowOptions),
@@ -70,7 +80,12 @@ pub enum ImageCommand {
         flotilla image block team/app:v3 --reason 'leaks a token'\n  \
         flotilla image block team/old --reason 'use team/new'     # all images of the repository\n\n\
         A digest is blocked in all repositories, because an image can have many names. A blocked tag cannot be moved \
-        or pushed, and the image that it names is blocked with it.")]
+        or pushed, and the image that it names is blocked with it.\n\n\
+        Blocking an index blocks its children, unless a tag or another index names them. If an upstream moves a \
+        tag to a blocked digest, the previous image is served.\n\n\
+        A name at an upstream, such as docker.io/library/redis:7, applies below every cache rule for that host, \
+        and covers both spellings of a Docker Hub name. The command warns if nothing matches the name, or if it \
+        does not know a tag's image.")]
     Block {
         /// An image, by digest or tag, or all images of a repository
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
@@ -79,13 +94,14 @@ pub enum ImageCommand {
         #[arg(long, value_name = "TEXT")]
         reason: String,
     },
-    /// Allow pulls of a blocked image again; give its name as `flotilla image blocks` shows it
+    /// Allow pulls of a blocked image again; give its name as `flotilla image list --blocked` shows it
     Unblock {
         /// The blocked image or repository
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
         image: String,
     },
-    /// List what is blocked, by whom and why
+    /// The earlier spelling of `list --blocked`
+    #[command(hide = true)]
     Blocks,
     /// Delete images
     #[command(after_long_help = "Examples:\n  \
@@ -98,7 +114,8 @@ pub enum ImageCommand {
         #[arg(value_name = "REPOSITORY:TAG|REPOSITORY@DIGEST", required = true)]
         images: Vec<String>,
     },
-    /// List deleted images that can be restored
+    /// The earlier spelling of `list --deleted`
+    #[command(hide = true)]
     Deleted {
         /// Name of the repository
         repository: String,
@@ -109,7 +126,7 @@ pub enum ImageCommand {
             no such rule has deleteReplication enabled. Restoring an index restores its images."
     )]
     Restore {
-        /// The image, as `flotilla image deleted` shows it
+        /// The image, as `flotilla image list --deleted` shows it
         #[arg(value_name = "REPOSITORY@DIGEST")]
         image: String,
         /// Give it this tag instead of its old ones
@@ -124,7 +141,7 @@ pub(crate) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     match command {
-        ImageCommand::List { repository } => list::run(repository, session).await,
+        ImageCommand::List { repository: Some(repository), deleted: false, .. } => list::run(repository, session).await,
         ImageCommand::Scan(options) => scan::run(options, session).await,
         ImageCommand::Sbom { image } => packages::sbom(&image, session).await,
         ImageCommand::Show(options) => Box::pin(show::run(options, session)).await,
@@ -134,9 +151,11 @@ pub(crate) async fn run(
         ImageCommand::Import(options) => import::run(options, session, environment).await,
         ImageCommand::Block { image, reason } => blocks::block(&image, reason, session).await,
         ImageCommand::Unblock { image } => blocks::unblock(&image, session).await,
-        ImageCommand::Blocks => blocks::list(session).await,
+        ImageCommand::List { repository: None, .. } | ImageCommand::Blocks => blocks::list(session).await,
         ImageCommand::Delete { images } => delete::run(&images, session).await,
-        ImageCommand::Deleted { repository } => deleted::list(repository, session).await,
+        ImageCommand::List { repository: Some(repository), .. } | ImageCommand::Deleted { repository } => {
+            deleted::list(repository, session).await
+        }
         ImageCommand::Restore { image, tag } => deleted::restore(&image, tag, session).await,
     }
 }

@@ -26,7 +26,11 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        registry.register("flotilla_raft_has_leader", "1 while this node knows a leader", metrics.has_leader.clone());
+        registry.register(
+            "flotilla_raft_has_leader",
+            "1 while there is a leader with a majority",
+            metrics.has_leader.clone(),
+        );
         registry.register(
             "flotilla_raft_apply_lag_entries",
             "Log entries that have not been applied yet",
@@ -65,7 +69,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_clock_wrong",
-            "1 while this node's clock differs too much from the other nodes' clocks: an operator must act",
+            "1 while this node's clock is more than 5 s from the voters' median: an operator must act",
             metrics.clock_wrong.clone(),
         );
         registry.register(

@@ -59,6 +59,11 @@ enum Command {
     /// Run a ready-to-use registry on 127.0.0.1 that caches the public registries
     ///
     /// It allows anonymous pulls, and keeps its data in ./flotilla-data.
+    ///
+    /// Until its welcome it logs only warnings and errors; FLOTILLA_LOG=info shows the rest. It ignores the variables
+    /// of configuration keys and of AWS credentials. With --nodes, an existing single node becomes the cluster's first,
+    /// and a node whose folder was deleted rejoins as a new node. To continue with `flotilla serve`, set node.data_dir
+    /// to flotilla-data/n1.
     Dev(DevArguments),
     /// Run a node from a configuration file
     Serve(ServeArguments),
@@ -134,6 +139,10 @@ enum PeerCommand {
 #[derive(Subcommand)]
 enum ConfigCommand {
     /// Read a configuration file and the files that it names, as `serve` would, and report any problems
+    ///
+    /// It tries no port, runs no command, contacts no service, and leaves the contents of the data folder alone. It
+    /// exits with 64 for every problem. `serve` exits with 64 for a wrong key or value, and with 1 for an unusable
+    /// folder, passphrase, certificate or address. Of a file that it reads again later, `serve` only warns.
     Check {
         /// The configuration file; default: FLOTILLA_CONFIG. Variables that set keys are checked too
         file: Option<PathBuf>,
@@ -164,9 +173,13 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         // The parser's own message would repeat the argument as it is.
         Err(error) if has_controls && error.use_stderr() => {
             print_error(&NodeError::Usage(error.to_string().trim_start_matches("error: ").trim_end().to_owned()));
-            return ExitCode::from(EXIT_USAGE);
+            return ExitCode::from(flotilla_cli::usage_code(&error));
         }
-        Err(error) => error.exit(),
+        Err(error) if error.use_stderr() => {
+            let _ = error.print();
+            return ExitCode::from(flotilla_cli::usage_code(&error));
+        }
+        Err(help) => help.exit(),
     };
     let Arguments { mut client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     client.arguments = ArgumentNames::of(&parser, &matches);
@@ -224,7 +237,7 @@ fn version() -> &'static str {
 }
 
 /// Returns the tree of all commands, from which the parser, the help, the completions and the manual pages are made.
-pub(crate) fn program() -> clap::Command {
+pub fn program() -> clap::Command {
     help::grouped(flotilla_cli::with_conventions(Arguments::command()))
 }
 

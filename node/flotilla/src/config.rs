@@ -454,11 +454,6 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_contains_the_default_file() {
-        assert!(include_str!("../../../docs/configuration.md").contains(DEFAULT_FILE));
-    }
-
-    #[test]
     fn sizes_may_have_units() {
         let is_size = |key: &str| key.contains("bytes") || ["bandwidth", "compact_after"].contains(&key);
         let with_unit = |line: &str| match line.split_once(" = ") {

@@ -19,9 +19,9 @@ mod process;
 mod serve;
 mod start_error;
 
-pub use args::{main, main_with_max_level};
+pub use args::{main, main_with_max_level, program};
 pub use assemble::{AssembledNode, ProcessContext, StartOptions, assemble, peer_port::PeerPort};
-pub use config::{Config, ConfigError};
+pub use config::{Config, ConfigError, reload::LIVE_KEYS};
 pub use flotilla_upstream::EnvironmentProxies;
 pub use member::{Addresses, MemberError, Membership};
 pub use start_error::StartError;

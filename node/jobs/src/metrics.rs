@@ -60,7 +60,7 @@ impl Metrics {
         registry.register("flotilla_blobs_damaged", help, metrics.damaged.clone());
         let help = "Damaged or missing copies on this node that were replaced by good ones";
         registry.register("flotilla_blobs_repaired", help, metrics.repaired.clone());
-        let help = "Durable blobs that this node must keep or had a copy of, and of which no good copy is left";
+        let help = "Durable blobs without a good copy; several nodes may count the same blob";
         registry.register("flotilla_blobs_unrecoverable", help, metrics.unrecoverable.clone());
         registry.register(
             "flotilla_scrub_bytes",
@@ -90,7 +90,7 @@ impl RemovedBlobs {
         }
         registry.register(
             "flotilla_blobs_removed",
-            "Blobs deleted from this node because it no longer has to keep them, by reason",
+            "Blobs deleted from this node because it no longer has to keep them, by reason: `unreferenced`, `moved`",
             removed.0.clone(),
         );
         removed
@@ -137,7 +137,7 @@ impl EventMetrics {
         }
         registry.register(
             "flotilla_event_deliveries",
-            "Attempts to deliver an event to a receiver, by result",
+            "The leader's attempts to deliver an event: `delivered`, `failed` (will retry), `dead` (dead letter)",
             metrics.deliveries.clone(),
         );
         registry.register(
@@ -200,17 +200,36 @@ impl Collector for JobMetrics {
                 ConstGauge::new(value(job)).encode(family.encode_family(&[("task", job.name.as_str())])?)
             })
         };
-        family("flotilla_job_last_success_timestamp_seconds", "Unix time of a job's last success here, or 0", |job| {
-            job.succeeded_at.map_or(0, |at| at.0 / 1000)
-        })?;
-        family("flotilla_job_period_seconds", "A job's period, or 0 while this node does not run it", |job| {
-            job.period.map_or(0, |period| period.as_secs())
-        })?;
-        family("flotilla_job_overdue_seconds", "Time by which a job's success is overdue, or 0", |job| {
-            job.overdue.as_secs()
-        })?;
+        family(
+            "flotilla_job_last_success_timestamp_seconds",
+            "Unix time of a job's last success here, or 0. For the leader's jobs, take the maximum over all \
+             nodes. A run that leaves a copy, a blob or a repository undone is no success",
+            |job| job.succeeded_at.map_or(0, |at| at.0 / 1000),
+        )?;
+        family(
+            "flotilla_job_period_seconds",
+            "A job's period, or 0 while this node does not run it. The leader runs `lifecycle`, `retention` \
+             (of cached images), `key_rotation` (of KMS keys), `record_collection`, `scan_schedule`, \
+             `warming`, `prefetch_sweep` and `backfill`. One node runs `bucket_sweep`, and one `backup`. Every \
+             node runs `disk_collection`, `repair`, `scrub`, `eviction` and `budgets` (of cache rules), and if \
+             it needs them `cross_region_repair`, `blob_conversion`, `key_sync`, `peer_certificate` and \
+             `http_certificate`",
+            |job| job.period.map_or(0, |period| period.as_secs()),
+        )?;
+        family(
+            "flotilla_job_overdue_seconds",
+            "Time by which a job's success is overdue, or 0. A job is overdue once it has been due on this \
+             node for one period plus one hour, or plus six hours for repairs. A restart does not reset that \
+             time",
+            |job| job.overdue.as_secs(),
+        )?;
         let tasks = tokio::runtime::Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
-        let gauge = encoder.encode_descriptor("flotilla_tasks", "Tasks in this process", None, MetricType::Gauge)?;
+        let gauge = encoder.encode_descriptor(
+            "flotilla_tasks",
+            "Tasks in this process; growth under a steady load shows a leak",
+            None,
+            MetricType::Gauge,
+        )?;
         ConstGauge::new(tasks as u64).encode(gauge)?;
         let counter =
             encoder.encode_descriptor("flotilla_panics", "Panics in this process", None, MetricType::Counter)?;

@@ -76,10 +76,17 @@ impl PeerMetrics {
         }
         registry.register(
             "flotilla_peer_refused",
-            "Refused connections and requests, by reason",
+            "Refused connections and requests, by reason: `foreign_authority`, `foreign_cluster`, `expired`, \
+             `no_certificate`, `wrong_key`, `removed`, `lost`, `unknown` (not a member), `wrong_node` (at that \
+             address), `rolled_back`, `unwelcome`, `malformed`, `oversized`, `silent`, `crowded`, \
+             `no_enrolment`",
             metrics.refusals.0.clone(),
         );
-        registry.register("flotilla_peer_connections", "Open connections to other nodes", metrics.connections.clone());
+        registry.register(
+            "flotilla_peer_connections",
+            "Open connections to other nodes, by class (`raft`, `control`, `bulk`) and direction (`in`, `out`)",
+            metrics.connections.clone(),
+        );
         registry.register(
             "flotilla_peer_exchanges",
             "Requests sent to and received from other nodes",
@@ -95,7 +102,11 @@ impl PeerMetrics {
             "Packets to another node that were lost",
             metrics.lost_packets.clone(),
         );
-        registry.register("flotilla_peer_rtt_seconds", "Round trip time to another node", metrics.rtt.clone());
+        registry.register(
+            "flotilla_peer_rtt_seconds",
+            "Round trip time to another node, by its id",
+            metrics.rtt.clone(),
+        );
         registry.register("flotilla_peer_mtu_bytes", "Size of packets to another node", metrics.mtu.clone());
         registry.register("flotilla_peer_suspects", "Nodes that do not answer", metrics.suspects.clone());
         registry.register(

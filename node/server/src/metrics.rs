@@ -117,7 +117,12 @@ impl ApiMetrics {
         for source in ["local", "peer", "region", "bucket", "upstream", "passthrough"] {
             drop(metrics.pull_bytes.get_or_create(&SourceLabels { source }));
         }
-        registry.register("flotilla_http_requests", "Requests answered, by API and status", metrics.requests.clone());
+        registry.register(
+            "flotilla_http_requests",
+            "Requests answered, by API: `oci`, `aws`, `console`, `operations`, `http` (refused earlier). Code \
+             499 means that the client disconnected",
+            metrics.requests.clone(),
+        );
         registry.register("flotilla_http_connections", "Open client connections", metrics.connections.clone());
         registry.register(
             "flotilla_http_refused",
@@ -126,12 +131,12 @@ impl ApiMetrics {
         );
         registry.register(
             "flotilla_certificate_expiry_seconds",
-            "When the served certificate expires, in seconds since 1970",
+            "Unix expiry time of the `http` or `peer` certificate",
             metrics.certificate_expiry.clone(),
         );
         registry.register(
             "flotilla_pull_bytes",
-            "Bytes of manifests and blobs sent to clients, by where they came from",
+            "Bytes sent, from `local`, `peer` (this region), `region` (another), `bucket`, `upstream`, `passthrough`",
             metrics.pull_bytes.clone(),
         );
         registry.register(

@@ -16,6 +16,12 @@ const WELCOME: &str = "flotilla: a pull through container registry cache\n\n\
     AWS_ENDPOINT_URL=http://HOST     makes the aws command line manage this registry\n\
     /healthz /readyz /metrics        for those who run it\n";
 
+/// Serves these routes, which the API's reference takes from here:
+/// - `GET /healthz`: Answers 200 while the process responds.
+/// - `GET /readyz`: Answers 200 if the node is ready, and otherwise 503 with the reason. An isolated node adds the
+///   header `x-flotilla-isolated`.
+/// - `GET /readyz?verbose`: Also describes the node and its view of Raft, as JSON. It is served where `/metrics` is.
+/// - `GET /metrics`: Returns OpenMetrics on `admin.listen`, or on `http.listen` if that is unset.
 pub fn serve<B>(app: &AppState, context: &RequestContext, request: &Request<B>) -> Response<Body> {
     let at = context.listener_kind;
     let is_for_operators = matches!(at, ListenerKind::Admin | ListenerKind::Socket);

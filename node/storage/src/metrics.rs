@@ -26,7 +26,11 @@ impl Metrics {
         for copy in ["edge", "replica"] {
             metrics.evicted_early(copy, 0);
         }
-        registry.register("flotilla_storage_bytes", "Bytes of blobs on this node's disk", metrics.bytes.clone());
+        registry.register(
+            "flotilla_storage_bytes",
+            "Bytes of blobs on this node's disk: `sealed` (complete), `partial`, `quarantine`",
+            metrics.bytes.clone(),
+        );
         registry.register(
             "flotilla_storage_free_bytes",
             "Bytes free on the file system of the blobs",
@@ -39,7 +43,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_storage_evicted_early_bytes",
-            "Bytes of cached blobs evicted before a fill needed the space, by kind of copy",
+            "Bytes of cached blobs evicted before a fill needed the space, by kind of copy: `edge`, `replica`",
             metrics.evicted_early.clone(),
         );
         registry.register(

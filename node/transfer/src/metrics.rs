@@ -97,7 +97,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_fills_ungoverned",
-            "Fills that ran without a lease granted by a majority",
+            "Fills that ran without a lease granted by a majority, and so may be duplicates",
             metrics.ungoverned.clone(),
         );
         registry.register(
@@ -105,10 +105,17 @@ impl Metrics {
             "Fills paused because too many were running without a client",
             metrics.orphans_paused.clone(),
         );
-        registry.register("flotilla_fills", "Fills that ended, by result", metrics.fills.clone());
+        registry.register(
+            "flotilla_fills",
+            "Fills that ended, by result: `sealed` (complete), `passed` (not stored), `paused` (no client), \
+             `stopped` (shutdown), `failed`",
+            metrics.fills.clone(),
+        );
         registry.register(
             "flotilla_passthrough",
-            "Blobs passed through without being stored, by reason",
+            "Blobs passed through without being stored, by reason: `disk_full`, `disk_failed`, `rescue` \
+             (damage during a download), `unproven` (stored, but this upstream must still prove that it has \
+             it)",
             metrics.passthrough.clone(),
         );
         registry.register(
@@ -123,7 +130,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_fill_lost_peers",
-            "Times that another node did not answer or stopped sending, and was avoided for that blob",
+            "Times that another node fell silent, and was avoided for that blob; rises under overload",
             metrics.lost_peers.clone(),
         );
         registry.register(
@@ -136,7 +143,11 @@ impl Metrics {
             "Ranges far ahead of a fill that had to wait for it, because of a limit or a failure",
             metrics.ahead_fallbacks.clone(),
         );
-        registry.register("flotilla_lease_claims", "Cluster lease claims, by result", metrics.leases.clone());
+        registry.register(
+            "flotilla_lease_claims",
+            "Cluster lease claims, by result: `granted`, `held` (by another node), `ungoverned`, `lost` (not renewed)",
+            metrics.leases.clone(),
+        );
         metrics
     }
 

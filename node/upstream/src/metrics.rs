@@ -89,10 +89,16 @@ impl Metrics {
         }
         registry.register(
             "flotilla_upstream_requests",
-            "Requests sent for an upstream, by HTTP status, or by the kind of failure if there was no response",
+            "Requests to a registry's host, to (webhooks) or to (kms), by HTTP status or failure: `resolve`, \
+             `connect`, `tls`, `proxy`, `refused` (blocked address), `timeout`, `cut`, `invalid`. Migrations \
+             and remotes count; buckets and AWS credentials do not",
             metrics.requests.clone(),
         );
-        registry.register("flotilla_upstream_bytes", "Body bytes received for an upstream", metrics.bytes.clone());
+        registry.register(
+            "flotilla_upstream_bytes",
+            "Body bytes received for an upstream, including tokens and redirects",
+            metrics.bytes.clone(),
+        );
         registry.register(
             "flotilla_upstream_ratelimit_remaining",
             "Requests remaining in the upstream's rate limit, as last reported",
@@ -105,7 +111,9 @@ impl Metrics {
         );
         registry.register(
             "flotilla_upstream_blocked",
-            "Redirects, token services and addresses that were blocked, by reason",
+            "Redirects, token services and addresses that were blocked, by reason: `own` (this node), `drill`, \
+             `downgrade`, `userinfo`, `fragment`, `redirects`, `realm`, `unspecified`, `loopback`, \
+             `link-local`, `metadata`, `private`, `shared`, `multicast`, `reserved`",
             metrics.blocked.clone(),
         );
         metrics

@@ -1,5 +1,5 @@
-//! Checks the documentation against the code: metrics and error reasons must match in both directions, and documented
-//! commands must parse.
+//! Checks the documentation against the code: stable metrics must stay, error reasons must match in both directions,
+//! and documented commands must parse.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,9 +8,7 @@ use std::{
     process::Command,
 };
 
-use cluster_tests::{Image, process::files_below};
-
-use crate::support::common::{APP, client, manifest_path, pull, with_image};
+use cluster_tests::process::files_below;
 
 /// Metric names and labels that must not change, because dashboards depend on them.
 const STABLE_METRICS: [&str; 14] = [
@@ -59,9 +57,9 @@ pub(crate) struct Documented {
     pub meaning: String,
 }
 
-/// Returns the metrics listed in `docs/metrics.md`, keyed by series name.
+/// Returns the metrics listed in `docs/reference/metrics.md`, keyed by series name.
 pub(crate) fn documented() -> BTreeMap<String, Documented> {
-    let text = read("docs/metrics.md");
+    let text = read("docs/reference/metrics.md");
     let rows = text.lines().filter(|line| line.starts_with("| `flotilla_"));
     rows.map(|row| {
         let cells: Vec<_> = row.trim_matches('|').split(" | ").map(str::trim).collect();
@@ -74,70 +72,11 @@ pub(crate) fn documented() -> BTreeMap<String, Documented> {
     .collect()
 }
 
-/// Returns the family name used in HELP and TYPE lines, which omits a counter's `_total` suffix.
-fn family(name: &str) -> &str {
-    name.strip_suffix("_total").unwrap_or(name)
-}
-
-/// Returns the family names of all metrics that the source code registers.
-fn registered() -> BTreeSet<String> {
-    let files = files_below(&root().join("node")).into_iter().filter(|file| file.ends_with("metrics.rs"));
-    let mut names = BTreeSet::new();
-    for file in files {
-        let text = fs::read_to_string(&file).unwrap();
-        for (before, after) in text.match_indices("\"flotilla_").map(|(at, _)| text.split_at(at)) {
-            let name = after[1..].split('"').next().unwrap();
-            // `register_with_unit` appends the unit to the name; plain `register` does not.
-            let with_unit = before.trim_end().ends_with("register_with_unit(");
-            names.insert(if with_unit { format!("{name}_bytes") } else { name.to_owned() });
-        }
-    }
-    names
-}
-
-#[test]
-fn every_metric_is_documented_and_every_documented_one_exists() {
-    let documented: BTreeSet<_> = documented().keys().map(|name| family(name).to_owned()).collect();
-    assert_eq!(documented, registered());
-}
-
 #[test]
 fn stable_metrics_are_documented_with_their_labels() {
-    let text = read("docs/metrics.md");
+    let text = read("docs/reference/metrics.md");
     for name in STABLE_METRICS {
         assert!(text.contains(&format!("| `{name}` |")), "{name}");
-    }
-}
-
-#[test]
-fn metrics_of_a_running_node_match_the_documentation() {
-    let image = Image::oci(120, &[1000]);
-    let (hub, flotilla) = with_image(&image);
-    let client = client(&flotilla);
-    pull(&client, APP, "latest", &image);
-    hub.heal();
-    assert_eq!(client.get(&manifest_path(APP, "absent")).status, 404);
-    let text = flotilla.client().get("/metrics").text();
-    let documented = documented();
-    let by_family = |name: &str| documented.iter().find(|(documented, _)| family(documented) == name);
-    let families_with_help: BTreeSet<_> =
-        text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split(' ').next()).collect();
-    assert!(families_with_help.len() > 25, "{families_with_help:?}");
-    for name in &families_with_help {
-        assert!(by_family(name).is_some(), "{name} is not in docs/metrics.md");
-    }
-    for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
-        let (name, kind) = line.split_once(' ').unwrap();
-        assert_eq!(by_family(name).map(|(_, metric)| metric.kind.as_str()), Some(kind), "{name}");
-    }
-    for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let series = line.rsplit_once(' ').unwrap().0;
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        let of_histogram = ["_bucket", "_sum", "_count"].iter().find_map(|ending| name.strip_suffix(ending));
-        let (_, metric) = documented.get_key_value(of_histogram.unwrap_or(name)).unwrap_or_else(|| panic!("{name}"));
-        let keys = labels.split("\",").filter_map(|label| Some(label.split_once('=')?.0.to_owned()));
-        let keys: BTreeSet<_> = keys.filter(|key| key != "le").collect();
-        assert_eq!(keys, metric.labels, "{series}");
     }
 }
 
@@ -153,7 +92,7 @@ fn literals_after(file: &Path, openers: &[&str]) -> BTreeSet<String> {
 #[test]
 fn every_oci_error_reason_is_documented() {
     let openers = [".reason(\"", "reason: \"", "unavailable(\"", "bad_gateway(\"", "why(\"", "=> (\""];
-    let files = ["error.rs", "error/table.rs"].map(|file| root().join("node/api/src/oci").join(file));
+    let files = ["error.rs", "error/table.rs"].map(|file| root().join("node/server/src/oci").join(file));
     let reported: BTreeSet<_> = files.iter().flat_map(|file| literals_after(file, &openers)).collect();
     assert!(reported.len() > 30, "{reported:?}");
     let rows = rows("docs/troubleshooting.md", "## Look up a registry error");
@@ -163,7 +102,7 @@ fn every_oci_error_reason_is_documented() {
 
 #[test]
 fn every_http_refusal_reason_is_documented() {
-    let source = root().join("node/api/src");
+    let source = root().join("node/server/src");
     let files: Vec<_> = files_below(&source.join("http")).into_iter().chain([source.join("app_state.rs")]).collect();
     let refused: BTreeSet<_> =
         files.iter().flat_map(|file| literals_after(file, &["refuse(\"", "count_refused(\""])).collect();

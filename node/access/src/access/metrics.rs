@@ -26,7 +26,12 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let family: Family<SignInLabels, Counter> = Family::default();
-        registry.register("flotilla_sign_ins", "Sign-ins of registry clients, by result", family.clone());
+        registry.register(
+            "flotilla_sign_ins",
+            "Sign-ins of registry clients, by result: `anonymous`, `key`, `token`, `foreign` (another \
+             registry's login), `required` (the usual first challenge), `wrong`, `expired`",
+            family.clone(),
+        );
         let of = |result| family.get_or_create(&SignInLabels { result }).clone();
         Self {
             anonymous: of("anonymous"),

@@ -24,7 +24,8 @@ impl Metrics {
         }
         registry.register(
             "flotilla_audit_records",
-            "Changes and refusals recorded in the audit log, by outcome",
+            "Changes and refusals recorded in the audit log, by outcome: `done`, `unknown`, `denied`, \
+             `wrong_key`, `lost`",
             metrics.records.clone(),
         );
         registry.register(

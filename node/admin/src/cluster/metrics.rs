@@ -37,8 +37,13 @@ impl Collector for StateGauges {
         }
         let (repositories, images) = view.repository_names.counts();
         for (name, help, value) in [
-            ("flotilla_repositories", "Repositories in the registry", repositories),
-            ("flotilla_images", "Container images in all repositories", images),
+            ("flotilla_repositories", "The cluster's repositories; `flotilla status` warns above 40,000", repositories),
+            (
+                "flotilla_images",
+                "The cluster's container images, without indexes and artifacts; `flotilla status` warns above \
+                 1,000,000 including those, which are counted hourly",
+                images,
+            ),
         ] {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }
@@ -46,9 +51,17 @@ impl Collector for StateGauges {
         let last_good = status.history.last_good.map_or(0, |good| good.taken_at.0 / 1000);
         let interval = status.history.schedule.map_or(0, |schedule| schedule.interval.as_secs());
         for (name, help, value) in [
-            ("flotilla_backup_last_good_timestamp_seconds", "Unix time of the last good backup, or 0", last_good),
+            (
+                "flotilla_backup_last_good_timestamp_seconds",
+                "Unix time of the state in the cluster's last good backup, scheduled or manual, or 0",
+                last_good,
+            ),
             ("flotilla_backup_interval_seconds", "Interval of the scheduled backups, or 0", interval),
-            ("flotilla_backup_overdue", "1 while a scheduled backup is overdue", status.is_overdue.into()),
+            (
+                "flotilla_backup_overdue",
+                "1 while a scheduled backup is late by more than the interval, and by at least 15 minutes",
+                status.is_overdue.into(),
+            ),
         ] {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
         }

@@ -36,7 +36,8 @@ impl Metrics {
         }
         registry.register(
             "flotilla_enrolments",
-            "Requests to join the cluster or to renew a member's credentials, by answer",
+            "Requests to join the cluster or to renew a member's credentials, by answer: `admitted`, \
+             `waiting`, `refused`, `unknown_token` (guessed or revoked), `unproven`, `malformed`, `failed`",
             metrics.answers.clone(),
         );
         metrics

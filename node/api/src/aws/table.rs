@@ -461,6 +461,26 @@ mod tests {
     }
 
     #[test]
+    fn the_reference_has_every_operation_with_its_permission() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/api.md");
+        let page = std::fs::read_to_string(file).unwrap();
+        for row in TABLE {
+            if row.service != Service::Flotilla {
+                assert!(page.contains(&format!("`{}`", row.name)), "{}", row.name);
+                continue;
+            }
+            let permission = match row.open_to {
+                OpenTo::Permitted => format!("Action: `{}`", row.action.0),
+                OpenTo::HoldersOf(action) => format!("Action: `{}`", action.0),
+                OpenTo::Signers => "The call needs a signature".to_owned(),
+                OpenTo::Unsigned => "The call needs no signature".to_owned(),
+            };
+            let section = page.split("\n### ").find(|section| section.lines().next() == Some(row.name));
+            assert!(section.is_some_and(|section| section.contains(&permission)), "{}: {permission}", row.name);
+        }
+    }
+
+    #[test]
     fn every_operation_has_a_unique_action_named_after_it() {
         let mut actions = BTreeSet::new();
         for row in TABLE {

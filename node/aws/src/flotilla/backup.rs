@@ -127,7 +127,7 @@ shapes! {
         /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
         /// otherwise.
         encrypts: bool,
-        /// Whether the caller accepts the whole rest of the blob as a reply of [`STREAM_MEDIA_TYPE`]. The reply is
+        /// Whether the caller accepts the whole rest of the blob as `application/octet-stream`. The reply is
         /// still JSON if the blob cannot be opened, or if the node runs an earlier release.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         streams: bool,

@@ -19,6 +19,7 @@ operation!(
     check = |input| check_image(&input.repository_name, input.image_tag.as_ref(), input.image_digest.as_ref())
 );
 operation!(
+    /// Lists the blocked images and repositories.
     Flotilla::ListBlockedImages(ListBlockedImagesInput) -> ListBlockedImagesOutput,
     check = |input| validate::max_results(input.max_results, 1000)
 );

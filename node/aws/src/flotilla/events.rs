@@ -34,10 +34,14 @@ operation!(
     Flotilla::PutEventRule(PutEventRuleInput) -> PutEventRuleOutput, check = check_put
 );
 operation!(
+    /// Deletes a rule that sends events to a webhook.
     Flotilla::DeleteEventRule(DeleteEventRuleInput) -> DeleteEventRuleOutput,
     check = |input| rule_name(&input.rule_name)
 );
-operation!(Flotilla::ListEventRules(ListEventRulesInput) -> ListEventRulesOutput);
+operation!(
+    /// Lists the rules that send events to webhooks.
+    Flotilla::ListEventRules(ListEventRulesInput) -> ListEventRulesOutput
+);
 operation!(
     /// Sends one test event to a rule's webhook.
     Flotilla::TestEventRule(TestEventRuleInput) -> TestEventRuleOutput, check = |input| rule_name(&input.rule_name)

@@ -24,18 +24,34 @@ operation!(
     /// Creates or changes a gate. An absent member keeps its value, so that an older client cannot weaken the gate.
     Flotilla::PutScanGate(ScanGate) -> ScanGate, check = check_gate
 );
-operation!(Flotilla::GetScanGate(ScanGateInput) -> ScanGate, check = |input| check_scope(&input.repository_name));
 operation!(
+    /// Returns the gate of a repository or a prefix.
+    Flotilla::GetScanGate(ScanGateInput) -> ScanGate, check = |input| check_scope(&input.repository_name)
+);
+operation!(
+    /// Deletes the gate of a repository or a prefix.
     Flotilla::DeleteScanGate(DeleteScanGateInput) -> ScanGate, check = |input| check_scope(&input.repository_name)
 );
-operation!(Flotilla::ListScanGates(ListScanGatesInput) -> ListScanGatesOutput, check = |_| Ok(()));
+operation!(
+    /// Lists the gates.
+    Flotilla::ListScanGates(ListScanGatesInput) -> ListScanGatesOutput, check = |_| Ok(())
+);
 operation!(
     /// Judges an image as its gates do, but at the given severity. Requires `ecr:DescribeImageScanFindings`.
     Flotilla::CheckFindings(CheckFindingsInput) -> CheckFindingsOutput, check = check_image
 );
-operation!(Flotilla::PutVexDocument(PutVexDocumentInput) -> VexDocument, check = |input| check_name(&input.name));
-operation!(Flotilla::DeleteVexDocument(VexDocumentInput) -> VexDocument, check = |input| check_name(&input.name));
-operation!(Flotilla::ListVexDocuments(ListVexDocumentsInput) -> ListVexDocumentsOutput, check = |_| Ok(()));
+operation!(
+    /// Stores a VEX document under a name.
+    Flotilla::PutVexDocument(PutVexDocumentInput) -> VexDocument, check = |input| check_name(&input.name)
+);
+operation!(
+    /// Deletes a VEX document.
+    Flotilla::DeleteVexDocument(VexDocumentInput) -> VexDocument, check = |input| check_name(&input.name)
+);
+operation!(
+    /// Lists the VEX documents.
+    Flotilla::ListVexDocuments(ListVexDocumentsInput) -> ListVexDocumentsOutput, check = |_| Ok(())
+);
 
 shapes! {
     ScanGateInput {

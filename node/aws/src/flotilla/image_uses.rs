@@ -23,7 +23,10 @@ operation!(
     /// Lists where the images of a repository run, or ran during the last days.
     Flotilla::ListImageUses(ListImageUsesInput) -> ListImageUsesOutput, check = check_list
 );
-operation!(Flotilla::ListImageReporters(ListImageReportersInput) -> ListImageReportersOutput);
+operation!(
+    /// Lists the Kubernetes clusters that report their images.
+    Flotilla::ListImageReporters(ListImageReportersInput) -> ListImageReportersOutput
+);
 operation!(
     /// Forgets a cluster, and releases its images at once.
     Flotilla::DeleteImageReporter(DeleteImageReporterInput) -> DeleteImageReporterOutput,

@@ -19,6 +19,7 @@ operation!(
     Flotilla::CreateRobot(CreateRobotInput) -> CreateRobotOutput, check = check_create_robot
 );
 operation!(
+    /// Lists the robots.
     Flotilla::ListRobots(ListRobotsInput) -> ListRobotsOutput,
     check = |input| check_page(input.next_token.as_deref(), input.max_results)
 );
@@ -37,6 +38,7 @@ operation!(
     check = |input| matches("accountId", &input.account_id, 12..=12, |c| c.is_ascii_digit(), "[0-9]{12}")
 );
 operation!(
+    /// Lists access keys, without their secrets.
     Flotilla::ListAccessKeys(ListAccessKeysInput) -> ListAccessKeysOutput,
     check = |input| check_page(input.next_token.as_deref(), input.max_results)
 );
@@ -45,6 +47,7 @@ operation!(
     Flotilla::UpdateAccessKey(UpdateAccessKeyInput) -> UpdateAccessKeyOutput, check = check_update_key
 );
 operation!(
+    /// Deletes an access key.
     Flotilla::DeleteAccessKey(DeleteAccessKeyInput) -> DeleteAccessKeyOutput,
     check = |input| access_key_id(&input.access_key_id)
 );

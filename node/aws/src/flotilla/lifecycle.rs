@@ -11,8 +11,14 @@ operation!(
     Flotilla::RunLifecycle(RunLifecycleInput) -> RunLifecycleOutput,
     check = |input| validate::repository_name("repositoryName", &input.repository_name)
 );
-operation!(Flotilla::DescribeQuotas(DescribeQuotasInput) -> DescribeQuotasOutput);
-operation!(Flotilla::PutQuota(PutQuotaInput) -> PutQuotaOutput, check = check_quota);
+operation!(
+    /// Lists the quotas with their values and defaults.
+    Flotilla::DescribeQuotas(DescribeQuotasInput) -> DescribeQuotasOutput
+);
+operation!(
+    /// Sets a quota, or restores its default.
+    Flotilla::PutQuota(PutQuotaInput) -> PutQuotaOutput, check = check_quota
+);
 
 shapes! {
     RunLifecycleInput {

@@ -22,6 +22,7 @@ operation!(
     Flotilla::StartMigration(StartMigrationInput) -> MigrationOutput, check = check_start
 );
 operation!(
+    /// Describes migrations and their progress.
     Flotilla::DescribeMigrations(DescribeMigrationsInput) -> DescribeMigrationsOutput,
     check = |input| input.migration_id.as_deref().map_or(Ok(()), check_id)
 );

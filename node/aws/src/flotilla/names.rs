@@ -4,6 +4,7 @@ use crate::{operation::operation, shape::shapes, validate};
 
 operation!(
     /// Finds the repositories that a name can stand for, and completes a short digest. It asks no upstream.
+    /// It needs `ecr:DescribeImages` or `ecr:BatchGetImage` on a repository; a short digest needs the first.
     Flotilla::ResolveImageName(ResolveImageNameInput) -> ResolvedImageName,
     check = |input| validate::length("name", &input.name, 1, 1024)
 );

@@ -12,7 +12,10 @@ operation!(
     /// Creates a remote, or gives an existing one another credential. It does not contact the registry.
     Flotilla::PutRemote(PutRemoteInput) -> RemoteOutput, check = check_put
 );
-operation!(Flotilla::DescribeRemotes(DescribeRemotesInput) -> DescribeRemotesOutput);
+operation!(
+    /// Lists the remotes.
+    Flotilla::DescribeRemotes(DescribeRemotesInput) -> DescribeRemotesOutput
+);
 operation!(
     /// Removes a remote. The images that it has received stay there.
     Flotilla::DeleteRemote(RemoteNameInput) -> RemoteOutput, check = |input| check_name(&input.name)
@@ -27,6 +30,7 @@ operation!(
     Flotilla::StartRemoteComparison(RemoteNameInput) -> RemoteComparisonOutput, check = |input| check_name(&input.name)
 );
 operation!(
+    /// Returns the latest comparison of a remote.
     Flotilla::DescribeRemoteComparison(RemoteNameInput) -> RemoteComparisonOutput,
     check = |input| check_name(&input.name)
 );

@@ -24,7 +24,10 @@ operation!(
     /// Deletes a stack's record, but not its resources.
     Flotilla::DeleteStack(DeleteStackInput) -> DeleteStackOutput, check = |input| check_name(&input.stack_name)
 );
-operation!(Flotilla::ListStacks(ListStacksInput) -> ListStacksOutput);
+operation!(
+    /// Lists the stacks that `flotilla apply` has recorded.
+    Flotilla::ListStacks(ListStacksInput) -> ListStacksOutput
+);
 
 shapes! {
     GetStackInput {

@@ -20,7 +20,10 @@ operation!(
     /// Creates the missing parts of a team, and changes those that the input names. Absent members are left unchanged.
     Flotilla::PutTeam(PutTeamInput) -> PutTeamOutput, check = check_put
 );
-operation!(Flotilla::ListTeams(ListTeamsInput) -> ListTeamsOutput, check = check_list);
+operation!(
+    /// Lists all teams with their groups and robots, whichever repositories the caller may see.
+    Flotilla::ListTeams(ListTeamsInput) -> ListTeamsOutput, check = check_list
+);
 operation!(
     /// Deletes the parts that `PutTeam` made, and the prefix's quota. Repositories and images stay.
     Flotilla::DeleteTeam(DeleteTeamInput) -> DeleteTeamOutput, check = |input| check_team_prefix(&input.prefix)

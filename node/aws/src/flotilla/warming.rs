@@ -21,10 +21,12 @@ const ID_LENGTH_MAX: usize = 64;
 operation!(
     /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Fills that
     /// have started continue between calls.
+    /// It needs `flotilla:WarmImage` and the permissions of a pull on the image's repository.
     Flotilla::WarmImage(WarmImageInput) -> WarmImageOutput, check = check_warm
 );
 operation!(
     /// Starts a background job that fetches images. The job survives the caller's exit and the failure of any node.
+    /// It needs the permissions of `WarmImage` for every image.
     Flotilla::StartWarming(StartWarmingInput) -> StartWarmingOutput, check = check_start
 );
 operation!(

@@ -47,7 +47,10 @@ const MAX_RETRIES: u32 = 5;
     flotilla image export docker-hub/library/nginx:1.27 --platform linux/arm64 -o nginx.tar\n  \
     skopeo copy oci-archive:images.tar:team/app:v3 docker://registry.example/team/app:v3\n\n\
     Images that are not stored yet are fetched through their cache rules. The file contains all platforms, and \
-    their attachments, such as signatures, attestations and SBOMs.")]
+    their attachments, such as signatures, attestations and SBOMs.\n\n\
+    docker reads an archive of one platform. --platform leaves out the index, and warns if that has signatures. \
+    The command also warns of each attachment that the node does not serve. A regular file is replaced atomically; \
+    in a pipe or a device, a failed export leaves partial output.")]
 pub struct ExportOptions {
     /// Images to export, named as for `docker pull`
     #[arg(required = true, value_name = "IMAGE")]

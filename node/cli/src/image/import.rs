@@ -43,7 +43,9 @@ const MAX_RETRIES: u32 = 5;
     Takes what `flotilla image export`, `skopeo copy … oci-archive:FILE`, `docker save` and `podman save \
     --format oci-archive` write, and folders of that form. Missing repositories are created from creation templates \
     for pushes. To import below the prefix of a cache rule, allow it first: `flotilla rule update \
-    PREFIX --allow-push`.")]
+    PREFIX --allow-push`.\n\n\
+    Digests are preserved and verified, and an interrupted import resumes. The archive must be an uncompressed \
+    file. Layers that `docker save` decompressed stay so. A tag such as `.sig` that has other content is kept.")]
 pub struct ImportOptions {
     /// A tar archive or a folder with an image layout
     #[arg(value_name = "FILE")]

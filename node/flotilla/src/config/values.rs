@@ -114,14 +114,11 @@ mod tests {
     }
 
     #[test]
-    fn every_reloadable_key_exists_and_is_documented() {
+    fn every_reloadable_key_exists() {
         let all = ConfigValues::of(default_file_with_examples().parse().unwrap()).flat();
-        let document = include_str!("../../../../docs/configuration.md");
         for key in LIVE_KEYS {
             let is_table = all.keys().any(|known| known.starts_with(&format!("{key}.")));
             assert!(is_table || all.contains_key(key), "{key}");
-            let written = if is_table { format!("`[{key}]`") } else { format!("`{key}`") };
-            assert!(document.contains(&written), "{key} is not in the document");
         }
     }
 
@@ -132,7 +129,7 @@ mod tests {
             ("", "http = { allowed_hosts = ['b'], max_headers = 7 }", ["http.allowed_hosts", "http.max_headers"]),
             ("backup.to = '/b'", "bucket.region = 'r'", ["backup.to", "bucket.region"]),
             ("", "upstream.hosts.'r.io:5'.concurrency = 3", ["upstream.hosts.r.io:5.concurrency", ""]),
-            ("", "upstream.user_agent = 'not in the default file'", ["", "upstream.user_agent"]),
+            ("", "upstream.user_agent = 'no default in the file'", ["", "upstream.user_agent"]),
             (files, "http.tls = { cert_file = 'd', key_file = 'k' }", ["http.tls.cert_file", ""]),
             (files, "", ["", "http.tls.cert_file http.tls.key_file"]),
             ("", "http.tls = 'internal'", ["", "http.tls"]),

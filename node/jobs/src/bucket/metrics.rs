@@ -12,7 +12,10 @@ const GAUGES: [(&str, &str); 6] = [
     ("flotilla_bucket_waiting_blobs", "Durable blobs of the cluster that wait for their upload to the bucket"),
     ("flotilla_bucket_waiting_bytes", "Size of the blobs that wait for their upload to the bucket"),
     ("flotilla_bucket_damaged_blobs", "Objects that were found missing or damaged, and are not replaced yet"),
-    ("flotilla_bucket_up", "0 if this node's last use of the bucket failed, and otherwise 1"),
+    (
+        "flotilla_bucket_up",
+        "0 if this node's last use of the bucket failed, or found another or an emptied one; otherwise 1",
+    ),
 ];
 
 #[derive(Default)]

@@ -30,7 +30,7 @@ impl Metrics {
         let metrics = Self::default();
         registry.register(
             "flotilla_remote_images",
-            "Recorded attempts of this node to send an image to a remote, by result",
+            "The leader's attempts to send an image: `complete`, `failed`, `later` or `unwanted`",
             metrics.images.clone(),
         );
         registry.register(

@@ -23,11 +23,14 @@ pub(super) struct Metrics {
 
 /// The name and the description of each gauge that a remote has.
 const REMOTE_GAUGES: [(&str, &str); 6] = [
-    ("flotilla_remote_differences", "Differences that the last comparison of a remote could not repair or check"),
-    ("flotilla_remote_waiting_images", "Images that the cluster still has to send to a remote"),
+    (
+        "flotilla_remote_differences",
+        "MISSING, TAG and UNCHECKED differences in a remote's last comparison, plus 1 if it ended early",
+    ),
+    ("flotilla_remote_waiting_images", "Images that the cluster still has to send to a remote, counted every 30 s"),
     ("flotilla_remote_waiting_bytes", "Bytes of the images that the cluster still has to send to a remote"),
     ("flotilla_remote_waiting_deletions", "Deletions that a remote has not followed yet"),
-    ("flotilla_remote_dropped_deletions", "Deletions that were given up before a remote followed them"),
+    ("flotilla_remote_dropped_deletions", "Deletions that the remote has refused, or that found the queue full"),
     ("flotilla_remote_lag_seconds", "How long the oldest image or deletion has been waiting for a remote"),
 ];
 
@@ -49,7 +52,8 @@ impl Metrics {
         }
         registry.register(
             "flotilla_replication_images",
-            "Attempts of this node to replicate an image to its region, by result",
+            "Attempts of this node to replicate an image to its region, by result: `complete`, `failed`, \
+             `later` (postponed), `unwanted` (rule deleted)",
             metrics.images.clone(),
         );
         registry.register(
@@ -59,7 +63,7 @@ impl Metrics {
         );
         registry.register(
             "flotilla_replication_waiting_images",
-            "Images that this node still has to replicate to its region",
+            "Images that this node still has to replicate to its region, counted every 30 s",
             metrics.waiting_images.clone(),
         );
         registry.register(

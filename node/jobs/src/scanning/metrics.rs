@@ -34,7 +34,7 @@ impl Metrics {
         for result in ["complete", "failed"] {
             drop(metrics.scans.get_or_create(&ResultLabels { result }));
         }
-        registry.register("flotilla_scans", "Scans that this node finished, by result", metrics.scans.clone());
+        registry.register("flotilla_scans", "This node's scans: `complete`, `failed`", metrics.scans.clone());
         let help = "Images whose layers this node read to make an SBOM";
         registry.register("flotilla_scan_sboms", help, metrics.sboms.clone());
         let gauges = ClusterGauges { clock: parts.host.clock.clone(), view: parts.view.clone() };
@@ -53,11 +53,12 @@ impl Collector for ClusterGauges {
         let database = newest_database(&view.tables().scanners().unwrap_or_default());
         let age = database.map(|built_at| self.clock.now().since(built_at).as_secs());
         for (name, help, value) in [
-            ("flotilla_scans_queued", "Images that wait for a scan", view.tables().queued_scans().ok()),
+            ("flotilla_scans_queued", "The cluster's unfinished scans", view.tables().queued_scans().ok()),
             ("flotilla_scan_database_age_seconds", "Age of the cluster's newest vulnerability database", age),
         ] {
+            let gauge = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             if let Some(value) = value {
-                ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+                ConstGauge::new(value).encode(gauge)?;
             }
         }
         Ok(())

@@ -23,7 +23,8 @@ impl Collector for Totals {
         let help = "Images of the cluster that wait for a managed signature";
         let gauge = encoder.encode_descriptor("flotilla_signing_waiting_images", help, None, MetricType::Gauge)?;
         ConstGauge::new(counts.waiting).encode(gauge)?;
-        let help = "The cluster's signings of one image by one profile";
+        let help = "The cluster's signings of one image by one profile: `signed` or `failed`; a restart keeps the \
+             count";
         let mut family = encoder.encode_descriptor("flotilla_signings", help, None, MetricType::Counter)?;
         for (result, count) in [("signed", counts.signed), ("failed", counts.failed)] {
             ConstCounter::new(count).encode(family.encode_family(&[("result", result)])?)?;

@@ -97,7 +97,26 @@ const HEAD_BLOB: [Action; 3] =
 const FINISH_UPLOAD: [Action; 2] = [Action("ecr:CompleteLayerUpload"), Action("ecr:UploadLayerPart")];
 
 impl Endpoint {
-    /// Parses a request's method and path.
+    /// Parses a request's method and path. The API's reference takes its routes from this list:
+    /// - `GET, HEAD /v2/`: Checks the caller's credentials.
+    /// - `GET, POST /v2/token`: Issues a bearer token.
+    /// - `GET, HEAD /v2/_catalog`: Lists repositories. Needs `ecr:DescribeRepositories`.
+    /// - `GET, HEAD /v2/NAME/tags/list`: Lists tags. Needs `ecr:ListImages`.
+    /// - `GET, HEAD /v2/NAME/manifests/REFERENCE`: Reads a manifest by tag or digest. Needs `ecr:BatchGetImage`.
+    /// - `PUT /v2/NAME/manifests/REFERENCE`: Pushes a manifest. Needs `ecr:PutImage`.
+    /// - `DELETE /v2/NAME/manifests/REFERENCE`: Deletes a tag or a manifest. Needs `ecr:BatchDeleteImage`.
+    /// - `GET, HEAD /v2/NAME/referrers/DIGEST`: Lists a manifest's referrers. Needs `ecr:BatchGetImage`.
+    /// - `GET /v2/NAME/blobs/DIGEST`: Reads a blob, or a range of it. Needs `ecr:GetDownloadUrlForLayer`.
+    /// - `HEAD /v2/NAME/blobs/DIGEST`: Checks that a blob exists. Needs `ecr:BatchCheckLayerAvailability`.
+    /// - `DELETE /v2/NAME/blobs/DIGEST`: Removes a blob from the repository. Needs `ecr:BatchDeleteImage`.
+    /// - `POST /v2/NAME/blobs/uploads/`: Starts an upload, uploads a whole blob, or mounts one. Needs
+    ///   `ecr:InitiateLayerUpload`.
+    /// - `GET, HEAD, PATCH, DELETE /v2/NAME/blobs/uploads/ID`: Inspects, continues or cancels an upload. Needs
+    ///   `ecr:UploadLayerPart`.
+    /// - `PUT /v2/NAME/blobs/uploads/ID`: Finishes an upload. Needs `ecr:CompleteLayerUpload` and
+    ///   `ecr:UploadLayerPart`.
+    /// - `POST /v2/NAME/_flotilla/inventory`: Looks up many tags and digests for another cluster. Needs
+    ///   `ecr:BatchGetImage`.
     ///
     /// # Errors
     /// Fails for an invalid name, digest or tag, and for an unknown path or method.

@@ -14,7 +14,8 @@ impl Metrics {
         for result in ["refused", "postponed", "reported", "bypassed"] {
             drop(metrics.objections.get_or_create(&[("result", result)]));
         }
-        let help = "Requests for manifests to which a gate objected, by result";
+        let help = "Requests for manifests to which a gate objected, by result: `refused`, `postponed` (429), \
+             `reported`, `bypassed`";
         registry.register("flotilla_gate_objections", help, metrics.objections.clone());
         metrics
     }

@@ -34,7 +34,8 @@ impl Metrics {
         }
         registry.register(
             "flotilla_limited",
-            "Requests that were refused or deferred because the caller reached a rate limit, by limit",
+            "Requests refused or deferred because an `anonymous` caller or a `principal` reached its limit of \
+             `misses`, `new_repositories`, `revalidations` or `upstream_bytes`",
             metrics.limited.clone(),
         );
         registry.register(

@@ -25,10 +25,14 @@ impl Metrics {
             "Images that this node is prefetching or will try again",
             metrics.running.clone(),
         );
-        registry.register("flotilla_prefetches", "Prefetches of images that ended, by result", metrics.ended.clone());
+        registry.register(
+            "flotilla_prefetches",
+            "Prefetches of images that ended, by result: `done`, `failed`",
+            metrics.ended.clone(),
+        );
         registry.register(
             "flotilla_cached_images",
-            "Cached images of the cluster, complete or incomplete; only the leader counts them",
+            "Cached images of the cluster, `complete` or `incomplete`; the leader counts them, at most every 10 s",
             metrics.images.clone(),
         );
         metrics

@@ -49,7 +49,7 @@ impl Metrics {
         if let Some(repositories) = &repositories {
             registry.register(
                 "flotilla_repository_pulls",
-                "Pulls of images, by repository",
+                "Image pulls; needs `pull.repository_metrics`, and adds a series for every repository on every node",
                 Clone::clone(repositories),
             );
         }
@@ -70,10 +70,16 @@ impl Metrics {
         }
         registry.register(
             "flotilla_signature_fetches",
-            "Times that this node asked an upstream for the signatures of a cached image, by result",
+            "Times that this node asked an upstream for the signatures of a cached image, by result: `done`, `failed`",
             metrics.signature_fetches.clone(),
         );
-        registry.register("flotilla_pulls", "Pulls of manifests and blobs, by result", metrics.pulls.clone());
+        registry.register(
+            "flotilla_pulls",
+            "Pulls of a `manifest` or a `blob`, by result: `hit`, `miss` (fetched or revalidated), `stale` \
+             (stored, and the upstream could not be asked), `passthrough` (not stored), `denied`, `notfound`, \
+             `error`",
+            metrics.pulls.clone(),
+        );
         registry.register(
             "flotilla_blob_links_failed",
             "Links of pulled blobs that could not be recorded; the next pull proves them again",

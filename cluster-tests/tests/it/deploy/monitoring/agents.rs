@@ -57,7 +57,7 @@ fn status_and_the_console_show_two_agents_that_exchanged_half_of_their_bytes() {
     let (documented, own) = (documented(), agents[0].client().get("/metrics").text());
     for (name, kind) in own.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
         let metric = documented.get(name).or_else(|| documented.get(&format!("{name}_total")));
-        assert_eq!(metric.map(|metric| metric.kind.as_str()), Some(kind), "{name} in docs/metrics.md");
+        assert_eq!(metric.map(|metric| metric.kind.as_str()), Some(kind), "{name} in docs/reference/metrics.md");
     }
 }
 

@@ -56,7 +56,7 @@ fn unused_cluster(hub: &Upstream) -> Cluster {
 fn missing_counters(node: &Flotilla) -> Vec<String> {
     let exported = counters(node);
     let refusals = rows("docs/configuration.md", "## Limit connections and requests");
-    let only_on_agents = rows("docs/metrics.md", "## Scrape an agent");
+    let only_on_agents = rows("docs/reference/metrics.md", "## An agent's own metrics");
     let is_on_nodes = |name: &str| only_on_agents.iter().all(|row| name_of(&quoted(&row[0])[0]) != name);
     let mut missing = Vec::new();
     for (name, metric) in documented().iter().filter(|(name, metric)| metric.kind == "counter" && is_on_nodes(name)) {

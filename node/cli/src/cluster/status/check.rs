@@ -9,11 +9,18 @@ use crate::error::CliError;
 /// The topics that an operator can accept. The cluster's own faults are not among them.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
+    /// The registry has repositories and no backup, or the schedule's destination shows none; without a schedule, a
+    /// backup counts for eight days
     Backups,
+    /// A node's blobs take 95 % of its limit, or of what its disk can hold
     Disks,
+    /// A scanned image has a critical finding that you may read
     Findings,
+    /// An image cannot be copied to a region or has waited for 15 minutes, or a repeating migration fails
     Replication,
+    /// A node's last request failed, a credential is unusable, or fewer than 20 pulls are left
     Upstreams,
+    /// The cluster has several nodes, all in one zone
     Zones,
 }
 

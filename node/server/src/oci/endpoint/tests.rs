@@ -7,6 +7,24 @@ fn digest_text() -> String {
 }
 
 #[test]
+fn the_reference_gives_each_route_its_methods_and_actions() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/api.md")).unwrap();
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    let rows: Vec<_> = rows.filter_map(|(route, purpose)| Some((route.split_once(" /v2/")?, purpose))).collect();
+    assert!(rows.len() >= 15, "{rows:?}");
+    for ((_, pattern), _) in &rows {
+        let path = format!("/v2/{pattern}").replace("NAME", "a/b").replace("DIGEST", &digest_text());
+        for method in [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {
+            let row = rows.iter().find(|((methods, other), _)| other == pattern && methods.contains(method.as_str()));
+            let listed = row.map(|(_, purpose)| Vec::from_iter(purpose.split('`').skip(1).step_by(2)));
+            let endpoint = Endpoint::parse(&method, &path).ok();
+            let needed = endpoint.map(|it| Vec::from_iter(it.actions(false).iter().map(|action| action.0)));
+            assert_eq!(listed, needed, "{method} {path}");
+        }
+    }
+}
+
+#[test]
 fn read_paths_parse_to_their_endpoints() {
     let digest = digest_text();
     let name: Name = "a/manifests/blobs".parse().unwrap();
