@@ -258,6 +258,9 @@ impl Applier<'_, '_> {
             Op::DeleteDocument { id, expect_revision } => self.delete_document(id, expect_revision),
             Op::PutRepositoryPolicy { name, policy } => self.put_policy(name, policy),
             Op::PutLifecyclePolicy { name, policy } => self.put_lifecycle(name, policy),
+            Op::SwapLifecyclePolicy { name, is_template, expected, policy } => {
+                self.swap_lifecycle(name, is_template, expected, policy)
+            }
             Op::RunLifecycle(run) => self.run_lifecycle(*run),
             Op::ArchiveImage { repository, digest, archived } => self.archive_image(&repository, &digest, archived),
             Op::CreateRepositoryOnPush { name } => self.create_on_push(name),

@@ -504,6 +504,17 @@ pub enum Op {
         name: Name,
         incarnation: u64,
     },
+
+    // The following operations need level 22.
+    /// Sets or removes a lifecycle policy. Refused with `Moved` unless the stored one is the `expected` one.
+    SwapLifecyclePolicy {
+        /// A repository, or the prefix of a template.
+        name: Name,
+        is_template: bool,
+        /// The [`crate::policy_hash`] of the stored policy, or `None` if there must be none.
+        expected: Option<[u8; 32]>,
+        policy: Option<String>,
+    },
 }
 
 /// The initial values of a new cluster.

@@ -202,6 +202,7 @@ impl Op {
             Self::ReceiveImageWithHistory { push, .. } => (20, all_nodes_if(push.tag.is_some()), Disaster),
             Self::CompareRemote { .. } => (20, OwnNode, Crash),
             Self::ShrinkRepository { .. } => (21, OwnNode, Crash),
+            Self::SwapLifecyclePolicy { is_template, .. } => (22, all_nodes_if(*is_template), Disaster),
         };
         OpProperties { level, waits_for, survives }
     }

@@ -31,6 +31,7 @@ pub fn of(op: &Op) -> String {
         | Op::TagRepository { name, .. }
         | Op::PutRepositoryPolicy { name, .. }
         | Op::PutLifecyclePolicy { name, .. }
+        | Op::SwapLifecyclePolicy { name, is_template: false, .. }
         | Op::MakePrivate { repository: name }
         | Op::CreateRepositoryOnPush { name } => tagged(name, None),
         Op::DeleteImages { repository, images } => match images.as_slice() {
@@ -58,6 +59,7 @@ pub fn of(op: &Op) -> String {
         Op::UpdateCacheRule(update) => format!("cache-rule/{}", update.prefix),
         Op::DeleteCacheRule { prefix } | Op::PutCacheRuleOptions { prefix, .. } => format!("cache-rule/{prefix}"),
         Op::CreateTemplate(template) => format!("template/{}", template.prefix),
+        Op::SwapLifecyclePolicy { name, is_template: true, .. } => format!("template/{name}"),
         Op::UpdateTemplate(update) => format!("template/{}", update.prefix),
         Op::DeleteTemplate { prefix } | Op::PutTemplateScanOnPush { prefix, .. } => format!("template/{prefix}"),
         Op::PutSecret { secret, .. } => format!("secret/{}", secret.name),

@@ -1,6 +1,9 @@
 //! Tests the lifecycle policy of a whole prefix.
 
 use flotilla_aws::{Operation, ecr::*, flotilla::*};
+use flotilla_registry::access::PrincipalArn;
+use flotilla_runtime::Host;
+use flotilla_state::{Op, policy_hash};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -15,7 +18,12 @@ fn keep(count: u32) -> Option<String> {
 }
 
 fn shop(count: u32, own_policies: Option<OwnPolicies>) -> PrefixLifecycleInput {
-    PrefixLifecycleInput { prefix: "shop".into(), lifecycle_policy_text: keep(count), own_policies }
+    PrefixLifecycleInput {
+        prefix: "shop".into(),
+        lifecycle_policy_text: keep(count),
+        own_policies,
+        preview_after: None,
+    }
 }
 
 async fn call<O: Operation>(world: &World, input: Value) -> O::Output {
@@ -128,6 +136,10 @@ async fn a_preview_counts_the_bytes_that_the_runs_then_free() {
     let preview = world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
     assert_eq!((preview.expired, preview.freed_bytes, preview.shared_bytes), (2, 210, 43_000));
     assert_eq!(policies(&world, &["shop/a"]).await, [None], "a preview must store nothing");
+    let after = |name: &str| PrefixLifecycleInput { preview_after: Some(name.into()), ..shop(1, None) };
+    let rest = world.call::<PreviewPrefixLifecyclePolicy>(&after("shop/a")).await.unwrap();
+    assert_eq!((rest.expired, rest.affected[0].repository_name.as_str(), rest.continue_after), (1, "shop/b", None));
+    world.call::<PreviewPrefixLifecyclePolicy>(&after("other/c")).await.unwrap_err();
 
     world.call::<PutPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
     assert_eq!(call::<PreviewPrefixLifecyclePolicy>(&world, json!({"prefix": "shop"})).await.freed_bytes, 210);
@@ -162,4 +174,39 @@ async fn one_missing_permission_refuses_the_whole_prefix() {
         assert!(refused.code == "AccessDeniedException" && !refused.message.contains("secret"), "{refused:?}");
     }
     assert_eq!(policies(&world, &["shop/app"]).await, [None]);
+}
+
+#[tokio::test]
+async fn a_late_copy_replaces_only_the_policy_that_was_read() {
+    let world = World::new(true).await;
+    call::<CreateRepository>(&world, json!({"repositoryName": "shop"})).await;
+    call::<PutLifecyclePolicy>(&world, json!({"repositoryName": "shop", "lifecyclePolicyText": keep(999)})).await;
+    let template = json!({"prefix": "shop", "appliedFor": ["CREATE_ON_PUSH"], "lifecyclePolicy": keep(999)});
+    call::<CreateRepositoryCreationTemplate>(&world, template).await;
+    for is_template in [false, true] {
+        for (read, is_written) in [(None, false), (keep(5), false), (keep(999), true), (keep(999), false)] {
+            let expected = read.as_deref().map(policy_hash);
+            let op = Op::SwapLifecyclePolicy { name: "shop".parse().unwrap(), is_template, expected, policy: keep(1) };
+            assert_eq!(world.consensus.propose(&PrincipalArn::system(), None, op).await.is_ok(), is_written);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_copy_that_is_put_back_is_an_own_policy() {
+    let (world, mut input) = (World::new(true).await, json!({"repositoryName": "shop/app"}));
+    world.call::<PutPrefixLifecyclePolicy>(&shop(999, None)).await.unwrap();
+    call::<CreateRepository>(&world, input.clone()).await;
+    input["lifecyclePolicyText"] = call::<GetLifecyclePolicy>(&world, input.clone()).await.lifecycle_policy_text.into();
+    call::<PutLifecyclePolicy>(&world, input).await;
+    world.call::<PutPrefixLifecyclePolicy>(&shop(1, Some(OwnPolicies::Keep))).await.unwrap();
+    assert_eq!(policies(&world, &["shop/app"]).await, [keep(999)]);
+}
+
+#[tokio::test]
+async fn below_level_22_a_prefixs_policy_can_only_be_previewed() {
+    let world = World::at_level(21, Host::system(), Default::default(), |listeners| listeners).await;
+    world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
+    let refused = world.call::<PutPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap_err();
+    assert!(refused.message.contains("level 22"), "{refused:?}");
 }

@@ -46,6 +46,8 @@ shapes! {
         + lifecycle_policy_text: String,
         + /// Without it, a change is refused if there is an own policy, and a preview keeps them.
         own_policies: OwnPolicies,
+        + /// Makes a preview begin after this repository. A change ignores it.
+        preview_after: String,
     }
 
     DeletePrefixLifecycleInput {
@@ -82,12 +84,30 @@ shapes! {
         affected: Vec<AffectedRepository>,
         /// The number of repositories that the figures leave out, because the preview has reached a limit.
         unexamined_repositories: u64,
+        + /// The `previewAfter` for those repositories. A blob that several parts release is shared in each of them.
+        continue_after: String,
     }
 
     AffectedRepository {
         repository_name: String,
         expired: u64,
         archived: u64,
+    }
+}
+
+impl PrefixLifecyclePreview {
+    /// Adds the part that continues this one.
+    pub fn append(&mut self, part: Self) {
+        self.expired += part.expired;
+        self.archived += part.archived;
+        self.freed_bytes += part.freed_bytes;
+        self.cached_bytes += part.cached_bytes;
+        self.shared_bytes += part.shared_bytes;
+        self.affected_count += part.affected_count;
+        self.affected.extend(part.affected);
+        self.affected.sort_by_key(|it| std::cmp::Reverse(it.expired + it.archived));
+        self.affected.truncate(100);
+        (self.unexamined_repositories, self.continue_after) = (part.unexamined_repositories, part.continue_after);
     }
 }
 

@@ -1,7 +1,8 @@
 //! Plans a lifecycle policy for a whole prefix. It is no record of its own: the prefix's template holds it for later
 //! repositories, and each existing repository has a copy.
 //!
-//! The text ends with its prefix's [`stamp`], which tells a copy from an own policy with the same rules.
+//! The text ends with its prefix's [`stamp`], which tells a copy from an own policy with the same rules. The mark
+//! is in the text, so that it follows wherever settings are copied: to a new repository, or to a team's template.
 //!
 //! Invariant: the plan changes no other setting of a new repository, and opens no new way to create one.
 
@@ -29,8 +30,8 @@ pub struct PrefixPolicy {
     pub own_prefixes: Vec<Prefix>,
     /// The policies of the templates that cover the prefix. They lack a stamp if they were set on the template itself.
     inherited: Vec<String>,
-    /// The stamps of the copies that the change replaces.
-    stamps: Vec<String>,
+    /// The prefixes whose copies the change replaces.
+    replaced: Vec<Prefix>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +60,9 @@ impl PrefixPolicy {
             Prefix::Below(name) if text.is_some() => Prefix::above(name),
             _ => Vec::new(),
         };
-        let stamps = shorter.iter().chain([&prefix]).map(stamp).collect();
-        let text = text.map(|text| text.trim_end().to_owned() + &stamp(&prefix));
-        let mut policy = Self { prefix, text, replaces_own, own_prefixes: Vec::new(), inherited, stamps };
+        let replaced = shorter.into_iter().chain([prefix.clone()]).collect();
+        let text = text.map(|text| text.trim_end().to_owned() + &stamp(&prefix, &text));
+        let mut policy = Self { prefix, text, replaces_own, own_prefixes: Vec::new(), inherited, replaced };
         let own = templates.iter().filter(|it| policy.inner_name(it).is_some() && policy.is_foreign(&it.settings));
         policy.own_prefixes = own.map(|template| template.prefix.clone()).collect();
         policy
@@ -69,7 +70,8 @@ impl PrefixPolicy {
 
     /// Returns whether the settings have a policy that is not inherited.
     pub fn is_foreign(&self, settings: &RepositorySettings) -> bool {
-        let is_known = |held: &String| self.inherited.contains(held) || self.stamps.iter().any(|it| held.ends_with(it));
+        let is_known =
+            |held: &String| self.inherited.contains(held) || self.replaced.iter().any(|it| has_stamp(held, it));
         settings.lifecycle.as_ref().is_some_and(|held| !is_known(held))
     }
 
@@ -89,9 +91,19 @@ impl PrefixPolicy {
         if !self.applies_to(name, settings) {
             return settings.lifecycle.clone();
         }
-        let mut nearest =
-            Prefix::above(name).into_iter().filter(|it| it.precedence() >= self.prefix.precedence()).rev();
-        nearest.find_map(|it| templates.get(&it)?.settings.lifecycle.clone().filter(|text| text.ends_with(&stamp(&it))))
+        let nearest = Self::holder(templates, name).filter(|it| it.prefix.precedence() >= self.prefix.precedence());
+        nearest?.settings.lifecycle.clone()
+    }
+
+    /// Returns the template of the longest prefix above `name` that was given a policy.
+    fn holder<'a>(templates: &'a Templates, name: &Name) -> Option<&'a Template> {
+        let mut above = Prefix::above(name).into_iter().rev().filter_map(|prefix| templates.get(&prefix));
+        above.find(|it| it.settings.lifecycle.as_ref().is_some_and(|text| has_stamp(text, &it.prefix)))
+    }
+
+    /// Returns whether `text` is a copy of the policy of a prefix above `name`.
+    pub fn is_copy(name: &Name, text: &str) -> bool {
+        Prefix::above(name).iter().any(|prefix| has_stamp(text, prefix))
     }
 
     /// Plans the templates. `expected` are the scenarios that can occur below the prefix, the most likely one first.
@@ -170,11 +182,16 @@ fn source<'a>(templates: &'a Templates, prefix: &Prefix, scenario: Scenario, wit
     own.or_else(|| templates.covering(name, scenario))
 }
 
-/// Returns a hash of the prefix (FNV-1a), written as a line of spaces and tabs. ECR's grammar has no member for it, and
-/// a rule's description would survive an edit. White space means nothing to a parser, and editors drop it.
-fn stamp(prefix: &Prefix) -> String {
-    let hash =
-        prefix.as_str().bytes().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+/// Returns whether `text` has the prefix's stamp. The earliest stored stamps cover no rules.
+fn has_stamp(text: &str, prefix: &Prefix) -> bool {
+    text.ends_with(&stamp(prefix, text)) || text.ends_with(&stamp(prefix, ""))
+}
+
+/// Returns a hash (FNV-1a) of the prefix and the rules, so that any edit makes a copy an own policy. It is written as a
+/// line of spaces and tabs, because ECR's grammar has no member for it.
+fn stamp(prefix: &Prefix, rules: &str) -> String {
+    let bytes = prefix.as_str().bytes().chain(rules.trim_end().bytes());
+    let hash = bytes.fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     ['\n'].into_iter().chain((0..u32::BITS).map(|bit| if (hash >> bit) & 1 == 0 { ' ' } else { '\t' })).collect()
 }
 
@@ -189,7 +206,7 @@ mod tests {
     }
 
     fn stamped(text: &str) -> String {
-        text.to_owned() + &stamp(&"shop".parse().unwrap())
+        text.to_owned() + &stamp(&"shop".parse().unwrap(), text)
     }
 
     fn plan(templates: &[Template], text: Option<&str>) -> TemplatePlan {
@@ -229,5 +246,12 @@ mod tests {
         let removed = |scenario| plan(&[template("shop", &[scenario], false, Some("1"))], None).changes;
         assert_eq!(removed(CreateRepository), [TemplateChange::Delete("shop".parse().unwrap())]);
         assert_eq!(removed(CreateOnPush), [TemplateChange::Update(template("shop", &[CreateOnPush], false, None))]);
+    }
+
+    #[test]
+    fn an_edit_voids_a_stamp_and_the_earliest_stamps_still_count() {
+        let earliest = "1\n\t  \t \t \t     \t\t\t\t\t\t   \t    \t \t \t".to_owned();
+        let texts = [stamped("1"), stamped("1").replace('1', "999"), earliest];
+        assert_eq!(texts.map(|it| PrefixPolicy::is_copy(&"shop/app".parse().unwrap(), &it)), [true, false, true]);
     }
 }

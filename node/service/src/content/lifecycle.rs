@@ -15,6 +15,7 @@ use flotilla_registry::{
     Quota, Refusal, Repository,
     document::{DocumentId, LifecyclePreview},
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
+    template::PrefixPolicy,
 };
 use flotilla_runtime::{Host, Published, TtlCache};
 use flotilla_state::{
@@ -123,6 +124,8 @@ impl Lifecycle {
     /// `Invalid` if `text` is not a valid policy. `Refused(NoRepository)` if the repository does not exist.
     pub async fn put(&self, permit: Permit<'_>, name: &Name, text: String) -> Result<(), ServiceError> {
         self.check(&text)?;
+        // A copy that is put back loses its stamp, and so becomes the repository's own policy.
+        let text = if PrefixPolicy::is_copy(name, &text) { text.trim_end().to_owned() } else { text };
         self.proposer.propose(permit, Op::PutLifecyclePolicy { name: name.clone(), policy: Some(text) }).await?;
         Ok(())
     }
@@ -385,7 +388,11 @@ fn evaluate(
         }
     }
     // An image in use still counts towards a rule's limit, so that a mark never makes another image expire.
-    let (decisions, in_use) = (policy.evaluate(&images, now), tables.images_in_use(name)?);
+    let decisions = policy.evaluate(&images, now);
+    if decisions.iter().all(Option::is_none) {
+        return Ok(Vec::new());
+    }
+    let in_use = tables.images_in_use(name)?;
     let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
         let decision = decision.filter(|_| !in_use.contains(&image.digest))?;
         let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;

@@ -20,6 +20,7 @@ use crate::{
         REPOSITORY_USAGE, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, digest_key, empty_row, read_digest, read_tag,
         repository_prefix,
     },
+    policy_hash,
 };
 
 /// Maximum number of resource tags on one resource, the same as in AWS.
@@ -184,6 +185,26 @@ impl Applier<'_, '_> {
         // Clear the time of the last run, because the new policy has not run yet.
         self.remove(LIFECYCLE_RUNS, run)?;
         Ok(outcome)
+    }
+
+    pub(super) fn swap_lifecycle(
+        &mut self,
+        name: Name,
+        is_template: bool,
+        expected: Option<[u8; 32]>,
+        policy: Option<String>,
+    ) -> Result<Outcome, OpError> {
+        let is_expected = |settings: &RepositorySettings| settings.lifecycle.as_deref().map(policy_hash) == expected;
+        if is_template {
+            let stored = self.template(&Prefix::Below(name))?;
+            let mut template = stored.filter(|it| is_expected(&it.settings)).ok_or(Refusal::Moved)?;
+            template.settings.lifecycle = policy;
+            self.put_template(template)?;
+        } else {
+            self.tables().repository(&name)?.filter(|it| is_expected(&it.settings)).ok_or(Refusal::Moved)?;
+            self.put_lifecycle(name, policy)?;
+        }
+        Ok(Outcome::Done)
     }
 
     /// Sets or removes one of a repository's policy texts. After setting a text, returns the updated repository. After

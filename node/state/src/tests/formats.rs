@@ -305,8 +305,13 @@ fn record_encodings_match_the_stored_fixtures() {
     signature_fetch_records(&mut fixtures);
     comparison_records(&mut fixtures);
     fixtures.operation(&shrink_repository());
+    fixtures.operation(&swap_lifecycle());
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
+}
+
+fn swap_lifecycle() -> Op {
+    Op::SwapLifecyclePolicy { name: name("a"), is_template: true, expected: Some([7; 32]), policy: Some("b".into()) }
 }
 
 fn shrink_repository() -> Op {
@@ -364,6 +369,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
     let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops(), vec![shrink_repository()]].concat();
+    let ops = [ops, vec![swap_lifecycle()]].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -378,7 +384,8 @@ fn operations_keep_their_numbers() {
             90..94 => 15,
             94..97 => 16,
             97..99 => 20,
-            _ => 21,
+            99 => 21,
+            _ => 22,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }

@@ -92,7 +92,11 @@ impl Handle for PreviewPrefixLifecyclePolicy {
         let actions = vec![StartLifecyclePolicyPreview::ACTION, GetLifecyclePolicyPreview::ACTION];
         let check = checker(call, actions, all_below(&input.prefix)?);
         let plan = plan(call, &input, &check).await?;
-        let effect = call.services().lifecycle.preview_prefix(call.permit, &plan, &check).await?;
+        let after = input.preview_after.map(|text| {
+            let name = text.parse::<Name>().ok().filter(|name| plan.policy.prefix.rest(name).is_some());
+            name.ok_or_else(|| InvalidParameter::new("previewAfter", "must be a repository below the prefix"))
+        });
+        let effect = call.services().lifecycle.preview_prefix(call.permit, &plan, after.transpose()?, &check).await?;
         let affected = effect.affected.iter().map(|(name, counts)| AffectedRepository {
             repository_name: name.to_string(),
             expired: counts.expired,
@@ -109,6 +113,7 @@ impl Handle for PreviewPrefixLifecyclePolicy {
             affected_count: effect.affected_count,
             affected: affected.collect(),
             unexamined_repositories: effect.unexamined,
+            continue_after: effect.last.as_ref().filter(|_| effect.unexamined > 0).map(Name::to_string),
         })
     }
 }
@@ -159,6 +164,10 @@ async fn change(
     plan: &PrefixPlan,
     check: &(dyn Fn(&Name) -> Result<(), ServiceError> + Sync),
 ) -> Result<(), ServiceError> {
+    if !plan.is_possible {
+        let why = "this change needs level 22: upgrade all nodes, and see `flotilla upgrade status`";
+        return Err(ServiceError::NotNow(why.to_owned()));
+    }
     Err(ServiceError::NotNow(match call.services().lifecycle.change_prefix(call.permit, plan, check).await {
         Ok(true) => return Ok(()),
         Ok(false) => "somebody changed the policy of this prefix at the same time, and their change holds".to_owned(),

@@ -30,7 +30,7 @@ pub(super) async fn run(
     match command {
         LifecycleCommand::Update { policy, own, .. } => {
             let (lifecycle_policy_text, own_policies) = (policy.text(environment)?, own.choice());
-            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies };
+            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies, preview_after: None };
             let output = session.call_patiently::<PutPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
             let text = format!(
                 "{label} has a new lifecycle policy, which the cluster applies within an hour\n{}",
@@ -40,16 +40,8 @@ pub(super) async fn run(
         }
         LifecycleCommand::Preview { policy, own, .. } => {
             let (lifecycle_policy_text, own_policies) = (policy.text(environment)?, own.choice());
-            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies };
-            let output = session.call_patiently::<PreviewPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
-            let mut report = with_notes(session.report(&output, || preview(&output, own_policies)), &output.change);
-            if output.unexamined_repositories > 0 {
-                let left = count(output.unexamined_repositories, "repository");
-                let why =
-                    format!("the prefix is too large, so these figures leave out {left}: preview longer prefixes");
-                report.outcome = Err(CliError::Outcome(why));
-            }
-            Ok(report)
+            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies, preview_after: None };
+            preview_all(input, session).await
         }
         LifecycleCommand::Show { .. } => {
             let input = DescribeRepositoryCreationTemplatesInput { prefixes: Some(vec![prefix]), ..Default::default() };
@@ -66,6 +58,23 @@ pub(super) async fn run(
         }
         LifecycleCommand::Run { .. } => run_each(prefix, session).await,
     }
+}
+
+/// Follows a preview through all its parts.
+async fn preview_all(mut input: PrefixLifecycleInput, session: &Session) -> Result<Report, CliError> {
+    let mut all = session.call_patiently::<PreviewPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
+    while all.continue_after > input.preview_after {
+        input.preview_after.clone_from(&all.continue_after);
+        all.append(session.call_patiently::<PreviewPrefixLifecyclePolicy>(&input).await?);
+    }
+    let mut report = with_notes(session.report(&all, || preview(&all, input.own_policies)), &all.change);
+    let in_parts = "the preview was made in parts, so layers that several parts share may be freed as well";
+    report.notes.extend(input.preview_after.map(|_| in_parts.to_owned()));
+    if all.unexamined_repositories > 0 {
+        let left = count(all.unexamined_repositories, "repository");
+        report.outcome = Err(CliError::Outcome(format!("these figures leave out {left}: preview longer prefixes")));
+    }
+    Ok(report)
 }
 
 /// Runs the policy of each repository that the caller sees. After a failure, it still reports what has been done.

@@ -8,6 +8,7 @@ use crate::pages::{prelude::*, repositories::list_page};
 const PATH: &str = "/repositories/lifecycle";
 const DAYS: &str = "untaggedDays";
 const KEPT: &str = "keptImages";
+const AFTER: &str = "previewAfter";
 const OWN: &str = "ownPolicies";
 /// Number of templates in which one page looks for policies.
 const TEMPLATES_PER_PAGE: i64 = 200;
@@ -80,11 +81,18 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         "--replace-own" => Some(OwnPolicies::Replace),
         _ => None,
     };
-    let input =
-        PrefixLifecycleInput { prefix: prefix.to_owned(), lifecycle_policy_text: typed(&mut form), own_policies };
+    let input = PrefixLifecycleInput {
+        prefix: prefix.to_owned(),
+        lifecycle_policy_text: typed(&mut form),
+        own_policies,
+        preview_after: None,
+    };
     let title = format!("Lifecycle policy of {}", label(prefix));
     let mut page = page_below(&title).intro("It applies to each repository below the prefix, also to later ones.");
     if form.intent() == "preview" && input.lifecycle_policy_text.is_some() {
+        let input = PrefixLifecycleInput { preview_after: form.optional(AFTER), ..input.clone() };
+        let skipped = input.preview_after.as_ref().map(|name| format!("This preview begins after `{name}`."));
+        page = page.add(skipped.map(|text| notice(Tone::Warning, text)));
         match cx.call::<PreviewPrefixLifecyclePolicy>(&input).await {
             Ok(found) => page = with_notes(page, &found.change).add(preview(&found, own_policies)),
             Err(error) => form.report(&error, ""),
@@ -127,6 +135,7 @@ fn fields(stored: &str) -> Vec<Field> {
         Field::json(FIELD, "Or any policy (JSON)", 6, if is_simple { "" } else { stored }),
         Field::new(OWN, "Repositories with their own policy", Control::Radios(choices))
             .blamed_for(&[OWN_POLICIES_EXIST]),
+        Field::text(AFTER, "Preview after").help("A repository, to continue the preview of a very large prefix."),
     ]
 }
 
@@ -174,7 +183,8 @@ fn preview(found: &PrefixLifecyclePreview, own: Option<OwnPolicies>) -> Html {
     });
     let partial = (found.unexamined_repositories > 0).then(|| {
         let left = count(found.unexamined_repositories, "repository");
-        notice(Tone::Warning, format!("The prefix is too large, so these figures leave out {left}."))
+        let next = found.continue_after.as_ref().map(|name| format!(" To continue, preview after `{name}`."));
+        notice(Tone::Warning, format!("These figures leave out {left}.{}", next.unwrap_or_default()))
     });
     let cut = (found.affected_count > found.affected.len() as u64)
         .then(|| paragraph(format!("These are the most affected of {}.", count(found.affected_count, "repository"))));

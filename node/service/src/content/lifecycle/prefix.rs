@@ -1,23 +1,24 @@
 //! Sets and previews the lifecycle policy of a whole prefix, as [`PrefixPolicy`] plans it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    sync::Arc,
     time::Duration,
 };
 
-use flotilla_base::store::StoreError;
+use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Prefix, Refusal, Repository,
     document::RegistryPolicy,
-    lifecycle::LifecycleAction,
+    lifecycle::{LifecycleAction, LifecyclePolicy},
     template::{PrefixPolicy, Scenario, TemplateChange, TemplatePlan},
 };
-use flotilla_state::{Op, TemplateSettingsUpdate, TemplateUpdate, View};
+use flotilla_state::{Op, TemplateSettingsUpdate, TemplateUpdate, View, policy_hash};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{AffectedImage, Lifecycle, LifecycleCounts};
+use super::{AffectedImage, Lifecycle, LifecycleCounts, evaluate};
 use crate::{Permit, ServiceError};
 
 /// Number of repositories that are read, and then changed, at a time.
@@ -28,11 +29,15 @@ const PREVIEW_TIME_LIMIT: Duration = Duration::from_secs(45);
 const MAX_SHARED_BLOBS: usize = 500_000;
 /// Maximum number of passes over the copies. It takes more than two only while another change overlaps.
 const MAX_PASSES: usize = 8;
+/// How long a preview keeps its turn and its view of the state, unless one repository takes longer.
+const PREVIEW_SLICE: Duration = Duration::from_millis(200);
 /// Maximum number of repositories that a result names.
 const MAX_NAMED: usize = 100;
 
 /// Tells whether the caller may act on a repository.
 type Check<'a> = &'a (dyn Fn(&Name) -> Result<(), ServiceError> + Sync);
+
+type Unevaluated = Vec<(Name, Arc<LifecyclePolicy>)>;
 
 /// The plan for a change of a prefix's lifecycle policy.
 pub struct PrefixPlan {
@@ -47,6 +52,8 @@ pub struct PrefixPlan {
     pub rejoining: Vec<String>,
     /// A shorter prefix whose template has a policy.
     pub outer: Option<Prefix>,
+    /// Whether the cluster's level allows the change. A preview works at any level.
+    pub is_possible: bool,
 }
 
 /// The effect that the lifecycle policies below a prefix would have now.
@@ -57,6 +64,8 @@ pub struct PrefixEffect {
     /// The repositories with the most affected images.
     pub affected: Vec<(Name, LifecycleCounts)>,
     pub unexamined: u64,
+    /// The last examined repository. Another preview can continue after it.
+    pub last: Option<Name>,
     pub freed_bytes: u64,
     /// The part of `freed_bytes` that is not durable.
     pub cached_bytes: u64,
@@ -86,6 +95,7 @@ impl Lifecycle {
         let had_policy = has_policy(&policy.prefix);
         let shorter = if let Prefix::Below(name) = &policy.prefix { Prefix::above(name) } else { Vec::new() };
         let mut plan = PrefixPlan {
+            is_possible: view.meta.swaps_lifecycle_policies(),
             rejoining: Vec::new(),
             outer: shorter.into_iter().rfind(has_policy),
             templates: policy.plan(&view.templates, view.settings.repository_creation, &expected),
@@ -130,7 +140,7 @@ impl Lifecycle {
         if let Some(change) = own {
             self.proposer.propose_without_key(permit, template_op(change)).await?;
         }
-        // No write is conditional, so a late one may undo another change's. Its author's next pass repairs that.
+        // A policy that has changed since it was read stays, and the next pass looks at it again.
         for _ in 0..MAX_PASSES {
             self.proposer.barrier().await?;
             if self.copy_to_templates(permit, policy).await? + self.copy_to_repositories(permit, policy, check).await?
@@ -144,6 +154,7 @@ impl Lifecycle {
     }
 
     /// Evaluates the policy that each repository would have after `plan`, or its present one if the plan has none.
+    /// It begins `after` a repository, and ends early at its limits of time and memory.
     ///
     /// # Errors
     /// `NotNow` if the node is busy with other previews, and the first error of `check`.
@@ -151,28 +162,45 @@ impl Lifecycle {
         &self,
         _: Permit<'_>,
         plan: &PrefixPlan,
+        mut after: Option<Name>,
         check: Check<'_>,
     ) -> Result<PrefixEffect, ServiceError> {
         let busy = |_| ServiceError::NotNow("this node is busy with other previews; try again in a minute".into());
         let _turn = self.prefix_turns.try_acquire().map_err(busy)?;
-        let (began, mut effect, mut after) = (Instant::now(), PrefixEffect::default(), None);
+        let (began, mut effect) = (Instant::now(), PrefixEffect::default());
         while let Some(page) = self.next_page(&plan.policy.prefix, &mut after).await? {
-            for Repository { name, settings, .. } in page {
-                let new = plan.policy.text.as_ref().filter(|_| plan.policy.applies_to(&name, &settings));
-                let Some(text) = new.or(settings.lifecycle.as_ref()) else { continue };
-                if began.elapsed() > PREVIEW_TIME_LIMIT || effect.shared.len() > MAX_SHARED_BLOBS {
-                    effect.unexamined += 1;
-                    continue;
-                }
-                let images = self.evaluate(&name, self.check(text)?).await?;
-                if !images.is_empty() {
-                    check(&name)?;
-                    let view = self.view.load();
-                    effect = self.host.blocking.run(move || effect.with(&view, name, &images)).await?;
-                }
+            let mut waiting = self.policies_after(&plan.policy, &page)?;
+            while !waiting.is_empty() && began.elapsed() < PREVIEW_TIME_LIMIT && effect.shared.len() < MAX_SHARED_BLOBS
+            {
+                // A change of threads costs more than a small repository, so one turn evaluates many.
+                let (turn, view) = (self.turns.clone().acquire_owned().await, self.view.load());
+                let now = self.proposer.certain_time(view.meta.time);
+                let work = move || {
+                    let _turn = turn;
+                    effect.add_some(&view, &mut waiting, now).map(|affected| (effect, waiting, affected))
+                };
+                let affected;
+                (effect, waiting, affected) = self.host.blocking.run(work).await?;
+                affected.iter().try_for_each(check)?;
             }
+            effect.unexamined += waiting.len() as u64;
         }
         Ok(effect)
+    }
+
+    /// Returns the repositories that have a policy after the change, last first. Each text is parsed once.
+    fn policies_after(&self, change: &PrefixPolicy, page: &[Repository]) -> Result<Unevaluated, ServiceError> {
+        let (mut parsed, mut found) = (BTreeMap::new(), Vec::new());
+        for Repository { name, settings, .. } in page.iter().rev() {
+            let new = change.text.as_ref().filter(|_| change.applies_to(name, settings));
+            let Some(text) = new.or(settings.lifecycle.as_ref()) else { continue };
+            let policy = match parsed.entry(text) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => unknown.insert(Arc::new(self.check(text)?)),
+            };
+            found.push((name.clone(), Arc::clone(policy)));
+        }
+        Ok(found)
     }
 
     /// Updates the templates of longer prefixes, and returns the number of writes.
@@ -180,10 +208,11 @@ impl Lifecycle {
         let (templates, mut writes) = (self.view.load().templates.clone(), 0);
         for stored in templates.iter() {
             let Some(name) = policy.inner_name(stored) else { continue };
-            let mut template = stored.clone();
-            template.settings.lifecycle = policy.wanted(&self.view.load().templates, name, &stored.settings);
-            if template != *stored {
-                self.proposer.propose_without_key(permit, template_op(TemplateChange::Update(template))).await?;
+            let wanted = policy.wanted(&self.view.load().templates, name, &stored.settings);
+            if wanted != stored.settings.lifecycle {
+                let expected = stored.settings.lifecycle.as_deref().map(policy_hash);
+                let op = Op::SwapLifecyclePolicy { name: name.clone(), is_template: true, expected, policy: wanted };
+                self.swap(permit, op).await?;
                 writes += 1;
             }
         }
@@ -204,19 +233,22 @@ impl Lifecycle {
                 let wanted = policy.wanted(&self.view.load().templates, &name, &settings);
                 if wanted != settings.lifecycle {
                     check(&name)?;
-                    let op = Op::PutLifecyclePolicy { name, policy: wanted };
-                    proposals.push(self.proposer.propose_without_key(permit, op));
+                    let expected = settings.lifecycle.as_deref().map(policy_hash);
+                    let op = Op::SwapLifecyclePolicy { name, is_template: false, expected, policy: wanted };
+                    proposals.push(self.swap(permit, op));
                 }
             }
             writes += proposals.len();
-            for outcome in join_all(proposals).await {
-                match outcome {
-                    Ok(_) | Err(ServiceError::Refused(Refusal::NoRepository(_) | Refusal::NoLifecyclePolicy(_))) => {}
-                    Err(error) => return Err(error),
-                }
-            }
+            join_all(proposals).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(writes)
+    }
+
+    async fn swap(&self, permit: Permit<'_>, op: Op) -> Result<(), ServiceError> {
+        match self.proposer.propose_without_key(permit, op).await {
+            Ok(_) | Err(ServiceError::Refused(Refusal::Moved)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the next repositories below `prefix` and advances `after`, or returns `None` at the end.
@@ -237,8 +269,25 @@ impl PrefixEffect {
         self.shared.values().map(|(size, _)| size).sum()
     }
 
+    /// Evaluates repositories from the end of `waiting`, at least one. Returns those with an affected image.
+    fn add_some(&mut self, view: &View, waiting: &mut Unevaluated, now: Timestamp) -> Result<Vec<Name>, StoreError> {
+        let (began, mut affected) = (Instant::now(), Vec::new());
+        while let Some((name, policy)) = waiting.pop() {
+            let images = evaluate(view, &name, &policy, now)?;
+            if !images.is_empty() {
+                self.add(view, name.clone(), &images)?;
+                affected.push(name.clone());
+            }
+            self.last = Some(name);
+            if began.elapsed() > PREVIEW_SLICE {
+                break;
+            }
+        }
+        Ok(affected)
+    }
+
     /// Adds the affected images of one repository.
-    fn with(mut self, view: &View, name: Name, images: &[AffectedImage]) -> Result<Self, StoreError> {
+    fn add(&mut self, view: &View, name: Name, images: &[AffectedImage]) -> Result<(), StoreError> {
         let mut expired = 0;
         for image in images.iter().filter(|image| image.decision.action == LifecycleAction::Expire) {
             expired += 1;
@@ -251,7 +300,7 @@ impl PrefixEffect {
         let at = self.affected.partition_point(|(_, other)| other.expired + other.archived >= all);
         self.affected.insert(at, (name, LifecycleCounts { expired, archived: all - expired }));
         self.affected.truncate(MAX_NAMED);
-        Ok(self)
+        Ok(())
     }
 
     /// Counts each of an image's blobs as freed once all images that name it, in any repository, have expired.

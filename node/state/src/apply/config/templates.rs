@@ -56,13 +56,13 @@ impl Applier<'_, '_> {
         Ok(Outcome::Template(Box::new(template)))
     }
 
-    pub(super) fn put_template(&mut self, template: Template) -> Result<Outcome, OpError> {
+    pub(in crate::apply) fn put_template(&mut self, template: Template) -> Result<Outcome, OpError> {
         let template = Template { updated_at: self.meta.time, ..template };
         self.put(TEMPLATES, key(&template.prefix), &template)?;
         Ok(Outcome::Template(Box::new(template)))
     }
 
-    fn template(&self, prefix: &Prefix) -> Result<Option<Template>, StoreError> {
+    pub(in crate::apply) fn template(&self, prefix: &Prefix) -> Result<Option<Template>, StoreError> {
         self.tables().row(TEMPLATES, &key(prefix))
     }
 }
