@@ -49,7 +49,8 @@ const MAX_SEARCHES: usize = 2;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PullLogConfig {
-    /// Maximum size of the pull log on this node. Zero turns the log off. Default: 256 MiB.
+    /// Maximum size of the served pulls in this node's pull log. Failed pulls take up to an eighth more.
+    /// Zero turns the log off. Default: 256 MiB.
     #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub max_bytes: ByteLen,
 }

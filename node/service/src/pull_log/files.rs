@@ -17,7 +17,8 @@ use super::{
 /// Number of files that a lane's size limit is divided into. Rotation deletes one whole file at a time.
 const FILES_PER_LANE: u64 = 16;
 
-const MIN_FILE: ByteLen = ByteLen::kib(16);
+/// The size of a file of `busy.jsonl` in the smallest log.
+const MIN_FILE: ByteLen = ByteLen::kib(15);
 
 /// Maximum size of one file. A search can stop only between files.
 const MAX_FILE: ByteLen = ByteLen::mib(16);
@@ -123,7 +124,8 @@ impl Files {
                 // Older releases read only the first two, so they never take a failed pull for a served one.
                 lanes: [
                     self.open_lane("pulls.jsonl", 12)?,
-                    self.open_lane("busy.jsonl", 2)?,
+                    self.open_lane("busy.jsonl", 4)?,
+                    // Failed pulls come on top of the limit, because a log of an older release may fill all of it.
                     self.open_lane("failed.jsonl", 1)?,
                     self.open_lane("failed-busy.jsonl", 1)?,
                 ],

@@ -85,6 +85,8 @@ pub(super) struct Filter<'a> {
     query: &'a PullQuery,
     view: &'a View,
     may_see: &'a dyn Fn(&Name) -> bool,
+    /// The names of the wanted repository. A pull from Docker Hub can fail with or without `library/`.
+    spellings: Vec<Name>,
     /// Texts that every matching line contains.
     needles: Vec<String>,
     /// The wanted digests of each repository, sorted. `None` stands for a repository that the caller may not see.
@@ -102,9 +104,9 @@ impl<'a> Filter<'a> {
     ) -> Self {
         let is_plain = |text: &String| !text.contains(|c: char| c.is_control() || c == '"' || c == '\\');
         let needles = [
-            query.repository.as_ref().map(|name| match name.as_str().split_once('/') {
-                // The first segment may be a mirrored registry, which is a member of its own.
-                Some((_, rest)) if outcome == PullOutcome::Failed => format!("{rest}\""),
+            query.repository.as_ref().map(|name| match name.as_str().rsplit_once('/') {
+                // Only the last segment is the same in all spellings, and without a mirrored registry.
+                split if outcome == PullOutcome::Failed => format!("{}\"", split.map_or(name.as_str(), |it| it.1)),
                 _ => format!("\"{name}\""),
             }),
             query.prefix.as_ref().map(|prefix| format!("\"{prefix}/")),
@@ -113,7 +115,11 @@ impl<'a> Filter<'a> {
             query.network.filter(|it| it.prefix_len() == it.max_prefix_len()).map(|it| it.addr().to_string()),
         ];
         let needles = needles.into_iter().flatten().collect();
-        Self { query, view, may_see, needles, parts: HashMap::new(), repositories: HashMap::new() }
+        let spellings = match &query.repository {
+            Some(name) if outcome == PullOutcome::Failed => view.rules.spellings(name),
+            name => Vec::from_iter(name.clone()),
+        };
+        Self { query, view, may_see, spellings, needles, parts: HashMap::new(), repositories: HashMap::new() }
     }
 
     /// Returns the parsed line if it matches. The line's time and position are not examined.
@@ -171,7 +177,8 @@ impl<'a> Filter<'a> {
             |prefix: &Name| line.repository.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.starts_with('/'));
         let unmapped = line.failure.as_ref().and_then(|failure| Some((failure.namespace.as_deref()?, line.repository)));
         let is_unmapped = |name: &Name| unmapped.is_some() && name.as_str().split_once('/') == unmapped;
-        query.repository.as_ref().is_none_or(|name| name.as_str() == line.repository || is_unmapped(name))
+        let is_named = self.spellings.iter().any(|name| name.as_str() == line.repository);
+        query.repository.as_ref().is_none_or(|name| is_named || is_unmapped(name))
             && query.prefix.as_ref().is_none_or(is_below)
             && query.principal.as_ref().is_none_or(|text| line.principal.contains(text.as_str()))
             && query.network.is_none_or(|network| line.address.is_some_and(|address| network.contains(&address)))
