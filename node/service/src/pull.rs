@@ -338,7 +338,7 @@ impl Pull {
         if let Ok(ServedManifest { digest, freshness: Freshness::Miss, .. }) = &served {
             self.lists.record_cached_referrers(target, digest);
         }
-        if let Err(ServiceError::Gated(_) | ServiceError::Blocked { .. }) = &served {
+        if let Err(ServiceError::Gated(_) | ServiceError::Blocked { .. } | ServiceError::Limited { .. }) = &served {
             self.recent.note_refusal(&target.repository, reference);
         }
         self.audit_denied_import(permit, target, served.as_ref().err());

@@ -5,11 +5,11 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleForms, ConsoleSessions,
-    Events, Explain, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, ManagedSigning,
-    Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Proposer, Pull, PullConfig, PullCounter,
-    PullLog, PullLogConfig, Push, Remotes, Replications, Repositories, Rollouts, Rules, RulesConfig, ScanBlobs,
-    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, migration::MigrationServices,
-    servable::Servable,
+    Events, Explain, FailedPull, Gates, ImageUses, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig,
+    ManagedSigning, Migrations, Outbound, Parts, PolicyTexts, Prefetch, Principals, Profiles, Proposer, Pull,
+    PullConfig, PullCounter, PullFailure, PullLog, PullLogConfig, Push, Remotes, Replications, Repositories, Rollouts,
+    Rules, RulesConfig, ScanBlobs, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits,
+    migration::MigrationServices, servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -71,6 +71,14 @@ pub struct ServicesConfig {
 }
 
 impl Services {
+    /// Records a failed pull. A policy denies a pull before it reaches [`Pull`], so the rollouts learn of that here.
+    pub fn record_failed_pull(&self, pull: FailedPull, failure: PullFailure) {
+        if let (Some(reference), "denied") = (&pull.manifest, failure.reason) {
+            self.pull.recent.note_refusal(&pull.repository, reference);
+        }
+        self.pull_log.record_failure(pull, failure);
+    }
+
     pub fn new(parts: &Parts, config: ServicesConfig, registry: &mut Registry) -> Arc<Self> {
         let for_access = &parts.for_access();
         let audit = Audit::start(for_access, &config.audit, config.audit_dir, registry);

@@ -21,14 +21,14 @@ pub(super) fn record_call(app: &AppState, caller: &Caller, row: &Row, body: &[u8
         && let Some(pull) = pull_of(caller, &input.repository_name)
     {
         let pull = FailedPull { layer: input.layer_digest.parse().ok(), ..pull };
-        app.services.pull_log.record_failure(pull, error.pull_failure());
+        app.services.record_failed_pull(pull, error.pull_failure());
     }
 }
 
 pub(super) fn record_image(app: &AppState, caller: &Caller, repository: &str, id: &ImageIdentifier, error: &AwsError) {
     if let Some(pull) = pull_of(caller, repository) {
         let manifest = id.image_digest.as_ref().or(id.image_tag.as_ref()).and_then(|text| text.parse().ok());
-        app.services.pull_log.record_failure(FailedPull { manifest, ..pull }, error.pull_failure());
+        app.services.record_failed_pull(FailedPull { manifest, ..pull }, error.pull_failure());
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_aws::{
-    Service::Flotilla,
+    Service::{Ecr, Flotilla},
     ecr::{PutRegistryPolicy, PutRegistryPolicyInput},
     flotilla::{
         CancelWarming, CancelWarmingInput, DescribeCache, DescribeCacheInput, DescribeWarmings, DescribeWarmingsInput,
@@ -94,6 +94,11 @@ async fn a_warmed_image_is_a_rollout_for_those_who_may_see_its_repository() {
     let key = user(&world, "denied", policy_set(&policy.to_string(), &[])).await;
     let seen = world.json_as(key.pair(), Flotilla, "ListRollouts", json!({})).await.unwrap().to_string();
     assert!(seen.contains("quay/open") && !seen.contains("secret"), "{seen}");
+
+    let pull = json!({"repositoryName": "quay/secret", "imageIds": [{"imageTag": "v1"}]});
+    world.json_as(key.pair(), Ecr, "BatchGetImage", pull).await.unwrap_err();
+    let state = world.call::<ListRollouts>(&only).await.unwrap().rollouts[0].state;
+    assert_eq!(state, RolloutState::Stopped, "a rollout that a policy halts must not look done");
 }
 
 #[tokio::test]

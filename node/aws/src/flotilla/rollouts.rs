@@ -205,5 +205,5 @@ fn percent(part: u64, whole: u64) -> u64 {
 }
 
 fn check_list(input: &ListRolloutsInput) -> Checked {
-    input.repository_name.as_deref().map_or(Ok(()), |name| validate::repository_name("repositoryName", name))
+    input.repository_name.as_deref().map_or(Ok(()), |name| validate::template_prefix("repositoryName", name))
 }

@@ -42,7 +42,8 @@ pub(crate) async fn run(command: RolloutCommand, session: &Session) -> Result<Re
     let RolloutCommand::List { repository, follow } = command;
     let mut input = ListRolloutsInput::default();
     if let Some(repository) = repository {
-        input.repository_name = Some(match repository.ends_with(['/', '*']) {
+        // A repository's name has at least two characters.
+        input.repository_name = Some(match repository.ends_with(['/', '*']) || repository.len() == 1 {
             true => names::prefix(&repository).map_err(|why| CliError::Usage(format!("'{repository}': {why}")))?,
             false => names::repository_for(names::Purpose::Read, &repository, session).await?,
         });

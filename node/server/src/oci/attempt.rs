@@ -111,7 +111,10 @@ impl<'a> Attempt<'a> {
 
     /// Records the failure if the request is part of a pull.
     fn record(&self, failure: PullFailure) {
-        let name = self.endpoint.pull_kind().and(self.endpoint.name()).or(self.token_for.as_ref());
+        // Helm lists the tags to find the version that it pulls.
+        let lacks_tags = matches!(self.endpoint, Endpoint::Tags { .. }) && failure.reason.starts_with("upstream");
+        let is_pull = lacks_tags || self.endpoint.pull_kind().is_some();
+        let name = self.endpoint.name().filter(|_| is_pull).or(self.token_for.as_ref());
         let Some(name) = name.filter(|_| self.lookup != Some(Lookup::Push)) else { return };
         let namespace = namespace(self.app, self.context).unwrap_or(Namespace::Own);
         let pull = match (self.app.services.pull.map(namespace, name), namespace) {
@@ -121,7 +124,7 @@ impl<'a> Attempt<'a> {
             }
             (Err(_), Namespace::Own) => self.pull_of(name.clone()),
         };
-        self.app.services.pull_log.record_failure(pull, failure);
+        self.app.services.record_failed_pull(pull, failure);
     }
 
     fn pull_of(&self, repository: Name) -> FailedPull {

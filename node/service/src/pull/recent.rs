@@ -30,7 +30,7 @@ pub(crate) struct RecentImage {
     pub idle_ms: u64,
 }
 
-/// The last request for a manifest that a gate or a block has refused.
+/// The last request for a manifest that a gate, a block, a policy or a rate limit has refused.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RecentRefusal {
     repository: Name,

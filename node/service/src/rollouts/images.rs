@@ -118,7 +118,8 @@ impl<'a> Catalog<'a> {
     }
 
     /// Sums up the downloads of one machine. A layer of several images counts for one that was requested before its
-    /// download began, and among those for the one of which the machine has the most blobs.
+    /// download began, and among those for the one of which the machine has the most blobs. Until it is
+    /// complete, it also counts for the machine's other images that need it.
     pub(super) fn tally(
         &self,
         downloads: impl Iterator<Item = (Option<&'a Name>, Progress)>,
@@ -128,6 +129,7 @@ impl<'a> Catalog<'a> {
         }));
         let (mut blobs, mut tallies) = (BTreeMap::<usize, usize>::new(), BTreeMap::<Subject, Tally>::new());
         downloads.iter().flat_map(|(.., candidates)| *candidates).for_each(|at| *blobs.entry(*at).or_default() += 1);
+        let mut lacking = Vec::new();
         for (repository, mut download, candidates) in downloads {
             let best = candidates.iter().copied().max_by_key(|at| {
                 let requested = &self.images[*at].requested;
@@ -140,8 +142,14 @@ impl<'a> Catalog<'a> {
                     continue;
                 }
             }
+            if download.held < download.wanted {
+                lacking.extend(candidates.iter().filter(|at| Some(**at) != best).map(|at| (*at, download)));
+            }
             let unknown = || Subject { repository: repository.cloned(), image: None };
             tallies.entry(best.map_or_else(unknown, |at| self.images[at].subject())).or_default().add(&download);
+        }
+        for (at, download) in lacking {
+            tallies.entry(self.images[at].subject()).and_modify(|tally| tally.add(&download));
         }
         tallies
     }

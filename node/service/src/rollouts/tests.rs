@@ -80,4 +80,11 @@ fn a_shared_layer_counts_for_the_image_that_the_machine_pulls() {
         let tallies = Catalog::new(&images).tally(blobs.iter().map(|blob| (repository, download(*blob, 1))));
         assert!(tallies.keys().map(|it| it.image).eq(expected.iter().map(|it| it.map(digest))), "{blobs:?}");
     }
+
+    let refused = Progress { is_running: false, wanted: 0, ..download(0, 0) };
+    for (shared, state) in [(refused, Stopped), (download(0, 50), Moving), (download(0, 100), Done)] {
+        let downloads = [shared, download(1, 100), download(2, 100)].map(|it| (Some(&app), it));
+        let tallies = Catalog::new(&images).tally(downloads.into_iter());
+        assert_eq!(Vec::from_iter(tallies.into_values().map(|it| it.of_machine("m", "").state())), [state; 2]);
+    }
 }

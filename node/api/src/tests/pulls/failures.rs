@@ -139,3 +139,18 @@ async fn explain_takes_a_short_name_for_docker_hubs_unless_it_may_be_one_of_this
         assert_eq!(world.json(Flotilla, "ExplainImage", json!({ "image": image })).await["repositoryName"], repository);
     }
 }
+
+#[tokio::test]
+async fn failed_pulls_and_tag_listings_are_found_under_both_names_of_an_official_image() {
+    let world = World::new(true).await;
+    let rule = json!({ "ecrRepositoryPrefix": "hub", "upstreamRegistryUrl": DOCKER_HUB });
+    world.json(Ecr, "CreatePullThroughCacheRule", rule).await;
+    world.upstream.fail_with(Some(429));
+    for path in ["postgres/manifests/1", "library/postgres/tags/list", "other/postgres/manifests/1"] {
+        world.pull(&format!("/v2/hub/{path}"), &[]).await;
+    }
+    for name in ["hub/postgres", "hub/library/postgres"] {
+        let found = world.json(Flotilla, "ListPulls", json!({ "failed": true, "repositoryName": name })).await;
+        assert_eq!(each(&found["failures"], "repositoryName"), json!(["hub/library/postgres", "hub/postgres"]));
+    }
+}
