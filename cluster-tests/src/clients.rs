@@ -29,7 +29,7 @@ pub use object_server::ObjectServer;
 pub use python::Python;
 pub use registry::Registry;
 use tool::target_folder;
-pub use tool::{Daemon, Tool, find, free_port, is_root, run};
+pub use tool::{Daemon, GO_ENVIRONMENT, Tool, find, free_port, is_root, run};
 pub use trivy::Trivy;
 
 pub use crate::skip::required;

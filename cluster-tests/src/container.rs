@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::{
     Upstream, Wire,
-    clients::{Docker, find, installed, run},
+    clients::{Docker, GO_ENVIRONMENT, find, installed, run},
     scanning::{DATABASE_HOST, FALLBACK_HOST},
 };
 
@@ -84,7 +84,7 @@ impl DockerHost {
         let mut command = Command::new("timeout");
         command.arg("300").args(far.launcher).args(["bash", "-eo", "pipefail", "-c", script, "bash"]);
         command.current_dir(self.checkout()).env_clear().envs(env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("HOME", self.folder.path()).env("TMPDIR", self.folder.path());
+        command.env("HOME", self.folder.path()).env("TMPDIR", self.folder.path()).envs(GO_ENVIRONMENT);
         command.env("DOCKER_HOST", self.docker.address()).env("DOCKER_CONFIG", self.docker.config()).envs([
             // Clients before Docker 23 do not use BuildKit by default.
             ("DOCKER_BUILDKIT", "1"),

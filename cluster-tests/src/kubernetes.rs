@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::{
     Upstream, Wire,
-    clients::{Daemon, find, installed, run},
+    clients::{Daemon, GO_ENVIRONMENT, find, installed, run},
     container,
 };
 
@@ -96,7 +96,7 @@ impl Kubernetes {
         let [_, far] = self.wire.ends();
         let mut command = Command::new(&far.launcher[0]);
         command.args(&far.launcher[1..]).arg(program).current_dir(self.folder.path()).env_clear();
-        command.env("PATH", &self.search_path).env("HOME", self.folder.path());
+        command.env("PATH", &self.search_path).env("HOME", self.folder.path()).envs(GO_ENVIRONMENT);
         command.env("KUBECONFIG", self.path("kubeconfig")).env("CHART", chart());
         command.envs(self.daemon.as_ref().map(|daemon| ("MACHINE", daemon.pid().to_string())));
         command

@@ -20,11 +20,14 @@ pub fn wait_for_some<T>(why: &str, deadline: Duration, mut probe: impl FnMut() -
     // on a small machine.
     let mut pause = Duration::from_millis(1);
     loop {
+        let probe_start = Instant::now();
         if let Some(value) = probe() {
             return value;
         }
         assert!(start.elapsed() < deadline, "waited {deadline:?} in vain: {why}");
-        std::thread::sleep(pause);
+        // A costly probe, such as one that starts a program, rests longer, but adds at most a tenth to the wait.
+        let rest = (probe_start.elapsed() * 3).min(start.elapsed() / 10).min(Duration::from_millis(500));
+        std::thread::sleep(pause.max(rest));
         pause = (pause * 2).min(Duration::from_millis(50));
     }
 }

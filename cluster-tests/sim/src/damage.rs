@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::atomic::Ordering};
 use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
-use flotilla_runtime::{Disk, MemoryDisk, read_file};
+use flotilla_runtime::{Disk, MemoryDisk};
 
 use crate::{
     flaw::Flaw,
@@ -30,7 +30,7 @@ fn blob_path(digest: &Digest) -> PathBuf {
 /// Returns whether the blob's file has the right bytes, or `None` if there is no file. Reads the disk directly, so the
 /// node does not notice any damage.
 pub fn is_intact(disk: &MemoryDisk, digest: &Digest, expected: &[u8]) -> Option<bool> {
-    read_file(disk, &blob_path(digest), u64::MAX >> 1).ok().flatten().map(|bytes| bytes == expected)
+    disk.file_equals(&blob_path(digest), expected)
 }
 
 impl World {

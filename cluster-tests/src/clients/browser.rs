@@ -20,7 +20,9 @@ impl Browser {
     pub fn find() -> Option<Self> {
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("browser");
         let has_playwright = scripts.join("node_modules/playwright-core").is_dir();
-        has_playwright.then_some(Self { node: find("node")?, chromium: find("chromium")?, scripts })
+        // The shell has the same engine, and spends no time on a user interface.
+        let chromium = find("chromium-headless-shell").or_else(|| find("chromium"))?;
+        has_playwright.then_some(Self { node: find("node")?, chromium, scripts })
     }
 
     /// Runs `script` with `input`. The script asks for everything that a browser cannot do, such as killing a node, by

@@ -19,6 +19,7 @@ pub fn installed(name: &str) -> Option<Tool> {
 fn command(tool: &Tool, home: &TempDir) -> Command {
     let mut command = Command::new(&tool.0);
     command.env_clear().env("HOME", home.path()).env("TMPDIR", home.path()).current_dir(home.path());
+    command.envs(super::GO_ENVIRONMENT);
     command
 }
 

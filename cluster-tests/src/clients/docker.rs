@@ -65,6 +65,7 @@ impl Docker {
         prepare(folder.path());
         let socket = at("docker.sock");
         let ready = || std::os::unix::net::UnixStream::connect(&socket).is_ok();
+        command.envs(super::GO_ENVIRONMENT);
         let daemon = Daemon::start(command.arg("--config-file").arg(&file), folder.path(), ready);
         Some(Self { _daemon: daemon, client: client.0, folder })
     }

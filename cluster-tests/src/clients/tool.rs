@@ -10,6 +10,9 @@ use crate::{ports, wait_for};
 /// How long a daemon may take to start or to stop.
 const DAEMON_DEADLINE: Duration = Duration::from_secs(180);
 
+/// Lets a Go program collect its garbage less often, which saves about a quarter of a short command's CPU time.
+pub const GO_ENVIRONMENT: [(&str, &str); 1] = [("GOGC", "400")];
+
 /// The path of an installed program.
 #[derive(Clone, Debug)]
 pub struct Tool(pub PathBuf);

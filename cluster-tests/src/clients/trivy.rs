@@ -51,7 +51,7 @@ impl Trivy {
         let arguments = "image --input image --cache-dir cache --cache-backend memory --scanners vuln --format json \
             --skip-db-update --skip-java-db-update --offline-scan --disable-telemetry --skip-version-check --quiet";
         let mut command = Command::new(self.path());
-        command.env_clear().env("HOME", self.home.path()).env("TMPDIR", self.home.path());
+        command.env_clear().envs(super::GO_ENVIRONMENT).env("HOME", self.home.path()).env("TMPDIR", self.home.path());
         let report = run(command.current_dir(self.home.path()).args(arguments.split(' ')));
         serde_json::from_str(&report).expect("a report in JSON")
     }

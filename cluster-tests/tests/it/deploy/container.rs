@@ -70,7 +70,7 @@ fn the_image_of_a_prebuilt_binary_serves_unprivileged_and_with_a_read_only_root(
     let without_cluster = host.command(&format!("{run_node} {IMAGE}")).output().unwrap();
     assert!(String::from_utf8_lossy(&without_cluster.stderr).contains("contains no cluster"), "{without_cluster:?}");
     host.sh(&format!("{run_node} {IMAGE} cluster init"));
-    host.sh(&format!("{run_node} -d --name node -p 127.0.0.1:8443:5000 --health-interval 200ms {IMAGE}"));
+    host.sh(&format!("{run_node} -d --name node -p 127.0.0.1:8443:5000 --health-interval 2s {IMAGE}"));
     wait_until_healthy(&host, "node");
     assert_eq!(
         host.sh("docker exec node /bin/sh -c id"),
@@ -99,7 +99,7 @@ fn the_quick_start_of_the_trivy_variant_caches_and_scans_an_image_and_survives_a
     let options = format!("{CONFINED} --shm-size 2g -v data:/var/lib/flotilla");
     assert!(!host.succeeds(&format!("docker run {options} {IMAGE}-trivy")));
     host.sh(&format!(
-        "docker run -d --name node {options} --env-file node.env -p 127.0.0.1:5000:5000 --health-interval 200ms \
+        "docker run -d --name node {options} --env-file node.env -p 127.0.0.1:5000:5000 --health-interval 2s \
          --entrypoint flotilla-quickstart {IMAGE}-trivy"
     ));
     wait_for("the rules", WAIT_TIMEOUT, || host.sh("docker logs node 2>&1").contains("the node is set up"));

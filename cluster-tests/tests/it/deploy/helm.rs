@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster_tests::{
-    clients::{Tool, installed, required, run},
+    clients::{GO_ENVIRONMENT, Tool, installed, required, run},
     kubernetes::chart,
 };
 use tempfile::TempDir;
@@ -18,7 +18,7 @@ pub(super) const EVERYTHING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/
 
 fn helm(tool: &Tool, verb: &str, home: &Path) -> Command {
     let mut command = Command::new(&tool.0);
-    command.env_clear().env("HOME", home).arg(verb).arg(chart());
+    command.env_clear().envs(GO_ENVIRONMENT).env("HOME", home).arg(verb).arg(chart());
     command
 }
 

@@ -324,7 +324,8 @@ async fn objects_follow_the_keys_of_their_blobs() {
     let [own, shared]: [Digest; 2] = fleet.add_durable_blobs(N1, 2).await.try_into().unwrap();
     fleet.until_uploaded(&[own, shared]).await;
     let stored = fleet.bucket.objects()[&fleet.object_name(&own)].clone();
-    assert!(!stored.windows(16).any(|window| *window == content(1)[..16]));
+    let plain = content(1);
+    assert!(!stored.windows(16).any(|window| *window == plain[..16]));
     fleet.remove_from_disks(&[own, shared]).await;
 
     fleet.run(fleet.link("b", shared, &[]));

@@ -70,7 +70,10 @@ enum NameChange {
 #[derive(Default)]
 struct Inode {
     data: Vec<u8>,
-    durable: Vec<u8>,
+    /// The number of bytes at the start of `data` that have not changed since the last sync.
+    unchanged: usize,
+    /// The synced content after the unchanged bytes. A file that only grows therefore needs no second copy.
+    overwritten: Vec<u8>,
     pending: Vec<Write>,
     mode: u32,
     /// The modification time. It survives a simulated crash, although code must not rely on that.
@@ -106,6 +109,12 @@ impl MemoryDisk {
         self.lock().free_bytes = Some(bytes);
     }
 
+    /// Compares a file with `expected` without copying it. Returns `None` if the file does not exist.
+    pub fn file_equals(&self, path: &Path, expected: &[u8]) -> Option<bool> {
+        let state = self.lock();
+        state.names.get(path).map(|inode| state.files[*inode].data == expected)
+    }
+
     /// Flips the bits of one byte, both in the content that reads see and in the content that survives a crash.
     ///
     /// # Panics
@@ -115,7 +124,7 @@ impl MemoryDisk {
         let inode = *state.names.get(path).expect("a test names a file that exists");
         let file = &mut state.files[inode];
         file.data[offset] ^= 0xff;
-        if let Some(byte) = file.durable.get_mut(offset) {
+        if let Some(byte) = offset.checked_sub(file.unchanged).and_then(|at| file.overwritten.get_mut(at)) {
             *byte ^= 0xff;
         }
     }
@@ -135,7 +144,7 @@ impl MemoryDisk {
         }
         let mut files = Vec::with_capacity(state.files.len());
         for file in &state.files {
-            let mut data = file.durable.clone();
+            let mut data = [&file.data[..file.unchanged], &file.overwritten[..]].concat();
             for write in &file.pending {
                 match write {
                     Write::Len(len) if survives() => data.resize(*len, 0),
@@ -150,7 +159,7 @@ impl MemoryDisk {
                 }
             }
             let Inode { mode, modified, .. } = *file;
-            files.push(Inode { durable: data.clone(), data, pending: Vec::new(), mode, modified });
+            files.push(Inode { unchanged: data.len(), data, mode, modified, ..Inode::default() });
         }
         Self(Arc::new(Mutex::new(State {
             dirs: state.dirs.clone(),
@@ -202,11 +211,12 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &NameChange) {
 }
 
 fn put(data: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if data.len() < end {
-        data.resize(end, 0);
+    if data.len() < offset {
+        data.resize(offset, 0);
     }
-    data[offset..end].copy_from_slice(bytes);
+    let (inside, beyond) = bytes.split_at(bytes.len().min(data.len() - offset));
+    data[offset..offset + inside.len()].copy_from_slice(inside);
+    data.extend_from_slice(beyond);
 }
 
 impl State {
@@ -240,6 +250,11 @@ impl State {
 
 impl Inode {
     fn write(&mut self, write: Write) {
+        let (Write::At(start, _) | Write::Len(start)) = write;
+        if start < self.unchanged {
+            self.overwritten = [&self.data[start..self.unchanged], &self.overwritten[..]].concat();
+            self.unchanged = start;
+        }
         match &write {
             Write::At(offset, bytes) => put(&mut self.data, *offset, bytes),
             Write::Len(len) => self.data.resize(*len, 0),
@@ -381,11 +396,9 @@ impl File for Handle {
         let mut state = self.disk.lock();
         state.step()?;
         let file = &mut state.files[self.inode];
-        // Copy only from the first change on, because a fill syncs its growing file many times.
-        let starts = file.pending.drain(..).map(|(Write::At(start, _) | Write::Len(start))| start);
-        let unchanged = starts.fold(file.durable.len(), usize::min);
-        file.durable.truncate(unchanged);
-        file.durable.extend_from_slice(&file.data[unchanged..]);
+        file.pending.clear();
+        file.unchanged = file.data.len();
+        file.overwritten = Vec::new();
         Ok(())
     }
 }
@@ -413,6 +426,23 @@ mod tests {
         assert_eq!(after.stat(Path::new("/d/x")).unwrap().len_bytes, 6);
         disk.remove(Path::new("/d/x")).unwrap();
         assert!(disk.crash(None).open(Path::new("/d/x")).is_ok(), "an unsynced removal is undone");
+    }
+
+    #[test]
+    fn a_crash_undoes_unsynced_overwrites_and_truncations_but_no_corruption() {
+        let (disk, path) = (disk_with_folder(), Path::new("/d/x"));
+        let file = disk.create(path).unwrap();
+        disk.sync_dir(Path::new("/d")).unwrap();
+        file.write_at(0, &[1, 2, 3, 4, 5]).unwrap();
+        file.sync().unwrap();
+        file.write_at(4, &[6, 7]).unwrap();
+        file.set_len(2).unwrap();
+        file.write_at(3, &[8]).unwrap();
+        disk.corrupt(path, 0);
+        disk.corrupt(path, 3);
+        assert_eq!(disk.crash(None).file_equals(path, &[!1, 2, 3, !4, 5]), Some(true));
+        file.sync().unwrap();
+        assert_eq!(disk.crash(None).file_equals(path, &[!1, 2, 0, !8]), Some(true));
     }
 
     #[test]

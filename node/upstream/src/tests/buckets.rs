@@ -130,7 +130,8 @@ async fn a_server_that_does_not_answer_is_asked_once() {
     let bucket = open(&server, &KEYS, S3);
     let expire = async {
         server.wait_for_requests(1).await;
-        elapse(TEST_TIMEOUT).await;
+        // A download has three times the timeout.
+        elapse(3 * TEST_TIMEOUT).await;
     };
     let error = tokio::join!(read(&*bucket, "a"), expire).0.unwrap_err();
     assert!(error.to_string().contains("sent no response in time") && server.log().len() == 1, "{error}");
