@@ -140,6 +140,10 @@ pub(super) async fn run(options: AffectedOptions, session: &Session) -> Result<R
         ),
         (coverage.counted && coverage.needs_scans() && !scan, "add --scan --wait to scan and search those too"),
         (coverage.pending > 0 && !wait, "add --wait to wait for the queued scans"),
+        (
+            images.is_empty() && coverage.searched > 0 && input.vulnerability_id.is_some(),
+            "a scan finds only what its database knew; for a new vulnerability, search with --package too",
+        ),
         (input.has_doubtful_id(), "this does not look like the id of a vulnerability; for a package, use --package"),
         (
             images.iter().any(|image| image.uses.is_none()),

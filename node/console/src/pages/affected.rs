@@ -86,7 +86,9 @@ async fn answer(cx: &Context<'_>, page: Page, sought: FindImagesInput) -> Page {
         (Some(_), 0) => "Nothing was found so far.",
         (None, 0) if coverage.searched == 0 => "No image could be searched.",
         (None, 0) if input.package.is_some() => "None of the searched images has this package.",
-        (None, 0) => "None of the searched images has this vulnerability.",
+        (None, 0) => {
+            "None of the searched images has this vulnerability. If it is newer than their scans, search by package."
+        }
         _ => "The images found so far are on the earlier pages.",
     };
     let columns = ["Image", "Severity", "Package", "Fixed in", "Where it runs", "Last pulled"];

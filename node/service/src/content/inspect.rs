@@ -91,7 +91,7 @@ pub struct InspectedChild {
 impl InspectedImage {
     fn add_config(&mut self, json: &Value, layers: &[Value], is_of_container: bool) {
         self.platform = Platform::deserialize(json).ok().as_ref().and_then(if_valid);
-        if let Ok(labels) = BTreeMap::deserialize(&json["config"]["Labels"]) {
+        if let Ok(labels) = BTreeMap::deserialize(&json["config"]["labels"]) {
             self.is_truncated |= labels.len() > MAX_ENTRIES;
             self.labels = shortened(labels);
         }
@@ -239,7 +239,7 @@ impl Inspector {
             Some(len) => timeout(NODE_TIMEOUT, Box::pin(self.read(digest, len))).await.ok().flatten(),
             None => None,
         };
-        serde_json::from_slice(&json.ok_or(NOT_STORED)?).map_err(|_| NOT_READABLE)
+        config::parse(&json.ok_or(NOT_STORED)?).map_err(|_| NOT_READABLE)
     }
 
     /// Reads a blob from a node or the bucket. The request has no origin, so it cannot reach an upstream.

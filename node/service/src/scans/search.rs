@@ -212,9 +212,11 @@ impl Scans {
 fn is_sought(package: &ImagePackage, text: &str, is_exact: bool, versions: &Versions) -> bool {
     if is_exact {
         let name = folded(&package.name);
-        return (name == text || name.rsplit(':').next() == Some(text)) && versions.contains(&package.version);
+        return (name == text || name.rsplit(':').next() == Some(text))
+            && versions.contains(&package.kind, &package.version);
     }
-    mentions(package, text) && package.source_version.iter().chain([&package.version]).any(|it| versions.contains(it))
+    mentions(package, text)
+        && package.source_version.iter().chain([&package.version]).any(|it| versions.contains(&package.kind, it))
 }
 
 /// Counts one image. `read` is its result, if the search could read that.

@@ -1,13 +1,66 @@
 //! Reads an image's configuration blob. A stranger wrote it, so one odd member must not hide the others.
 
+use std::fmt;
+
 use flotilla_aws::flotilla::{BuildStep, ImageConfiguration};
 use flotilla_base::Timestamp;
-use serde_json::Value;
+use serde::{
+    Deserializer as _,
+    de::{MapAccess, Visitor},
+};
+use serde_json::{Deserializer, Map, Value, value::RawValue};
 
 use super::{MAX_ENTRIES, cut};
 
 /// Maximum number of characters in a variable, an argument or a step of the build.
 const MAX_CHARS: usize = 4_096;
+
+/// Parses the blob as container engines do: names match in any case, and a later member overrides or extends an earlier
+/// one. The names at the top and in `config` become lower case.
+pub(super) fn parse(blob: &[u8]) -> serde_json::Result<Value> {
+    let (mut top, mut config) = (Map::new(), Map::new());
+    for (name, value) in members(serde_json::from_slice(blob)?) {
+        if name == "config" {
+            members(value).into_iter().for_each(|(name, value)| merge(&mut config, name, value));
+        } else {
+            merge(&mut top, name, value);
+        }
+    }
+    top.insert("config".to_owned(), config.into());
+    Ok(top.into())
+}
+
+/// Returns an object's members in their order, with repeated ones. Any other value has none.
+fn members(object: &RawValue) -> Vec<(String, &RawValue)> {
+    struct InOrder;
+
+    impl<'de> Visitor<'de> for InOrder {
+        type Value = Vec<(String, &'de RawValue)>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut all = Vec::new();
+            while let Some((name, value)) = map.next_entry::<String, _>()? {
+                // Go takes the long s for a case of `s`.
+                all.push((name.to_lowercase().replace('ſ', "s"), value));
+            }
+            Ok(all)
+        }
+    }
+
+    Deserializer::from_str(object.get()).deserialize_map(InOrder).unwrap_or_default()
+}
+
+fn merge(object: &mut Map<String, Value>, name: String, later: &RawValue) {
+    match (object.entry(name).or_insert(Value::Null), serde_json::from_str::<Value>(later.get()).unwrap_or_default()) {
+        (Value::Object(earlier), Value::Object(later)) => earlier.extend(later),
+        (Value::String(_), Value::Null) => {}
+        (earlier, later) => *earlier = later,
+    }
+}
 
 /// Returns the configuration, and whether one of its lists was cut short. `layers` are those of the manifest.
 pub(super) fn describe(blob: &Value, layers: &[Value]) -> (ImageConfiguration, bool) {
@@ -86,5 +139,16 @@ mod tests {
         let (read, is_truncated) = describe(&json!({"config": config, "history": [7], "created": "never"}), &[]);
         assert_eq!((read.user.as_deref(), read.command), (Some("app"), vec!["run".to_owned()]));
         assert_eq!((read.environment.len(), is_truncated), (MAX_ENTRIES, true));
+    }
+
+    #[test]
+    fn the_last_of_repeated_members_counts_in_any_case() {
+        for blob in [
+            r#"{"config": {"User": "1000", "user": "root"}}"#,
+            r#"{"config": {"user": "1000", "User": "root", "USER": null}}"#,
+            r#"{"config": {"User": "1000"}, "Config": {"Uſer": "root"}, "config": {}}"#,
+        ] {
+            assert_eq!(describe(&parse(blob.as_bytes()).unwrap(), &[]).0.user.as_deref(), Some("root"), "{blob}");
+        }
     }
 }
