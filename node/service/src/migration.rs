@@ -182,8 +182,7 @@ impl Migrations {
     /// Fails if the state cannot be read.
     pub fn failing(&self, _: Permit<'_>) -> Result<Vec<Migration>, ServiceError> {
         let all = StoredMigration::all(&self.view.load())?.into_iter().map(|stored| stored.migration);
-        let has_failed = |it: &Migration| it.run.reason.is_some() || it.run.ended_at.is_some() && !it.run.is_complete();
-        Ok(all.filter(|it| it.settings.interval.is_some()).filter(has_failed).collect())
+        Ok(all.filter(Migration::is_failing).collect())
     }
 
     /// Returns the migration with this id.

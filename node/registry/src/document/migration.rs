@@ -107,6 +107,11 @@ pub enum RunNoteKind {
 }
 
 impl Migration {
+    /// Returns whether the migration repeats, and its last run has left something behind.
+    pub fn is_failing(&self) -> bool {
+        self.settings.interval.is_some_and(|interval| self.run.is_behind(interval))
+    }
+
     /// Returns when the interval starts the next run, once the latest one has ended.
     pub fn next_run_at(&self) -> Option<Timestamp> {
         Some(self.run.ended_at?.plus(self.settings.interval?))
@@ -145,6 +150,13 @@ impl MigrationRun {
         self.ended_at.is_some() && self.reason.is_none() && self.counts.failures == 0 && self.counts.differences == 0
     }
 
+    fn is_behind(&self, interval: Duration) -> bool {
+        // A run keeps no result of the one before. If that has failed, two intervals have passed since a complete one.
+        let follows_failure =
+            self.is_scheduled && self.completed_at.is_none_or(|at| self.started_at.since(at) / 2 >= interval);
+        self.reason.is_some() || if self.ended_at.is_some() { !self.is_complete() } else { follows_failure }
+    }
+
     pub fn has_finished(&self, repository: &str) -> bool {
         self.begun_through.as_deref().is_some_and(|last| repository <= last)
             && !self.unfinished.iter().any(|name| name == repository)
@@ -167,5 +179,20 @@ impl AddAssign for RunCounts {
         ] {
             *sum = sum.saturating_add(added);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_counts_until_a_later_run_is_complete() {
+        let (interval, first) = (Duration::from_secs(1), MigrationRun::default());
+        let complete = MigrationRun { completed_at: Some(Timestamp(0)), ..first.clone() };
+        let (second, third) = (complete.next(Timestamp(1_100), true), complete.next(Timestamp(2_200), true));
+        let repaired = MigrationRun { ended_at: Some(Timestamp(2_300)), ..third.clone() };
+        let runs = [first.next(Timestamp(1_100), true), first, second, third, repaired];
+        assert_eq!(runs.map(|run| run.is_behind(interval)), [true, false, false, true, false]);
     }
 }
