@@ -17,6 +17,8 @@ use crate::retry::call_with_retry;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a backup may wait for its node. Another node has taken over by then, if there is one.
 const MAX_WAIT_FOR_START: Duration = Duration::from_secs(35 * 60);
+/// Maximum number of other backups that may get ahead of a waiting one.
+const MAX_RETRIES: usize = 20;
 const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Serialize)]
@@ -33,10 +35,15 @@ pub(super) async fn list(node: &Client) -> Result<ListBackupsOutput, BackupError
 }
 
 pub(super) async fn start(node: &Client, waits: bool) -> Result<Started, BackupError> {
-    if waits {
-        wait_until(node, |schedule| !schedule.is_running).await?;
-    }
-    let asked = node.call::<StartBackup>(&StartBackupInput {}).await.map_err(|error| explain(error.into()))?.schedule;
+    let mut retries = 0..MAX_RETRIES;
+    let asked = loop {
+        let may_retry = waits && wait_until(node, |schedule| !schedule.is_running).await?.is_some();
+        match node.call::<StartBackup>(&StartBackupInput {}).await {
+            // Another backup has begun since the check.
+            Err(error) if may_retry && error.code() == Some("ConflictException") && retries.next().is_some() => {}
+            answer => break answer.map_err(|error| explain(error.into()))?.schedule,
+        }
+    };
     if !waits {
         return Ok(Started { schedule: asked, is_good: None });
     }
