@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser};
 
 use crate::{
     command::ClientCommand,
-    conventions::with_conventions,
+    conventions::{usage_code, with_conventions},
     error::CliError,
     options::ClientOptions,
     settings::{DATA_FOLDER, Environment},
@@ -46,7 +46,7 @@ struct AdminCommandLine {
 /// socket. If the arguments ask for help, prints the help and returns `None`.
 ///
 /// # Errors
-/// Returns [`CliError::Usage`] if the arguments are not a valid command.
+/// Fails if the arguments are not a valid command.
 pub(crate) fn parse_command(
     admin: AdminOptions,
     options: &ClientOptions,
@@ -59,13 +59,17 @@ pub(crate) fn parse_command(
         crate::files::local_path::check_arguments(&parser, matches).map_err(CliError::Usage)?;
     }
     let arguments = matches.as_ref().map(|matches| ArgumentNames::of(&parser, matches)).unwrap_or_default();
-    let AdminCommandLine { options: own, mut command } = match matches
-        .and_then(|matches| AdminCommandLine::from_arg_matches(&matches))
-    {
-        Ok(line) => line,
-        Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string().replacen("error: ", "", 1))),
-        Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
-    };
+    let AdminCommandLine { options: own, mut command } =
+        match matches.and_then(|matches| AdminCommandLine::from_arg_matches(&matches)) {
+            Ok(line) => line,
+            Err(error) if error.use_stderr() => {
+                return Err(CliError::Reworded {
+                    text: error.to_string().replacen("error: ", "", 1),
+                    code: usage_code(&error),
+                });
+            }
+            Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
+        };
     if admin.data.is_some() && matches!(command, ClientCommand::Env(_)) {
         let why = "`env` prints keys, and `admin` has none: run `flotilla env --data DIR` with the folder of `dev`";
         return Err(CliError::Usage(why.into()));

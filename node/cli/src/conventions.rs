@@ -1,6 +1,6 @@
 //! The rules that hold for the whole tree of commands, so that no command can forget them.
 
-use std::any::TypeId;
+use std::{any::TypeId, error::Error};
 
 use clap::{Arg, Command};
 use flotilla_base::Timestamp;
@@ -19,8 +19,28 @@ pub const VERBS: [(&str, &[&str]); 5] = [
 /// Each flag, with its earlier spelling.
 pub const FLAGS: [(&str, &str); 3] = [("follow", "watch"), ("wait", "watch"), ("output", "write")];
 
+/// The commands that were released with the exit code 1 for a bad prefix, and whether an empty one counts as such.
+const REFUSING_PREFIXES: [(&str, bool); 5] =
+    [("pulls", false), ("quota list", true), ("quota update", true), ("repository list", true), ("rule update", false)];
+
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
+struct BadPrefix {
+    why: String,
+    code: u8,
+}
+
+/// Returns the exit code for a command line that could not be parsed.
+pub fn usage_code(error: &clap::Error) -> u8 {
+    error.source().and_then(|it| it.downcast_ref::<BadPrefix>()).map_or(2, |it| it.code)
+}
+
 /// Gives `command` and all below it the hidden spellings of their verbs and flags, and the parsers of their values.
-pub fn with_conventions(mut command: Command) -> Command {
+pub fn with_conventions(command: Command) -> Command {
+    with_conventions_at("", command)
+}
+
+fn with_conventions_at(path: &str, mut command: Command) -> Command {
     for (verb, others) in VERBS {
         if command.get_name_and_visible_aliases().contains(&verb) {
             command = command.aliases(others.iter().copied());
@@ -32,16 +52,23 @@ pub fn with_conventions(mut command: Command) -> Command {
             command = command.mut_args(|it| if it.get_long() == Some(flag) { it.alias(earlier) } else { it });
         }
     }
-    command.mut_args(with_parser).mut_subcommands(with_conventions)
+    command.mut_args(|it| with_parser(path, it)).mut_subcommands(|below| {
+        let path = format!("{path} {}", below.get_name());
+        with_conventions_at(path.trim_start(), below)
+    })
 }
 
 /// Chooses the parser of a text by its name in the help. Clap's error then names the flag.
-fn with_parser(argument: Arg) -> Arg {
+fn with_parser(path: &str, argument: Arg) -> Arg {
     if argument.get_value_parser().type_id() != TypeId::of::<String>() {
         return argument;
     }
+    let refusing = REFUSING_PREFIXES.into_iter().find(|(command, _)| *command == path);
     match value_name(&argument) {
-        "PREFIX" => argument.value_parser(names::prefix),
+        "PREFIX" => argument.value_parser(move |text: &str| {
+            let is_refusal = refusing.is_some_and(|(_, also_empty)| also_empty || !text.is_empty());
+            names::prefix(text).map_err(|why| BadPrefix { why, code: if is_refusal { 1 } else { 2 } })
+        }),
         "TIME" => argument.value_parser(|text: &str| time_arg::span(text).map(|_| text.to_owned())),
         "WHEN" => argument.value_parser(|text: &str| time_arg::parse(text, Timestamp(0)).map(|_| text.to_owned())),
         _ => argument,
@@ -50,4 +77,32 @@ fn with_parser(argument: Arg) -> Arg {
 
 pub(crate) fn value_name(argument: &Arg) -> &str {
     argument.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        fake_node::FakeNode,
+        run::tests::{calls, execute_line},
+    };
+
+    #[tokio::test]
+    async fn a_verb_makes_the_same_call_as_its_earlier_spelling() {
+        let call_of = async |line: &str| {
+            let node = FakeNode::start(&[(200, "{}")]).await;
+            execute_line(&node, &Vec::from_iter(line.split(' '))).await.unwrap();
+            calls(&node).remove(0)
+        };
+        for (line, earlier) in [
+            ("image list --blocked", "image blocks"),
+            ("image list --deleted app", "image deleted app"),
+            ("cache list", "cache jobs"),
+            ("cache update hub --budget 1GiB", "cache budget hub 1GiB"),
+            ("node list --waiting", "node requests"),
+            ("in-use list --clusters", "in-use clusters"),
+            ("dr update --sync", "dr configure --sync"),
+        ] {
+            assert_eq!(call_of(line).await, call_of(earlier).await);
+        }
+    }
 }

@@ -52,16 +52,17 @@ pub enum DrCommand {
         flotilla dr promote --region eu-west-1    # more than half of the nodes there\n\n\
         It first says what is lost and what is unknown, and asks you. The node then restarts as the only member of the \
         cluster, with everything that it has, and the others join it by themselves. Make sure that the lost nodes are \
-        off: whatever they acknowledge from now on is void. With `flotilla dr configure --fence TIME` it waits for the \
+        off: whatever they acknowledge from now on is void. With `flotilla dr update --fence TIME` it waits for the \
         end of their lease instead of asking. See docs/disaster-recovery.md.")]
     Promote(PromoteOptions),
     /// Set or show whether changes must wait for the disaster recovery regions
     #[command(after_long_help = "Examples:\n  \
-        flotilla dr configure --fence 30s         # a node that has not heard them for 30 s acknowledges no changes\n  \
-        flotilla dr configure --fence operator    # whoever promotes one of them has to switch the others off\n  \
-        flotilla dr configure --sync              # they have every change that is acknowledged\n\n\
+        flotilla dr update --fence 30s         # a node that has not heard them for 30 s acknowledges no changes\n  \
+        flotilla dr update --fence operator    # whoever promotes one of them has to switch the others off\n  \
+        flotilla dr update --sync              # they have every change that is acknowledged\n\n\
         With `--fence TIME` or `--sync`, changes stop while too few nodes there answer; pulls continue. \
         docs/disaster-recovery.md helps you choose.")]
+    #[command(name = "update", alias = "configure")]
     Configure(ConfigureOptions),
     /// Rehearse a disaster: restore a backup into a temporary folder, pull every image from it, and delete it again
     ///

@@ -103,6 +103,14 @@ impl CliError {
         }
     }
 
+    /// Gives a wrong argument the exit code of the node's refusal, for the commands that were released with that code.
+    pub(crate) fn into_refusal(self) -> Self {
+        match self {
+            Self::Usage(text) => Self::Reworded { text, code: 1 },
+            other => other,
+        }
+    }
+
     /// Returns whether the node answered that the resource does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.service_code().is_some_and(|code| code.contains("NotFound") || code.starts_with("NoSuchEntity"))

@@ -25,10 +25,14 @@ pub enum InUseCommand {
     /// Show where the images of a repository run, or where one image runs
     List {
         /// The repository or the image
-        #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
-        name: String,
+        #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]", required_unless_present = "clusters")]
+        name: Option<String>,
+        /// List the Kubernetes clusters, and when each last reported
+        #[arg(long, conflicts_with = "name")]
+        clusters: bool,
     },
-    /// Show when each Kubernetes cluster last reported
+    /// The earlier spelling of `list --clusters`
+    #[command(hide = true)]
     Clusters,
     /// Report the images of a Kubernetes cluster's pods and workloads, once
     #[command(after_long_help = "The Helm chart runs this every five minutes. Outside a pod:\n  \
@@ -44,7 +48,7 @@ pub enum InUseCommand {
     },
     /// Forget a Kubernetes cluster that is gone, and release its images at once
     Delete {
-        /// The cluster's name, as `flotilla in-use clusters` shows it
+        /// The cluster's name, as `flotilla in-use list --clusters` shows it
         cluster: String,
     },
 }
@@ -57,8 +61,8 @@ pub(crate) async fn run(
     environment: &Environment,
 ) -> Result<Report, CliError> {
     match command {
-        InUseCommand::List { name } => list(&name, session).await,
-        InUseCommand::Clusters => clusters(session).await,
+        InUseCommand::List { name: Some(name), .. } => list(&name, session).await,
+        InUseCommand::List { name: None, .. } | InUseCommand::Clusters => clusters(session).await,
         InUseCommand::Report { cluster, kubernetes } => {
             check_cluster_name(&cluster)?;
             let api = match kubernetes {

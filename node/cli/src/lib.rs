@@ -66,7 +66,7 @@ pub use cluster::{
     upgrade::UpgradeCommand,
 };
 pub use command::ClientCommand;
-pub use conventions::{FLAGS, VERBS, with_conventions};
+pub use conventions::{FLAGS, VERBS, usage_code, with_conventions};
 pub use dr::{DrCommand, PromoteOptions, divergence::DivergenceOptions, drill::DrillOptions};
 pub use error::{CliError, EXIT_CONFIG};
 pub use files::{

@@ -69,8 +69,10 @@ pub(crate) async fn repository(text: &str, session: &Session) -> Result<String, 
 }
 
 pub(crate) async fn repository_for(purpose: Purpose, text: &str, session: &Session) -> Result<String, CliError> {
-    match image_for(purpose, text, session).await? {
-        ImageName { repository, tag: None, digest: None } => Ok(repository),
+    match TypedName::parse(text, session.client.endpoint().authority())? {
+        TypedName { tag: None, digest: None, short_digest: None, .. } => {
+            Ok(image_for(purpose, text, session).await?.repository)
+        }
         _ => Err(CliError::Usage(format!("'{text}' is one image: name its repository, without a tag or a digest"))),
     }
 }

@@ -59,7 +59,8 @@ const FORMS: [(&str, &str); 16] = [
     ("^arn:aws(-[a-z]+)*:iam", "the ARN of a user or a role"),
 ];
 
-const PHRASES: [(&str, &str); 8] = [
+const PHRASES: [(&str, &str); 9] = [
+    (" 1 elements", " 1 element"),
     ("must not be null", "needs a value"),
     ("must satisfy enum value set:", "must be one of"),
     ("must have value greater than or equal to", "must be at least"),
@@ -210,5 +211,10 @@ mod tests {
             let error = names.reword(CliError::Outcome(InvalidParameter::new(member, "isn't JSON").to_string()));
             assert_eq!((error.code(), error.to_string().as_str()), (1, expected));
         }
+    }
+
+    #[test]
+    fn one_element_is_singular() {
+        assert_eq!(plain_reason("at most 1 elements, not 11 elements"), "at most 1 element, not 11 elements");
     }
 }

@@ -29,7 +29,7 @@ pub enum Refusal {
     TemplateExists(Prefix),
     #[error("template '{0}' does not exist")]
     TemplateMissing(Prefix),
-    #[error("at most {limit} {what} are allowed")]
+    #[error("{}", limit_text(what, *limit))]
     Limit { what: String, limit: u64 },
     #[error("a resource may have at most {0} tags")]
     TooManyTags(u64),
@@ -136,6 +136,11 @@ pub enum Refusal {
     ScanQuota,
     #[error("{0}")]
     OverLimit(Box<OverLimit>),
+}
+
+/// Words a limit. `what` is a plural, which cannot follow the number 1.
+fn limit_text(what: &str, limit: u64) -> String {
+    if limit == 1 { format!("the limit for {what} is 1") } else { format!("at most {limit} {what} are allowed") }
 }
 
 fn listed(digests: &[Digest]) -> String {

@@ -132,14 +132,14 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
     if consensus.lease_left() == Some(Duration::ZERO) {
         warnings.push(
             "the disaster recovery regions are unreachable and may be promoted: this node acknowledges \
-             no changes (`flotilla dr configure --fence`)"
+             no changes (`flotilla dr update --fence`)"
                 .to_owned(),
         );
     }
     if recovery.requires_dr_regions() && view.cluster.for_recovery().next().is_none() {
         warnings.push(
             "no disaster recovery node is left, so `--fence` and `--sync` have no effect: add one, or turn them off \
-             with `flotilla dr configure`"
+             with `flotilla dr update`"
                 .to_owned(),
         );
     }
@@ -156,7 +156,7 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
         warnings.extend(short.map(|(region, (all, reachable))| {
             format!(
                 "{reachable} of {} in '{region}' are reachable, and all changes wait for that \
-                 region (`flotilla dr configure --sync`)",
+                 region (`flotilla dr update --sync`)",
                 count(all as u64, "node")
             )
         }));

@@ -296,8 +296,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
                  '{account_id}'"
             ),
         ),
-        Refusal::Limit { what, limit } => (C::LIMIT_EXCEEDED, format!("at most {limit} {what} are allowed")),
-        Refusal::OverLimit(_) => (C::LIMIT_EXCEEDED, refusal.to_string()),
+        Refusal::Limit { .. } | Refusal::OverLimit(_) => (C::LIMIT_EXCEEDED, refusal.to_string()),
         Refusal::TooManyTags(_) => return TagsRefused::TooMany.into(),
         Refusal::BadSetting(name) => {
             let why = format!("'{name}' is not a known setting, or the value is not valid for it");

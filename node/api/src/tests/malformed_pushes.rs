@@ -80,7 +80,7 @@ async fn a_push_over_the_quota_is_denied_and_existing_images_stay() {
     for tag in ["v1", "v2"] {
         let refused = world.push_manifest("own/app", tag, &other).await;
         assert_eq!((refused.status, codes(&refused)), (403, vec!["DENIED".to_owned()]));
-        assert!(refused.text().contains("at most 1 pushed images of a repository"), "{}", refused.text());
+        assert!(refused.text().contains("pushed images of a repository is 1"), "{}", refused.text());
     }
     assert_eq!(
         world.push_manifest("own/app", "v2", &held).await.status,

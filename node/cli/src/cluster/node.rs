@@ -25,6 +25,9 @@ pub enum NodeCommand {
         /// Also list nodes that were removed or lost
         #[arg(long)]
         all: bool,
+        /// List the nodes that are waiting for your approval
+        #[arg(long, conflicts_with = "all")]
+        waiting: bool,
     },
     /// Announce that a node will be down for a while; it remains a voter, and its blobs are not copied to other nodes
     #[command(after_help = "Example:\n  flotilla node maintenance n2 --for 30m")]
@@ -61,7 +64,8 @@ pub enum NodeCommand {
     /// The earlier spelling of `update --weight`
     #[command(hide = true)]
     Weight { node: String, weight: u32 },
-    /// List the nodes that are waiting for your approval
+    /// The earlier spelling of `list --waiting`
+    #[command(hide = true)]
     Requests,
     /// Admit a waiting node
     Approve {
@@ -77,7 +81,7 @@ pub enum NodeCommand {
 
 pub(crate) async fn run(command: NodeCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        NodeCommand::List { all } => {
+        NodeCommand::List { all, waiting: false } => {
             let listed = session.call::<ListNodes>(&ListNodesInput { include_gone: all }).await?;
             Ok(session.report(&listed, || nodes_table(&listed.nodes, session.now)))
         }
@@ -110,7 +114,7 @@ pub(crate) async fn run(command: NodeCommand, session: &Session) -> Result<Repor
                 )
             }))
         }
-        NodeCommand::Requests => requests::list(session).await,
+        NodeCommand::List { waiting: true, .. } | NodeCommand::Requests => requests::list(session).await,
         NodeCommand::Approve { fingerprint } => requests::approve(fingerprint, session).await,
         NodeCommand::Refuse { fingerprint } => requests::refuse(fingerprint, session).await,
     }

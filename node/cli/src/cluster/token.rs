@@ -107,7 +107,7 @@ fn created(made: &CreateJoinTokenOutput, path: Option<&PathBuf>, now: Timestamp)
     text += &plain(&format!("on the new node: flotilla serve --config CONFIG{join} --token-file {from}"));
     text.push('\n');
     if token.approve {
-        text += "the node waits for your approval: `flotilla node requests`, then `flotilla node approve`\n";
+        text += "the node waits for your approval: `flotilla node list --waiting`, then `flotilla node approve`\n";
     }
     text
 }
@@ -161,7 +161,7 @@ mod tests {
              lets in  1 node\n\
              ends     in 0s\n\
              on the new node: flotilla serve --config CONFIG --join 10.0.0.1:7000 --join 10.0.0.2:7000 --token-file FILE\n\
-             the node waits for your approval: `flotilla node requests`, then `flotilla node approve`\n"
+             the node waits for your approval: `flotilla node list --waiting`, then `flotilla node approve`\n"
         );
         assert_eq!(calls(&node)[0].1, r#"{"nodeName":"n4","expiresInSeconds":3600,"approve":true}"#);
     }

@@ -1,4 +1,4 @@
-//! `flotilla dr configure`: sets whether changes wait for the disaster recovery regions.
+//! `flotilla dr update`: sets whether changes wait for the disaster recovery regions.
 
 use clap::Args;
 use flotilla_aws::flotilla::{PutRecoverySettings, PutRecoverySettingsInput, RecoveryFence, RecoverySettings};

@@ -22,7 +22,7 @@ pub(super) async fn list(repository: String, session: &Session) -> Result<Report
 pub(super) async fn restore(image: &str, tag: Option<String>, session: &Session) -> Result<Report, CliError> {
     let name = names::image_for(Purpose::Restore, image, session).await?;
     let Some(digest) = name.digest else {
-        let how = format!("`flotilla image deleted {}` shows the digests", name.repository);
+        let how = format!("`flotilla image list --deleted {}` shows the digests", name.repository);
         return Err(CliError::Usage(format!("'{image}' is not REPOSITORY@DIGEST: {how}")));
     };
     let input = RestoreImageInput {

@@ -65,3 +65,33 @@ async fn an_older_node_deletes_nothing_by_a_short_digest() {
     let error = execute_line(&node, &["image", "delete", "app:v1", "app@sha256:111111111111"]).await.unwrap_err();
     assert!(error.to_string().contains("too old") && node.calls().is_empty(), "{error}");
 }
+
+#[tokio::test]
+async fn bad_names_keep_their_released_exit_codes() {
+    let node = FakeNode::start(&[]).await;
+    for (line, code) in [
+        ("repository show Bad", 1),
+        ("repository show app:v1", 1),
+        ("repository list --prefix Bad", 1),
+        ("pulls --digest sha256:111111111111", 1),
+        ("pulls --prefix Bad", 1),
+        ("quota list --prefix=", 1),
+        ("quota set bytes 1GiB --prefix Bad", 1),
+        ("rule set Bad --mirror", 1),
+        ("pulls --prefix=", 2),
+        ("repository delete Bad", 2),
+        ("rule remove Bad", 2),
+    ] {
+        let error = execute_line(&node, &Vec::from_iter(line.split(' '))).await.unwrap_err();
+        assert_eq!((error.code(), node.calls().len()), (code, 0), "{line}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn rollouts_are_listed_below_a_prefix_of_one_letter() {
+    for prefix in ["t", "t/", "t/*"] {
+        let node = FakeNode::start(&[(200, "{}")]).await;
+        execute_line(&node, &["rollout", "list", prefix]).await.unwrap();
+        assert_eq!(node.calls()[0].body, r#"{"repositoryName":"t"}"#);
+    }
+}

@@ -44,11 +44,12 @@ pub enum CacheCommand {
     Evict(EvictOptions),
     /// Fetch images before they are pulled
     Warm(WarmOptions),
-    /// Show the progress of `flotilla cache warm --background`
+    /// List the jobs of `flotilla cache warm --background`, with their progress
+    #[command(name = "list", alias = "jobs")]
     Jobs(JobsOptions),
     /// End a job of `flotilla cache warm --background`; images that were fetched stay
     Cancel {
-        /// Id of the job, as `flotilla cache jobs` shows it
+        /// Id of the job, as `flotilla cache list` shows it
         #[arg(value_name = "ID")]
         id: String,
     },
@@ -56,13 +57,20 @@ pub enum CacheCommand {
     #[command(
         after_long_help = "If a rule exceeds its budget, its least recently used blobs are evicted within a minute or \
             so.\n\n\
-        Examples:\n  flotilla cache budget docker-hub 200GiB\n  flotilla cache budget docker-hub none"
+        Examples:\n  flotilla cache update docker-hub --budget 200GiB\n  flotilla cache update docker-hub --budget none"
     )]
-    Budget {
+    Update {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
         /// The limit, such as 200GiB, or `none` for no limit
-        #[arg(value_name = "SIZE", value_parser = budget)]
+        #[arg(long = "budget", value_name = "SIZE", value_parser = budget)]
+        size: Budget,
+    },
+    /// The earlier spelling of `update --budget`
+    #[command(hide = true)]
+    Budget {
+        prefix: String,
+        #[arg(value_parser = budget)]
         size: Budget,
     },
 }
@@ -118,7 +126,7 @@ pub(crate) async fn run(command: CacheCommand, session: &Session) -> Result<Repo
                 false => stats(&described.nodes),
             }))
         }
-        CacheCommand::Budget { prefix, size } => {
+        CacheCommand::Update { prefix, size } | CacheCommand::Budget { prefix, size } => {
             let max_bytes = if let Budget::Limit(size) = size { Some(size.0) } else { None };
             let input = PutCacheBudgetInput { ecr_repository_prefix: prefix, max_bytes };
             let put = session.call::<PutCacheBudget>(&input).await?;

@@ -202,7 +202,15 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             Ok(session.report(&view, || view.text(session.now)))
         }
         RuleCommand::Check { name, ns } => {
-            let name = if ns.is_none() { names::pulled(&name, session).await? } else { name };
+            // The rule depends only on the name, so a short digest need not match an image.
+            let name = if ns.is_none() {
+                match names::pulled(&name, session).await {
+                    Err(CliError::Outcome(_)) => name,
+                    pulled => pulled?,
+                }
+            } else {
+                name
+            };
             let found = session.call::<CheckImageReference>(&CheckImageReferenceInput { name, ns }).await?;
             Ok(session.report(&found, || explain(&found)))
         }

@@ -6,10 +6,10 @@ use flotilla_cli::{ClientCommand, FLAGS, VERBS};
 use super::{program, why_not_under_admin};
 
 /// The last words of commands other than the five verbs. Add a word only if none of the verbs says the same.
-const OTHER_WORDS: &str = "abort affected approve attach block blocks budget cancel check clusters compare configure \
-    containerd crio default deleted detach disable divergence docker drain drill enable evict export finalize import \
-    init jobs k3s maintenance offline podman preview promote refresh refuse report requests restore rotate run sbom \
-    scan simulate start status stop test unblock validate verify warm";
+const OTHER_WORDS: &str = "abort affected approve attach block cancel check compare containerd crio default detach \
+    disable divergence docker drain drill enable evict export finalize import init k3s maintenance offline podman \
+    preview promote refresh refuse report restore rotate run sbom scan simulate start status stop test unblock \
+    validate verify warm";
 
 /// Returns each visible command below `command`, with its words.
 fn visible(path: &str, command: &Command) -> Vec<(String, Command)> {

@@ -23,7 +23,7 @@ use crate::{
 const FAILURES_MAX: u32 = 30;
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  flotilla cache jobs 1f0a3b9c --wait && kubectl rollout restart deployment/web")]
+#[command(after_help = "Example:\n  flotilla cache list 1f0a3b9c --wait && kubectl rollout restart deployment/web")]
 pub struct JobsOptions {
     /// Show only this job, and list its failed images
     #[arg(value_name = "ID")]
@@ -55,7 +55,7 @@ pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Resul
     let line = |warming: &Warming| {
         let id = plain(&warming.warming_id);
         format!(
-            "job {id} is fetching {}: `flotilla cache jobs {id}` shows its progress\n",
+            "job {id} is fetching {}: `flotilla cache list {id}` shows its progress\n",
             count(warming.image_count, "image")
         )
     };
@@ -181,7 +181,7 @@ mod tests {
         std::fs::write(&list, "hub/a:1\n".repeat(150)).unwrap();
         let line = ["cache", "warm", "-f", list.to_str().unwrap(), "--background", "--all-nodes"];
         let report = execute_line(&node, &line).await.unwrap();
-        assert_eq!(report.text, "job 1f is fetching 2 images: `flotilla cache jobs 1f` shows its progress\n");
+        assert_eq!(report.text, "job 1f is fetching 2 images: `flotilla cache list 1f` shows its progress\n");
         assert_eq!(report.outcome.unwrap_err().code(), 1);
         let calls = calls(&node);
         let counts: Vec<usize> = calls.iter().map(|(_, body)| body.matches("hub/a:1").count()).collect();

@@ -38,7 +38,7 @@ const TERMINAL_WAIT_SECONDS: u64 = 1;
     flotilla cache warm docker-hub/library/nginx:1.27 --platform linux/amd64\n  \
     flotilla cache warm docker.io/library/nginx:1.27 registry.k8s.io/pause:3.10\n  \
     flotilla cache warm -f images.txt --all-nodes       # before a rollout\n  \
-    flotilla cache warm -f images.txt --background      # and `flotilla cache jobs` shows how far it is\n\n\
+    flotilla cache warm -f images.txt --background      # and `flotilla cache list` shows how far it is\n\n\
     Name images by their repository here, or by their own registry if a rule mirrors it. Images \
     stay until their space is needed. If the command is interrupted, run it again and it continues.")]
 pub struct WarmOptions {

@@ -67,7 +67,7 @@ impl RuleOptions {
             offline: self.offline,
             on_upstream_missing: self.on_upstream_missing.as_ref().map(|what| what.to_uppercase()),
             prefetch: self.prefetch.as_ref().map(|mode| mode.to_uppercase()),
-            // This option is set by `flotilla cache budget`, not by these flags.
+            // This option is set by `flotilla cache update --budget`, not by these flags.
             max_bytes: None,
         };
         (options != OptionsToSet::default()).then_some(options)

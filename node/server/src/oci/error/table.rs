@@ -51,7 +51,7 @@ impl OciError {
             E::Blocked { reason, .. } => {
                 Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, format!("this image is blocked: {reason}"))
                     .reason("blocked")
-                    .hint("flotilla image blocks shows who blocked it; flotilla image unblock lifts it")
+                    .hint("flotilla image list --blocked shows who blocked it; flotilla image unblock lifts it")
             }
             E::Gated(objection) => from_objection(objection),
             E::KeyUnusable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
@@ -144,9 +144,8 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
         Refusal::Moved | Refusal::PartsMissing(_) | Refusal::Condemned(_) | Refusal::StaleOperation => {
             unavailable("changed-meanwhile", Duration::from_secs(1))
         }
-        Refusal::Limit { what, limit } => {
-            let text = format!("at most {limit} {what} are allowed");
-            OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text).reason("limit")
+        Refusal::Limit { .. } => {
+            OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, refusal.to_string()).reason("limit")
         }
         // Clients print this error at once, whereas they retry most others.
         Refusal::OverLimit(_) => {
@@ -296,10 +295,10 @@ fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
     match apart {
         DisasterRecoveryError::Unheard => error
             .reason("dr-fence")
-            .hint("the cluster is set to accept no changes without them: flotilla dr configure --fence"),
-        DisasterRecoveryError::Behind => error
-            .reason("dr-sync")
-            .hint("the cluster is set to wait until they have a copy: flotilla dr configure --sync"),
+            .hint("the cluster is set to accept no changes without them: flotilla dr update --fence"),
+        DisasterRecoveryError::Behind => {
+            error.reason("dr-sync").hint("the cluster is set to wait until they have a copy: flotilla dr update --sync")
+        }
     }
 }
 
