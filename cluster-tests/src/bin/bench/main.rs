@@ -140,7 +140,7 @@ fn main() -> ExitCode {
             println!("  {group}: {}", cases.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
         }
         println!("  scale [--full]: {}", scale::names().collect::<Vec<_>>().join(", "));
-        println!("docs/performance.md lists the FLOTILLA_BENCH_ variables and their valid values.");
+        print!("\n{}", include_str!("usage.txt"));
         return ExitCode::from(64);
     };
     let Some(flotilla) = std::env::var_os("FLOTILLA_BENCH_BINARY").map(PathBuf::from).or_else(build) else {
