@@ -1,7 +1,10 @@
 //! Tests the receiving side of replication: what a key for another account may do, and what its pushes cause.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use flotilla_aws::Service::{Ecr, Flotilla, Sts};
+use flotilla_aws::{
+    Service::{Ecr, Flotilla, Sts},
+    flotilla::{ListPullsOutput, PullRecord},
+};
 use flotilla_base::RequestId;
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Host;
@@ -129,6 +132,25 @@ async fn a_replica_uses_the_replication_template_keeps_immutable_tags_and_is_rep
     let audit = world.json(Flotilla, "ListAuditRecords", json!({"action": "PutImage"})).await;
     assert_eq!(audit["auditRecords"][0]["otherAccountId"], OTHER, "{audit}");
     assert_eq!(audit["auditRecords"][0]["resource"], "repository/own/app:v1");
+}
+
+#[tokio::test]
+async fn the_pull_log_tells_another_account_from_root() {
+    let sender = Sender::new().await;
+    sender.grant(&[REPLICATE, CREATE], "*").await;
+    sender.push("own/app", "v1", b"a").await;
+    assert_eq!(sender.world.pull("/v2/own/app/manifests/v1", &[]).await.status, 200);
+    assert_eq!(sender.send("GET", "/v2/own/app/manifests/v1", b"").await.status, 200);
+    assert_eq!(sender.send("GET", &format!("/v2/own/app/blobs/{}", sha256(b"a")), b"").await.status, 403);
+
+    let list = async |input: Value| {
+        serde_json::from_value::<ListPullsOutput>(sender.world.json(Flotilla, "ListPulls", input).await).unwrap()
+    };
+    let mut names: Vec<_> = list(json!({})).await.pulls.iter().map(PullRecord::principal_name).collect();
+    names.sort();
+    assert_eq!(names, ["account 111111111111", "root"]);
+    let failures = list(json!({"failed": true})).await.failures.unwrap();
+    assert_eq!(failures[0].principal_name().unwrap(), "account 111111111111");
 }
 
 #[tokio::test]

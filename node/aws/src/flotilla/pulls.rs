@@ -52,6 +52,8 @@ shapes! {
         /// The time of the first request. The same client's repeats within ten seconds share the record.
         time: f64,
         principal: String,
+        + /// The principal's account, if it is another one than the cluster's.
+        other_account_id: String,
         + source_ip: String,
         repository_name: String,
         + /// Absent if the client named only the digest.
@@ -71,6 +73,8 @@ shapes! {
         time: f64,
         + /// Absent if the client could not sign in.
         principal: String,
+        + /// The principal's account, if it is another one than the cluster's.
+        other_account_id: String,
         + source_ip: String,
         /// The repository, which need not exist. With `namespace`, the name that the client sent.
         repository_name: String,
@@ -102,7 +106,27 @@ shapes! {
     }
 }
 
+/// Shortens a principal's ARN to `root` or `user/ci`. Another account's key is named by that account.
+fn short_name(arn: &str, other_account_id: Option<&str>) -> String {
+    match other_account_id {
+        Some(id) => format!("account {id}"),
+        None => arn.splitn(6, ':').last().unwrap_or_default().to_owned(),
+    }
+}
+
+impl PullRecord {
+    /// Returns the principal's name for people.
+    pub fn principal_name(&self) -> String {
+        short_name(&self.principal, self.other_account_id.as_deref())
+    }
+}
+
 impl FailedPullRecord {
+    /// Returns the principal's name for people, if the client could sign in.
+    pub fn principal_name(&self) -> Option<String> {
+        Some(short_name(self.principal.as_deref()?, self.other_account_id.as_deref()))
+    }
+
     /// Returns whether an explanation has to ask the upstream in order to meet the same failure.
     pub fn involves_upstream(&self) -> bool {
         self.reason.starts_with("upstream-") || matches!(self.reason.as_str(), "no-manifest" | "mismatch" | "timeout")

@@ -134,9 +134,9 @@ async fn search(mut input: ListPullsInput, mut left: u64, session: &Session) -> 
 }
 
 async fn input(options: PullsOptions, session: &Session) -> Result<ListPullsInput, CliError> {
-    if options.digest.as_ref().is_some_and(|digest| digest.parse::<flotilla_oci::Digest>().is_err()) {
+    if options.digest.as_ref().is_some_and(|it| !it.is_empty() && it.parse::<flotilla_oci::Digest>().is_err()) {
         let text = "--digest takes a whole digest; a short one needs its repository: `flotilla pulls NAME@DIGEST`";
-        return Err(CliError::Usage(text.to_owned()));
+        return Err(CliError::Usage(text.to_owned()).into_refusal());
     }
     let instant = |when: Option<String>| when.map(|when| time_arg::ago(&when, session.now)).transpose();
     let image = match &options.image {
@@ -170,7 +170,7 @@ fn text(pulls: &[PullRecord]) -> String {
             let digest = pull.image_digest.get(.."sha256:".len() + 12).unwrap_or(&pull.image_digest);
             [
                 Timestamp((pull.time * 1000.0) as u64).to_rfc3339(),
-                who(&pull.principal).to_owned(),
+                pull.principal_name(),
                 pull.source_ip.clone().unwrap_or_else(|| "-".into()),
                 format!("{}{tag}", pull.repository_name),
                 format!("{digest}{}", if pull.is_index { " (index)" } else { "" }),
@@ -179,11 +179,6 @@ fn text(pulls: &[PullRecord]) -> String {
             ]
         }),
     )
-}
-
-/// Drops the ARN's prefix, because the account is the same in all records.
-fn who(principal: &str) -> &str {
-    principal.splitn(6, ':').last().unwrap_or_default()
 }
 
 /// Returns a table in which each row is followed by its message, and by the command that tells more.
@@ -198,7 +193,7 @@ fn failures_text(failures: &[FailedPullRecord]) -> String {
         };
         [
             Timestamp((failure.time * 1000.0) as u64).to_rfc3339(),
-            failure.principal.as_deref().map_or("-", who).to_owned(),
+            failure.principal_name().unwrap_or_else(|| "-".into()),
             failure.source_ip.clone().unwrap_or_else(|| "-".into()),
             format!("{host}{}{part}", failure.repository_name),
             failure.reason.clone(),

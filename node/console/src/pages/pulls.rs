@@ -5,7 +5,6 @@ pub(super) mod failures;
 use flotilla_base::Timestamp;
 
 use super::{image, prelude::*, repositories};
-use crate::format::principal_name;
 
 const LEGEND: &str = "Newest first. One row counts a client's repeats within ten seconds. A check asks only for the \
                      digest, as a client does that already has the image.";
@@ -166,7 +165,7 @@ fn row(pull: &PullRecord) -> [Html; 6] {
     let requests = [(pull.downloads, "download"), (pull.checks, "check")].into_iter().filter(|(times, _)| *times > 0);
     [
         exact_time(Timestamp((pull.time * 1000.0) as u64)),
-        text(principal_name(&pull.principal)),
+        text(pull.principal_name()),
         text(pull.source_ip.as_deref().unwrap_or_default()) + detail(format!("on {}", pull.node_name)),
         link(format!("{name}{tag}"), &repository_url("/pulls", name)),
         digest_link(digest, &image_url("", name, digest)) + pull.is_index.then(|| detail("Image index")),

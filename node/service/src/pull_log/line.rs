@@ -47,6 +47,7 @@ impl<'a> Line<'a> {
         Some(FailedPullRecord {
             time: self.time.seconds(),
             principal: known(&self.principal),
+            other_account_id: None,
             source_ip: self.address.map(|address| address.to_string()),
             repository_name: self.repository.to_owned(),
             namespace,
@@ -66,6 +67,7 @@ impl<'a> Line<'a> {
         PullRecord {
             time: self.time.seconds(),
             principal: self.principal.into_owned(),
+            other_account_id: None,
             source_ip: self.address.map(|address| address.to_string()),
             repository_name: self.repository.to_owned(),
             image_tag: self.tag.map(str::to_owned),

@@ -139,6 +139,7 @@ async fn repeats_and_the_download_after_a_check_share_one_record() {
     let expected = PullRecord {
         time: Timestamp(START_MS).seconds(),
         principal: odd.into(),
+        other_account_id: None,
         source_ip: Some("10.0.0.1".into()),
         repository_name: "team/app".into(),
         image_tag: Some("v1".into()),
@@ -293,4 +294,15 @@ async fn failures_come_from_all_nodes_and_a_release_that_records_only_served_pul
     let page = one.failures(first(9)).await;
     assert_eq!(gaps(&page), [(PullGapReason::OlderRelease, "n3".into())]);
     assert_eq!(Vec::from_iter(page.failures.iter().map(|it| it.node_name.as_str())), ["n2"]);
+}
+
+#[tokio::test]
+async fn busy_clients_keep_the_quarter_that_older_releases_may_have_filled() {
+    let node = Node::alone().await;
+    (0..3 * u64::from(USUAL_RECORDS)).for_each(|n| node.pull("busy", n, n));
+    node.list(first(1)).await;
+    let files = node.disk.list(Path::new("/pulls")).unwrap();
+    let busy = files.iter().filter(|file| file.to_string_lossy().starts_with("/pulls/busy"));
+    let bytes: u64 = busy.map(|file| node.disk.stat(file).unwrap().len_bytes).sum();
+    assert!((210 << 10..=240 << 10).contains(&bytes), "{bytes}");
 }

@@ -7,7 +7,7 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_base::Timestamp;
-use flotilla_registry::access::{Action, Resource};
+use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_service::{LIST_PULLS, PullOutcome, PullQuery};
 use ipnet::IpNet;
 
@@ -46,7 +46,13 @@ impl Handle for ListPulls {
         let mut found = call.services().pull_log.list(call.permit, outcome, query).await;
         let sees_causes =
             call.services().access.would_allow(call.permit.caller(), ExplainImage::ACTION, &Resource::Cluster);
+        let account_id = call.app.account_id();
+        let other_account = |arn: &str| PrincipalArn(arn.to_owned()).other_account(&account_id).map(str::to_owned);
+        for pull in &mut found.pulls {
+            pull.other_account_id = other_account(&pull.principal);
+        }
         for failure in &mut found.failures {
+            failure.other_account_id = failure.principal.as_deref().and_then(other_account);
             failure.cause.take_if(|_| !sees_causes);
             // With this host, the name cannot be mistaken for one of Docker Hub.
             let names_manifest = failure.image_tag.is_some() || failure.image_digest.is_some();

@@ -71,7 +71,8 @@ fn warnings(remote: &ReplicatedRemote, now: f64) -> Vec<String> {
     };
     let mut warnings: Vec<String> = remote.failures.iter().map(failed).chain(remote.differences()).collect();
     if remote.oldest_at.is_some_and(|oldest| now - oldest > MAX_LAG_SECONDS) {
-        warnings.push(format!("remote '{name}' is more than an hour behind"));
+        // Only images record the cause of an outage, so there is none to show while only deletions wait.
+        warnings.push(format!("remote '{name}' is more than an hour behind: see `flotilla remote check {name}`"));
     }
     if *dropped_deletions > 0 {
         let deletions = count(*dropped_deletions, "deletion");
@@ -117,5 +118,19 @@ fn remote_shape(remote: &Remote, backlog: RegionBacklog) -> ReplicatedRemote {
         dropped_deletions: backlog.dropped_deletions,
         last_comparison: backlog.comparison.map(|last| comparison_shape(last, |_| false)),
         oldest_at: backlog.oldest.map(|oldest| oldest.seconds()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lag_without_a_recorded_cause_names_the_command_that_finds_it() {
+        let remote =
+            ReplicatedRemote { name: "dr".into(), waiting_deletions: 1, oldest_at: Some(0.0), ..Default::default() };
+        assert!(warnings(&remote, MAX_LAG_SECONDS).is_empty());
+        let expected = "remote 'dr' is more than an hour behind: see `flotilla remote check dr`";
+        assert_eq!(warnings(&remote, MAX_LAG_SECONDS + 1.0), [expected]);
     }
 }

@@ -2,7 +2,7 @@
 
 use flotilla_base::Timestamp;
 
-use crate::{format::principal_name, pages::prelude::*};
+use crate::pages::prelude::*;
 
 /// How long before the failure of a layer its manifest is looked for, in seconds.
 const LONGEST_PULL_S: f64 = 3600.0;
@@ -76,8 +76,7 @@ fn when(failure: &FailedPullRecord) -> Html {
 }
 
 fn client(failure: &FailedPullRecord) -> Html {
-    text(failure.principal.as_deref().map_or("", principal_name)).or("Not signed in")
-        + failure.source_ip.as_ref().map(detail)
+    text(failure.principal_name().unwrap_or_default()).or("Not signed in") + failure.source_ip.as_ref().map(detail)
 }
 
 fn requested(failure: &FailedPullRecord) -> Html {
