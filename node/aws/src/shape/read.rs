@@ -120,7 +120,7 @@ impl<'de> Visitor<'de> for ShapeVisitor<'_> {
         while let Some(key) = entries.next_key::<String>()? {
             match self.members.iter_mut().find(|(name, _)| *name == key) {
                 Some((name, slot)) => {
-                    entries.next_value_seed(slot.take().ok_or_else(|| Error::duplicate_field(name))?)?
+                    entries.next_value_seed(slot.take().ok_or_else(|| Error::duplicate_field(name))?)?;
                 }
                 None => _ = entries.next_value::<IgnoredAny>()?,
             }

@@ -1,5 +1,7 @@
 //! A minimal HTTP/1.1 client that lets tests see responses exactly as they were sent.
 
+#![allow(clippy::disallowed_methods, reason = "the client is outside the node")]
+
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tokio::{

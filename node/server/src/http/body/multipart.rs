@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange};
 
 /// A source from which any byte range can be read, any number of times.
-pub(crate) trait RangeSource {
+pub trait RangeSource {
     type Error;
 
     fn at(&self, range: ByteRange) -> Self;
