@@ -1,10 +1,13 @@
 //! Encodes and decodes the JSON bodies of API calls. AWS treats `null` like a missing member, which serde does only for
 //! `Option` fields, so nulls are removed before deserialization.
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, DeserializeSeed},
+};
 use serde_json::Value;
 
-use crate::{Operation, member::Member, required, unsupported, validate::Checked};
+use crate::{AnyInput, Data, InputOf, Operation, member::Member, required, unsupported, validate::Checked};
 
 /// A body that cannot be decoded. The server reports it as `SerializationException`.
 #[derive(Debug, thiserror::Error)]
@@ -31,20 +34,30 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
 /// # Errors
 /// Fails like [`decode`].
 pub fn decode_input<O: Operation>(body: &[u8]) -> Result<(O::Input, Checked), MalformedBody> {
-    checked_input::<O>(object(body)?, Member::json).map_err(MalformedBody::Type)
+    let mut input = InputOf::<O>(Default::default());
+    read_input(body, &mut input).map(|checked| (input.0, checked))
+}
+
+/// Like [`decode_input`], but fills in `input`, which must have its default value.
+///
+/// # Errors
+/// Fails like [`decode`].
+pub fn read_input(body: &[u8], input: &mut dyn AnyInput) -> Result<Checked, MalformedBody> {
+    read_members(object(body)?, Member::json, input).map_err(MalformedBody::Type)
 }
 
 /// Decodes and checks the members of a request. Two checks need the raw members, because decoding drops an unsupported
 /// member, and fills in a default for a missing one.
-pub(crate) fn checked_input<O: Operation>(
+pub(crate) fn read_members(
     members: Value,
     deserializer: fn(Value) -> Member,
-) -> Result<(O::Input, Checked), serde_json::Error> {
-    let supported = unsupported::check(O::SERVICE, O::NAME, &members);
-    let complete = required::check(O::SERVICE, O::NAME, &members);
-    let input = O::Input::deserialize(deserializer(members))?;
-    let checked = supported.and_then(|()| O::check(&input)).and(complete);
-    Ok((input, checked))
+    input: &mut dyn AnyInput,
+) -> Result<Checked, serde_json::Error> {
+    let (service, name) = input.operation();
+    let supported = unsupported::check(service, name, &members);
+    let complete = required::check(service, name, &members);
+    input.shape().slot().deserialize(deserializer(members))?;
+    Ok(supported.and_then(|()| input.check()).and(complete))
 }
 
 fn object(body: &[u8]) -> Result<Value, MalformedBody> {
@@ -63,6 +76,11 @@ fn object(body: &[u8]) -> Result<Value, MalformedBody> {
 /// Encodes an operation's input or output as JSON. The client uses this for requests, and the server for responses.
 pub fn encode<T: Serialize>(shape: &T) -> Vec<u8> {
     serde_json::to_vec(shape).expect("shapes have string keys only and their Serialize does not fail")
+}
+
+/// Like [`encode`], for a shape of any type.
+pub fn encode_any(shape: &dyn Data) -> Vec<u8> {
+    encode(&shape.view())
 }
 
 fn drop_nulls(value: &mut Value) {

@@ -37,4 +37,5 @@ mod unsupported;
 pub mod validate;
 
 pub use error::{ErrorBody, ErrorCode};
-pub use operation::{Operation, Service};
+pub use operation::{AnyInput, InputOf, Operation, Service};
+pub use shape::Data;

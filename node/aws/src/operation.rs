@@ -1,6 +1,9 @@
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::validate::InvalidParameter;
+use crate::{
+    Data,
+    validate::{Checked, InvalidParameter},
+};
 
 /// An AWS service, such as ECR or IAM. Each operation belongs to one service, and a request's signature names that
 /// service.
@@ -74,8 +77,8 @@ impl Service {
 pub trait Operation: Send + Sync + 'static {
     const SERVICE: Service;
     const NAME: &'static str;
-    type Input: Serialize + DeserializeOwned + Send + Sync;
-    type Output: Serialize + DeserializeOwned + Send + Sync;
+    type Input: Data + Default + Serialize + DeserializeOwned + Send + Sync;
+    type Output: Data + Serialize + DeserializeOwned + Send + Sync;
 
     /// Checks the input against the API's constraints, as far as that is possible without any state.
     ///
@@ -88,6 +91,34 @@ pub trait Operation: Send + Sync + 'static {
     /// Returns the value of `X-Amz-Target` for this operation.
     fn target() -> String {
         format!("{}.{}", Self::SERVICE.target_prefix(), Self::NAME)
+    }
+}
+
+/// The input of any operation. Code that takes this is compiled once instead of once for each operation.
+pub trait AnyInput: Send {
+    /// Returns the operation's service and name.
+    fn operation(&self) -> (Service, &'static str);
+    fn shape(&mut self) -> &mut dyn Data;
+
+    /// # Errors
+    /// Fails like [`Operation::check`].
+    fn check(&self) -> Checked;
+}
+
+/// Ties an input to its operation, since several operations may share a shape.
+pub struct InputOf<O: Operation>(pub O::Input);
+
+impl<O: Operation> AnyInput for InputOf<O> {
+    fn operation(&self) -> (Service, &'static str) {
+        (O::SERVICE, O::NAME)
+    }
+
+    fn shape(&mut self) -> &mut dyn Data {
+        &mut self.0
+    }
+
+    fn check(&self) -> Checked {
+        O::check(&self.0)
     }
 }
 

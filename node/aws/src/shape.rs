@@ -10,8 +10,9 @@ mod read;
 mod tests;
 mod write;
 
+pub use self::data::Data;
 pub(crate) use self::{
-    data::{Data, Slot, View},
+    data::{Slot, View},
     layout::{Layout, Spelling},
     read::read,
     write::write,

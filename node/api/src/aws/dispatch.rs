@@ -1,9 +1,9 @@
 //! The steps that every operation goes through: decode, validate, authorize, handle and encode.
 //!
-//! Keep these steps non-generic where possible. Generic code would be compiled again for each of the more than 200
+//! Keep these steps non-generic where possible. Generic code would be compiled again for each of the more than 300
 //! operations.
 
-use flotilla_aws::{ErrorCode, Service, json, query};
+use flotilla_aws::{AnyInput, Data, ErrorCode, InputOf, Service, json, query, validate::InvalidParameter};
 use flotilla_registry::access::Action;
 use flotilla_runtime::BoxFuture;
 use flotilla_server::{AppState, ListenerKind, RequestContext};
@@ -24,9 +24,28 @@ pub(crate) struct Row {
     pub(super) action: Action,
     pub(super) open_to: OpenTo,
     pub(super) body_limit_bytes: usize,
-    /// Returns the demand of an input in JSON, which need not be complete.
-    pub(super) demand_for: fn(&[u8]) -> Option<Demand>,
-    run: for<'a> fn(Invocation<'a>, Payload) -> Replying<'a>,
+    default_input: fn() -> Box<dyn Input>,
+}
+
+/// The steps that depend on the operation's types.
+trait Input: AnyInput {
+    fn demand(&self) -> Result<Demand, InvalidParameter>;
+    fn handle(self: Box<Self>, call: Call<'_>) -> BoxFuture<'_, Result<Box<dyn Data>, Failure>>;
+}
+
+impl<O: Handle> Input for InputOf<O> {
+    fn demand(&self) -> Result<Demand, InvalidParameter> {
+        demand_of::<O>(&self.0)
+    }
+
+    fn handle(self: Box<Self>, call: Call<'_>) -> BoxFuture<'_, Result<Box<dyn Data>, Failure>> {
+        Box::pin(async move {
+            match O::handle(call, self.0).await {
+                Ok(output) => Ok(Box::new(output) as _),
+                Err(failure) => Err(failure),
+            }
+        })
+    }
 }
 
 /// One call of an operation, before it is authorized.
@@ -45,8 +64,7 @@ pub(super) const fn row<O: Handle>() -> Row {
         action: O::ACTION,
         open_to: O::OPEN_TO,
         body_limit_bytes: O::BODY_LIMIT_BYTES,
-        demand_for: |body| demand_of::<O>(&json::decode_input::<O>(body).ok()?.0).ok(),
-        run: |invocation, payload| Box::pin(run::<O>(invocation, payload)),
+        default_input: || Box::new(InputOf::<O>(Default::default())),
     }
 }
 
@@ -59,7 +77,7 @@ impl Row {
         caller: &'a Caller,
         payload: Payload,
     ) -> Replying<'a> {
-        let reply = (self.run)(Invocation { row: self, app, context, caller }, payload);
+        let reply = Box::pin(run(Invocation { row: self, app, context, caller }, payload));
         let rename_error = match self.service {
             Service::CloudWatch => cloudwatch::rename_error,
             Service::Events => events::rename_error,
@@ -69,6 +87,13 @@ impl Row {
             _ => return reply,
         };
         Box::pin(async move { reply.await.map_err(rename_error) })
+    }
+
+    /// Returns the demand of an input in JSON, which need not be complete.
+    pub(super) fn demand_for(&self, body: &[u8]) -> Option<Demand> {
+        let mut input = (self.default_input)();
+        let _checked = json::read_input(body, &mut *input).ok()?;
+        input.demand().ok()
     }
 
     fn malformed(&self, error: &dyn ToString) -> AwsError {
@@ -82,28 +107,28 @@ impl Row {
     }
 }
 
-async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsError> {
+async fn run(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsError> {
     let Invocation { row, app, context, .. } = invocation;
     let is_form = matches!(payload, Payload::Query(_));
-    // The `const` conditions keep the compiler from generating Query code for services that speak only JSON.
-    let (input, checked) = match payload {
-        Payload::Json(body) => json::decode_input::<O>(&body).map_err(|error| row.malformed(&error))?,
-        Payload::Query(form) if const { query::is_spoken_by(O::SERVICE) } => {
-            form.decode_input::<O>().map_err(|error| row.malformed(&error))?
+    let mut input = (row.default_input)();
+    let checked = match payload {
+        Payload::Json(body) => json::read_input(&body, &mut *input).map_err(|error| row.malformed(&error))?,
+        Payload::Query(form) if query::is_spoken_by(row.service) => {
+            form.read_input(&mut *input).map_err(|error| row.malformed(&error))?
         }
         Payload::Query(_) => return Err(row.malformed(&"this service does not speak the Query protocol")),
     };
     checked?;
-    let mut demand = demand_of::<O>(&input)?;
+    let mut demand = input.demand()?;
     let permit = invocation.authorize(&mut demand).await?;
     let stream = Mutex::new(None);
     let call = Call { app, context, permit, stream: &stream };
-    let output = O::handle(call, input).await.map_err(|failure| invocation.error(failure))?;
-    if const { query::is_spoken_by(O::SERVICE) } && is_form {
-        let output = query::reply::<O>(&output, &context.request_id.to_string()).into_bytes();
+    let output = input.handle(call).await.map_err(|failure| invocation.error(failure))?;
+    if is_form {
+        let output = query::reply(row.service, row.name, &*output, &context.request_id.to_string()).into_bytes();
         return Ok(Reply { output, stream: None });
     }
-    Ok(Reply { output: json::encode(&output), stream: stream.into_inner() })
+    Ok(Reply { output: json::encode_any(&*output), stream: stream.into_inner() })
 }
 
 impl<'a> Invocation<'a> {

@@ -28,7 +28,7 @@ impl Row {
     pub(super) fn takes_no_resource(&self) -> bool {
         self.open_to == OpenTo::Permitted
             && !NARROWED.split(' ').any(|name| name == self.name)
-            && (self.demand_for)(b"{}").is_some_and(|it| matches!(it.resource, Resource::Registry | Resource::Cluster))
+            && self.demand_for(b"{}").is_some_and(|it| matches!(it.resource, Resource::Registry | Resource::Cluster))
     }
 
     fn has_own_permission(&self) -> bool {

@@ -98,7 +98,7 @@ fn demand(action: Action, resource: &str) -> Result<Demand, InvalidParameter> {
         "pushRepositories": Vec::from_iter(pushes.then(|| repository.as_deref().unwrap_or("*"))),
     });
     let action = if let Some(OpenTo::HoldersOf(other)) = row.map(|row| row.open_to) { other } else { action };
-    match row.and_then(|row| (row.demand_for)(input.to_string().as_bytes())) {
+    match row.and_then(|row| row.demand_for(input.to_string().as_bytes())) {
         Some(mut demand) if names_key_owner(action, resource) => {
             let of_iam =
                 Action(if action.0.contains("Delete") { "iam:DeleteAccessKey" } else { "iam:UpdateAccessKey" });

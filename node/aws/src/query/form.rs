@@ -1,7 +1,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::{Operation, json, member::Member, validate::Checked};
+use crate::{AnyInput, json, member::Member, validate::Checked};
 
 /// Maximum number of parts in a dotted member name, more than any operation needs.
 const MAX_DEPTH: usize = 16;
@@ -57,12 +57,12 @@ impl Request {
         T::deserialize(Member::form(self.members)).map_err(MalformedForm::Type)
     }
 
-    /// Like [`json::decode_input`], for a form.
+    /// Like [`json::read_input`], for a form.
     ///
     /// # Errors
     /// Returns [`MalformedForm::Type`] if a member has the wrong type.
-    pub fn decode_input<O: Operation>(self) -> Result<(O::Input, Checked), MalformedForm> {
-        json::checked_input::<O>(self.members, Member::form).map_err(MalformedForm::Type)
+    pub fn read_input(self, input: &mut dyn AnyInput) -> Result<Checked, MalformedForm> {
+        json::read_members(self.members, Member::form, input).map_err(MalformedForm::Type)
     }
 }
 

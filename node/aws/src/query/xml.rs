@@ -1,21 +1,22 @@
 use serde_json::Value;
 
 use super::namespace;
-use crate::{ErrorCode, Operation, Service};
+use crate::{Data, ErrorCode, Service};
 
 /// Media type of every reply.
 pub const CONTENT_TYPE: &str = "text/xml";
 
 /// Formats the XML response of a successful call. Absent members are omitted, and list items become `<member>`
 /// elements.
-pub fn reply<O: Operation>(output: &O::Output, request_id: &str) -> String {
-    let result = serde_json::to_value(output).expect("shapes have string keys only and their Serialize does not fail");
+pub fn reply(service: Service, operation: &str, output: &dyn Data, request_id: &str) -> String {
+    let result =
+        serde_json::to_value(output.view()).expect("shapes have string keys only and their Serialize does not fail");
     let mut xml = String::with_capacity(512);
-    xml.push_str(&format!("<{0}Response xmlns=\"{1}\"><{0}Result>", O::NAME, namespace(O::SERVICE)));
+    xml.push_str(&format!("<{0}Response xmlns=\"{1}\"><{0}Result>", operation, namespace(service)));
     write_value(&mut xml, &result);
-    xml.push_str(&format!("</{}Result><ResponseMetadata>", O::NAME));
+    xml.push_str(&format!("</{operation}Result><ResponseMetadata>"));
     element(&mut xml, "RequestId", request_id);
-    xml.push_str(&format!("</ResponseMetadata></{}Response>", O::NAME));
+    xml.push_str(&format!("</ResponseMetadata></{operation}Response>"));
     xml
 }
 
@@ -89,7 +90,7 @@ fn escape(xml: &mut String, text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sts::{GetCallerIdentity, GetCallerIdentityOutput};
+    use crate::sts::GetCallerIdentityOutput;
 
     #[test]
     fn a_reply_has_the_xml_that_clients_expect() {
@@ -99,7 +100,7 @@ mod tests {
             account: "000000000000".into(),
         };
         assert_eq!(
-            reply::<GetCallerIdentity>(&output, "12345678-9abc-def0-1234-56789abcdef0"),
+            reply(Service::Sts, "GetCallerIdentity", &output, "12345678-9abc-def0-1234-56789abcdef0"),
             "<GetCallerIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"><GetCallerIdentityResult>\
              <Account>000000000000</Account><Arn>arn:aws:iam::000000000000:root</Arn><UserId>000000000000</UserId>\
              </GetCallerIdentityResult><ResponseMetadata><RequestId>12345678-9abc-def0-1234-56789abcdef0</RequestId>\

@@ -9,13 +9,13 @@ use super::{Layout, leaves};
 
 /// A shape, or the value of one of its members.
 #[diagnostic::on_unimplemented(note = "declare the type with `shapes!`, or name it in `leaves!`")]
-pub(crate) trait Data {
+pub trait Data {
     fn view(&self) -> View<'_>;
     fn slot(&mut self) -> Slot<'_>;
 }
 
 /// A value that can be looked at.
-pub(crate) enum View<'a> {
+pub enum View<'a> {
     Text(&'a String),
     Bool(&'a bool),
     I64(&'a i64),
@@ -29,7 +29,7 @@ pub(crate) enum View<'a> {
 }
 
 /// A value that can be replaced.
-pub(crate) enum Slot<'a> {
+pub enum Slot<'a> {
     Text(&'a mut String),
     Bool(&'a mut bool),
     I64(&'a mut i64),
@@ -56,18 +56,18 @@ impl<'a> Slot<'a> {
     }
 }
 
-pub(crate) trait List {
+pub trait List {
     fn item(&self, index: usize) -> Option<&dyn Data>;
 }
 
 /// An option or a list.
-pub(crate) trait Holder {
+pub trait Holder {
     /// Adds an item with the default value, and returns it.
     fn add(&mut self) -> &mut dyn Data;
 }
 
 /// A value with its own serde code.
-pub(crate) trait Leaf {
+pub trait Leaf {
     fn get(&self) -> serde_json::Result<Value>;
     fn set(&mut self, value: Value) -> serde_json::Result<()>;
 }

@@ -12,7 +12,7 @@ pub(crate) enum Spelling {
     Flattened,
 }
 
-pub(crate) struct Layout {
+pub struct Layout {
     pub(super) name: &'static str,
     is_capitalized: bool,
     /// The struct's fields, in the order of their declaration.
