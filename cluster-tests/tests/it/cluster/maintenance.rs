@@ -138,7 +138,13 @@ fn a_clean_stop_is_maintenance_until_the_node_is_back() {
     cluster.restart(2);
     wait_for("it to be back", WAIT_TIMEOUT, || is_away(&cluster) == Some(false));
     // The last nodes to stop have no majority to record their maintenance, but must still exit cleanly.
-    for node in 0..3 {
+    let leader = cluster.leader(0);
+    for node in [(leader + 1) % 3, (leader + 2) % 3, leader] {
         assert!(cluster.node_mut(node).terminate().success(), "n{}", node + 1);
     }
+    // The leader's proposal is in its log, and may be committed now.
+    cluster.restart_all();
+    wait_for("all to be back", WAIT_TIMEOUT, || {
+        cluster.nodes_seen_by(0).is_ok_and(|seen| seen.iter().all(|node| node["maintenanceUntil"].is_null()))
+    });
 }

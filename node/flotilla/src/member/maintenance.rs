@@ -38,12 +38,16 @@ pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
 /// - It ends more than `MAINTENANCE_WINDOW` from now. `begin` never sets such a late end.
 /// - Its end time changes while the task runs.
 pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
-    let own_window = maintenance_until(&consensus.view().load(), node)
-        .filter(|until| *until <= host.clock.now().plus(MAINTENANCE_WINDOW));
-    let Some(own_window) = own_window else { return };
+    let latest_own = host.clock.now().plus(MAINTENANCE_WINDOW);
     let (consensus, drain) = (consensus.clone(), host.tasks.drain());
     host.tasks.spawn("back", async move {
         let work = async {
+            // The proposal of a node that stopped without a majority is committed only after the restart.
+            while consensus.read_barrier().await.is_err() {
+                sleep(RETRY.first).await;
+            }
+            let window = maintenance_until(&consensus.view().load(), node);
+            let Some(own_window) = window.filter(|until| *until <= latest_own) else { return };
             let mut pause = RETRY.first;
             while maintenance_until(&consensus.view().load(), node) == Some(own_window) {
                 let op = Op::SetMaintenance { node, until: None };
