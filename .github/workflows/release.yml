@@ -13,7 +13,25 @@ defaults:
     shell: bash
 
 jobs:
+  # CI passes if it cannot download the advisories. A release does not.
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check the advisories and the manual's links
+        run: |
+          "$CONDA/bin/conda" create -qy -p "$PWD/target/conda" --override-channels -c conda-forge \
+            cargo-deny=0.19 mdbook=0.5 lychee=0.23
+          target/conda/bin/cargo-deny --locked check advisories
+          deploy/site
+
   build:
+    needs: check
     strategy:
       matrix:
         include:
