@@ -62,6 +62,24 @@ impl Image {
         Self::list(OCI_INDEX, children)
     }
 
+    /// An OCI index as BuildKit writes it. Its children are `images`, followed by an attestation for each.
+    pub fn attested_index(images: &[Self]) -> Self {
+        let attestations = images.iter().map(|image| {
+            let statement = encode(&json!({"subject": image.digest()}));
+            Self {
+                platform: Some(("unknown", "unknown")),
+                ..Self::with_typed_layer("application/vnd.in-toto+json", statement)
+            }
+        });
+        Self::index(images.iter().cloned().chain(attestations).collect()).changed(|index| {
+            for (position, image) in images.iter().enumerate() {
+                let annotations = &mut index["manifests"][images.len() + position]["annotations"];
+                annotations["vnd.docker.reference.type"] = "attestation-manifest".into();
+                annotations["vnd.docker.reference.digest"] = image.digest().into();
+            }
+        })
+    }
+
     /// A Docker manifest list of `children`.
     pub fn docker_list(children: Vec<Self>) -> Self {
         Self::list(DOCKER_LIST, children)

@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod agents;
+mod attestations;
 #[cfg(test)]
 mod audit_tests;
 mod blocks;

@@ -1,5 +1,5 @@
 //! Downloads the rest of an image once its manifest has been imported. For a multi-platform index, also downloads the
-//! images of the wanted platforms.
+//! images of the wanted platforms, and their attestations.
 //!
 //! A client that already has an image's layers asks only for the manifest. Without a prefetch, the cache would lack the
 //! layers, and other clients could not pull the image during an upstream outage. A prefetch also speeds up pulls,
@@ -30,7 +30,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use self::{admission::Admission, metrics::Metrics};
 use crate::{
-    Caller, Parts, Proposer, Pull, ServiceError,
+    Caller, Parts, Proposer, Pull, ServiceError, attestations,
     pull::{PullEvent, PullEventKind},
     served::wait_until_stored,
 };
@@ -74,6 +74,8 @@ enum PrefetchError {
     NoRoom,
     #[error("the caller would be left with less than half of its limits")]
     NoAllowance,
+    #[error("the rest of the upstream's rate limit is reserved for pulls")]
+    Reserved,
     #[error("the blob was cut off or could not be stored")]
     NotStored,
     #[error(transparent)]
@@ -210,21 +212,53 @@ impl Prefetch {
     ) -> Result<(), PrefetchError> {
         let Some(target) = &self.target(repository) else { return Ok(()) };
         let Some(contents) = self.contents(repository, digest).map_err(ServiceError::from)? else { return Ok(()) };
-        let children = stream::iter(contents.wanted_children).map(|child| async move {
-            let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
-            self.pull.prefetch_manifest(caller, target, &child).await?;
-            drop(admitted);
-            // Start prefetching the child manifest's blobs. This happens automatically for a newly fetched manifest,
-            // but not for one that was already stored.
-            self.begin(caller.clone(), repository.clone(), child);
-            Ok(())
-        });
+        // A client may import another platform's image long after the prefetch of its index has ended.
+        let own = attestations::of_image(self.view.load().tables(), repository, digest).map_err(ServiceError::from)?;
+        let mut attestations = contents.attestations.clone();
+        attestations.extend(own);
+        let attestations = stream::iter(attestations).map(|it| self.fetch_attestation(caller, target, it));
+        let children = stream::iter(contents.wanted_children).map(|child| self.fetch_child(caller, target, child));
         let blobs = stream::iter(contents.blobs).map(|blob| self.fetch_blob(caller, target, blob));
-        let outcomes =
-            children.buffer_unordered(MAX_FETCHES_PER_IMAGE).chain(blobs.buffer_unordered(MAX_FETCHES_PER_IMAGE));
+        let outcomes = children
+            .buffer_unordered(MAX_FETCHES_PER_IMAGE)
+            .chain(blobs.buffer_unordered(MAX_FETCHES_PER_IMAGE))
+            .chain(attestations.buffer_unordered(1));
         let errors: Vec<PrefetchError> =
             outcomes.filter_map(|outcome| std::future::ready(outcome.err())).collect().await;
+        // An index also resumes the prefetches of attestations that were already stored.
+        for attestation in contents.attestations.into_iter().filter(|_| errors.is_empty()) {
+            self.begin(caller.clone(), repository.clone(), attestation);
+        }
         errors.into_iter().min_by_key(PrefetchError::is_final).map_or(Ok(()), Err)
+    }
+
+    async fn fetch_child(
+        self: &Arc<Self>,
+        caller: &Caller,
+        target: &Target,
+        child: Digest,
+    ) -> Result<(), PrefetchError> {
+        let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
+        self.pull.prefetch_manifest(caller, target, &child).await?;
+        drop(admitted);
+        // Start prefetching the child manifest's blobs. This happens automatically for a newly fetched manifest,
+        // but not for one that was already stored.
+        self.begin(caller.clone(), target.repository.clone(), child);
+        Ok(())
+    }
+
+    /// Imports an attestation, which starts its own prefetch. Most clients need none, so it yields to their pulls when
+    /// the upstream's rate limit is nearly spent.
+    async fn fetch_attestation(&self, caller: &Caller, target: &Target, digest: Digest) -> Result<(), PrefetchError> {
+        // Restarting a stored one's prefetch would never end if two manifests claimed to attest each other.
+        if self.view.load().tables().image(&target.repository, &digest).map_err(ServiceError::from)?.is_some() {
+            return Ok(());
+        }
+        if self.pull.is_upstream_reserved(target) {
+            return Err(PrefetchError::Reserved);
+        }
+        let _admitted = self.admit(caller, target, &digest, ByteLen(0)).await?;
+        Ok(self.pull.prefetch_manifest(caller, target, &digest).await?)
     }
 
     async fn fetch_blob(&self, caller: &Caller, target: &Target, blob: Descriptor) -> Result<(), PrefetchError> {

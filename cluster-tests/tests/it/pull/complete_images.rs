@@ -63,6 +63,47 @@ fn a_manifest_request_is_enough_to_survive_an_outage() {
     pull(&client(&flotilla), APP, "latest", &image);
 }
 
+/// Makes the requests of docker's containerd image store for one of an attested index's two platforms.
+fn pull_with_attestation(flotilla: &Flotilla, index: &Image, platform: usize) {
+    let (image, attestation) = (&index.children[platform], &index.children[platform + 2]);
+    ask_for_manifest(flotilla, "latest");
+    for part in [image, attestation] {
+        pull(&client(flotilla), APP, part.digest(), part);
+    }
+    let referrers = client(flotilla).get(&format!("/v2/{APP}/referrers/{}", attestation.digest()));
+    assert_eq!(referrers.status, 200, "{}", referrers.text());
+}
+
+#[test]
+fn a_complete_index_serves_the_attestations_of_its_stored_platforms_in_an_outage() {
+    let index = Image::attested_index(&two_platforms(3102).children);
+    let (mut hub, flotilla) = with_image(&index);
+    ask_for_manifest(&flotilla, "latest");
+    wait_until_complete(&flotilla, &index);
+    assert_eq!([2, 3].map(|child| hub.count("GET", index.children[child].digest())), [1, 0]);
+    ask_for_manifest(&flotilla, index.children[1].digest());
+    wait_until_complete(&flotilla, &index.children[1]);
+    wait_until_complete(&flotilla, &index);
+    hub.off();
+    pull_with_attestation(&flotilla, &index, 0);
+    pull_with_attestation(&flotilla, &index, 1);
+}
+
+#[test]
+fn warming_a_platform_adds_the_attestation_that_its_index_lacks() {
+    let index = Image::attested_index(&[Image::oci(3104, &[1000]), Image::oci_for("arm64", 3105, &[1000])]);
+    let (mut hub, flotilla) = with_image(&index);
+    flotilla.run(&["rule", "update", "docker-hub", "--prefetch", "none"]);
+    ask_for_manifest(&flotilla, "latest");
+    pull(&client(&flotilla), APP, index.children[0].digest(), &index.children[0]);
+    wait_until_complete(&flotilla, &index.children[0]);
+    assert_eq!(is_complete(&flotilla, &index), Some(false));
+    flotilla.run(&["cache", "warm", APP, "--platform", "linux/amd64"]);
+    assert_eq!(hub.count("GET", index.children[3].digest()), 0);
+    hub.off();
+    pull_with_attestation(&flotilla, &index, 0);
+}
+
 #[test]
 fn a_prefetch_is_retried_and_is_resumed_after_a_kill() {
     let image = Image::oci(3110, &[50_000, 60_000]);

@@ -6,7 +6,7 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Descriptor, Digest, MAX_IMAGE_MANIFESTS, Name, Platform, Walk};
 
 use super::{Prefetch, options};
-use crate::{Permit, ServiceError};
+use crate::{Permit, ServiceError, attestations};
 
 /// The blobs and child manifests that one manifest references.
 pub(super) struct Contents {
@@ -15,6 +15,8 @@ pub(super) struct Contents {
     children: Vec<Digest>,
     /// The children that the repository's rule prefetches.
     pub wanted_children: Vec<Digest>,
+    /// The attestations of the children that are wanted or stored.
+    pub attestations: BTreeSet<Digest>,
 }
 
 impl Prefetch {
@@ -28,22 +30,27 @@ impl Prefetch {
         let (mut blobs, mut seen) = (tables.blobs_of(repository, &manifest)?, BTreeSet::new());
         blobs.retain(|blob| seen.insert(blob.digest));
         let children: Vec<Digest> = manifest.child_digests().filter(|child| seen.insert(*child)).collect();
-        let mut wanted_children = Vec::new();
+        let (mut wanted_children, mut attestations) = (Vec::<Digest>::new(), BTreeSet::new());
         if let Some(rule) = view.rules.rule_of(repository).filter(|_| !children.is_empty()) {
             let (document, own) = (options::of_rule(&view, &rule.prefix), options::own_platform());
-            let offered = Platform::of_index(&tables.manifest_bytes(digest)?.unwrap_or_default());
-            let offered: BTreeMap<Digest, Platform> = offered.into_iter().collect();
+            let bytes = tables.manifest_bytes(digest)?.unwrap_or_default();
+            let offered: BTreeMap<Digest, Platform> = Platform::of_index(&bytes).into_iter().collect();
             let is_wanted = |child: &&Digest| document.wants(offered.get(*child), &own, self.host.clock.now());
             wanted_children.extend(children.iter().filter(is_wanted).take(MAX_IMAGE_MANIFESTS));
+            for listed in attestations::of_index(&bytes).into_iter().take(MAX_IMAGE_MANIFESTS) {
+                if wanted_children.contains(&listed.image) || tables.image(repository, &listed.image)?.is_some() {
+                    attestations.insert(listed.digest);
+                }
+            }
         }
-        Ok(Some(Contents { blobs, children, wanted_children }))
+        Ok(Some(Contents { blobs, children, wanted_children, attestations }))
     }
 
     /// Returns all blobs of an image, or `None` if the image is incomplete. An image is complete if the repository has
     /// its manifests, and is recorded as having each of its blobs.
     ///
-    /// For an index, only some child images have to be complete: those that the cache rule prefetches, and those that
-    /// are already imported. If the index has children but none of them is of these kinds, it is incomplete.
+    /// For an index, only some child images have to be complete: those that the cache rule prefetches, those that are
+    /// already imported, and their attestations. An index with children but none of these kinds is incomplete.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
         let (mut walk, mut blobs) = (Walk::new([*digest]), Vec::new());
         while let Some(digest) = walk.next() {
@@ -62,6 +69,7 @@ impl Prefetch {
                 return Ok(None);
             }
             walk.follow(needed);
+            walk.follow(contents.attestations);
             if walk.check_limits(0).is_err() {
                 return Ok(None);
             }

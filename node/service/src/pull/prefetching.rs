@@ -43,6 +43,12 @@ impl Pull {
         Caller::internal(principal, RequestId(self.context.host.entropy.u128()))
     }
 
+    /// Returns whether only the reserve of the upstream's rate limit is left.
+    pub(crate) fn is_upstream_reserved(&self, target: &Target) -> bool {
+        let resolved = target.origin.as_ref().and_then(|origin| self.context.origins.resolve(origin).ok());
+        resolved.is_some_and(|resolved| resolved.upstream.reserved_for().is_some())
+    }
+
     /// Imports a manifest and charges it to the caller's rate limits, without counting it as a pull.
     pub(crate) async fn prefetch_manifest(
         &self,

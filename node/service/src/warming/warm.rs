@@ -29,8 +29,8 @@ use tokio::{
 };
 
 use crate::{
-    Access, Caller, PULL, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, gates::SignatureFetch,
-    pull::Occasion, served::wait_until_stored,
+    Access, Caller, PULL, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, attestations,
+    gates::SignatureFetch, pull::Occasion, served::wait_until_stored,
 };
 
 /// How long one call works before it reports its progress, unless the caller asks for less.
@@ -230,6 +230,7 @@ impl Warmer {
         contents: &mut Contents,
     ) -> Result<(), ServiceError> {
         let (mut image, mut walk, mut offered, mut foreign) = (image, Walk::default(), Vec::new(), BTreeSet::new());
+        let mut attached = BTreeSet::new();
         loop {
             let manifest = Manifest::parse(Some(&image.media_type.0), &image.bytes)
                 .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
@@ -237,7 +238,10 @@ impl Warmer {
             foreign.extend(manifest.foreign_layers.iter().map(|layer| layer.digest));
             let named = Platform::of_index(&image.bytes);
             let fitting = named.iter().filter(|(_, it)| platforms.iter().any(|wanted| wanted.is_met_by(it)));
-            walk.follow(fitting.map(|(child, _)| *child));
+            let fitting: Vec<Digest> = fitting.map(|(child, _)| *child).collect();
+            let listed = attestations::of_index(&image.bytes);
+            attached.extend(listed.into_iter().filter(|it| fitting.contains(&it.image)).map(|it| it.digest));
+            walk.follow(fitting);
             let takes_all = platforms.is_empty() || named.is_empty();
             walk.follow(
                 manifest.children.iter().filter(|it| takes_all || it.media_type.is_index()).map(|it| it.digest),
@@ -249,6 +253,11 @@ impl Warmer {
             image = self.pull.manifest_within(permit, target, &Reference::Digest(next), Duration::ZERO).await?;
         }
         check_platforms(platforms, &offered)?;
+        walk.follow(attached);
+        walk.check_limits(0).map_err(|why| ServiceError::Invalid { member: "image", why: why.to_string() })?;
+        for attestation in walk {
+            self.collect_attestation(permit, target, attestation, contents).await?;
+        }
         // A layer with `urls` belongs to the image if the repository or its upstream has it.
         let lookups =
             stream::iter(foreign).map(|layer| async move { (layer, self.pull.blob_len(permit, target, &layer).await) });
@@ -266,6 +275,31 @@ impl Warmer {
                 Err(error) => return Err(error),
             }
         }
+        Ok(())
+    }
+
+    /// Imports an attestation and adds its blobs to `contents`. One that no retry could supply is left out, because
+    /// most clients pull the image without it.
+    async fn collect_attestation(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        digest: Digest,
+        contents: &mut Contents,
+    ) -> Result<(), ServiceError> {
+        let reference = Reference::Digest(digest);
+        let served = match self.pull.manifest_within(permit, target, &reference, Duration::ZERO).await {
+            Err(
+                ServiceError::NoManifest { .. }
+                | ServiceError::Offline { .. }
+                | ServiceError::Filtered { .. }
+                | ServiceError::ImportDenied { .. },
+            ) => return Ok(()),
+            served => served?,
+        };
+        let manifest = Manifest::parse(Some(&served.media_type.0), &served.bytes)
+            .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
+        contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
         Ok(())
     }
 

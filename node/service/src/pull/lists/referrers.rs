@@ -21,7 +21,7 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{List, ListFetcher, ListKey, ListOptions, digest_of};
 use crate::{
-    Caller, Freshness, Permit, ServiceError,
+    Caller, Freshness, Permit, ServiceError, attestations,
     pull::{failure::Failure, import::VerifiedManifest},
 };
 
@@ -152,6 +152,12 @@ impl ListFetcher {
             && let Some(index) = crate::referrers::index_of_cached(&tables, alias, subject)?
         {
             return Ok(Some(index));
+        }
+        // docker gives up a pull without the list of an attestation. Gates never read this answer.
+        for name in std::iter::once(repository).chain(alias) {
+            if attestations::is_stored(tables, name, subject)? {
+                return Ok(Some(Bytes::from_static(EMPTY)));
+            }
         }
         let tag = tables.tag(repository, &subject.attachment_tag(""))?;
         let is_pushed = tables.image(repository, subject)?.is_some_and(|image| image.provenance == Provenance::Pushed);
