@@ -108,6 +108,16 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
     if count > MAX_NODES {
         return Err(DevError::Usage(format!("--nodes {count}: at most {MAX_NODES}")));
     }
+    if let Some(mirror) = arguments.mirror_port
+        && mirror != 0
+        && arguments.port != 0
+        && usize::from(mirror.abs_diff(arguments.port)) < count
+    {
+        return Err(DevError::Usage(format!(
+            "--port {} and --mirror-port {mirror} overlap: each node takes the next port, so keep them {count} apart",
+            arguments.port
+        )));
+    }
     let data = std::path::absolute(&arguments.data)
         .map_err(|error| DevError::Usage(format!("{}: {error}", arguments.data.display())))?;
     let regions: Vec<&str> = match arguments.regions.as_slice() {
@@ -317,6 +327,17 @@ mod tests {
         let fixed = plan(&arguments(dir.path(), &["--port", "41000"]), 3).unwrap();
         assert_eq!(fixed.iter().map(|node| node.http.port()).collect::<Vec<_>>(), [41000, 41001, 41002]);
         assert_eq!(fixed[0].peer, before[0].peer);
+    }
+
+    #[test]
+    fn overlapping_port_ranges_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        for (mirror, count, overlaps) in
+            [("41001", 1, false), ("41002", 3, true), ("40998", 3, true), ("41003", 3, false)]
+        {
+            let planned = plan(&arguments(dir.path(), &["--port", "41000", "--mirror-port", mirror]), count);
+            assert_eq!(planned.is_err(), overlaps, "{mirror} with {count} nodes: {planned:?}");
+        }
     }
 
     #[test]

@@ -244,8 +244,8 @@ fn the_shell_blocks_of_the_client_guide_work_verbatim() {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
     let Some(podman) = required(find("podman"), "podman") else { return };
     let Some(unshare) = required(find("unshare"), "unshare") else { return };
-    let free = [5002, 5003].map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).ok());
-    if required(free.iter().all(Option::is_some).then_some(()), "the free ports 5002 and 5003").is_none() {
+    let free = [5002, 5010].map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).ok());
+    if required(free.iter().all(Option::is_some).then_some(()), "the free ports 5002 and 5010").is_none() {
         return;
     }
     drop(free);
