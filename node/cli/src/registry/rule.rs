@@ -27,7 +27,7 @@ use crate::{
     error::CliError,
     names,
     output::{age, facts, plain, short_digest, table, yes_no},
-    session::{Report, Session, paged},
+    session::{Report, Session, WARNING, paged},
     time_arg,
 };
 
@@ -253,9 +253,10 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
                 (None, None) => Err(CliError::Usage("nothing to set: see `flotilla rule update --help`".into())),
                 (None, Some(arn)) => set_credential(prefix, arn, session).await,
                 (Some(report), None) => Ok(report),
-                (Some(report), Some(arn)) => {
-                    Ok(Report { outcome: set_credential(prefix, arn, session).await.map(drop), ..report })
-                }
+                (Some(report), Some(arn)) => Ok(match set_credential(prefix, arn, session).await {
+                    Ok(changed) => Report { notes: [report.notes, changed.notes].concat(), ..report },
+                    Err(error) => Report { outcome: Err(error), ..report },
+                }),
             }
         }
         RuleCommand::Offline { state } => {
@@ -302,12 +303,21 @@ async fn arn_of(secret: Option<String>, session: &Session) -> Result<Option<Stri
 
 async fn set_credential(prefix: String, arn: String, session: &Session) -> Result<Report, CliError> {
     let input = UpdatePullThroughCacheRuleInput {
-        ecr_repository_prefix: prefix,
+        ecr_repository_prefix: prefix.clone(),
         credential_arn: Some(arn),
         ..Default::default()
     };
     let rule = session.call::<UpdatePullThroughCacheRule>(&input).await?;
-    Ok(session.report(&rule, || format!("changed the credential of {}\n", plain(&rule.ecr_repository_prefix))))
+    let name = plain(&rule.ecr_repository_prefix);
+    let mut report = session.report(&rule, || format!("changed the credential of {name}\n"));
+    // The change is made, so a caller who may not read the options just misses the warning.
+    if describe(session, Some(prefix)).await.unwrap_or_default().iter().any(|options| !options.anonymous_allowed) {
+        report.notes.push(format!(
+            "{WARNING}a credential closes {name} to anonymous pulls, including docker's through a mirror; if it reads \
+             only public images, run `flotilla rule update {name} --anonymous`"
+        ));
+    }
+    Ok(report)
 }
 
 fn unfiltered_warning(prefix: &str, upstream: &str) -> String {

@@ -39,6 +39,20 @@ async fn adding_a_rule_with_a_secret_resolves_its_arn_and_warns_without_a_filter
     assert!(calls[1].1.contains(&format!(r#""credentialArn":"{arn}""#)), "{}", calls[1].1);
 }
 
+#[tokio::test]
+async fn a_secret_that_ends_anonymous_pulls_is_warned_of() {
+    let arn = "arn:aws:secretsmanager:us-east-1:000000000000:secret:ecr-pullthroughcache/g-AbCd12";
+    let secret = format!(r#"{{"ARN": "{arn}", "Name": "ecr-pullthroughcache/g"}}"#);
+    for is_open in [false, true] {
+        let options =
+            format!(r#"{{"cacheRuleOptions": [{{"ecrRepositoryPrefix": "hub", "anonymousAllowed": {is_open}}}]}}"#);
+        let node =
+            FakeNode::start(&[(200, &secret), (200, r#"{"ecrRepositoryPrefix": "hub"}"#), (200, &options)]).await;
+        let report = execute_line(&node, &["rule", "update", "hub", "--secret", "g"]).await.unwrap();
+        assert_eq!(report.notes.iter().any(|note| note.contains("rule update hub --anonymous")), !is_open);
+    }
+}
+
 #[test]
 fn upstream_arguments_are_normalized() {
     for (prefix, given, host) in [
