@@ -125,8 +125,8 @@ pub(crate) async fn run(
     let folder = mirror.write.as_ref().map(|folder| environment.path(folder));
     if let Some(folder) = folder.as_ref().filter(|_| mirror.remove) {
         let removed = write::remove(engine, folder)?;
-        let note = (engine == Engine::Docker && !removed.is_empty())
-            .then(|| "restart docker now, because a reload can keep the mirror".to_owned());
+        let note = (engine == Engine::Docker)
+            .then(|| format!("{WARNING}restart docker, because a reload can keep the mirror"));
         return Ok(report(options, removed, Vec::from_iter(note)));
     }
     let mut mirror_config = config(engine, mirror, options, environment)?;

@@ -103,3 +103,10 @@ async fn the_agent_has_a_default_address_and_needs_a_node_to_fall_back_to() {
     }
     assert!(mirror(folder.path(), "containerd --agent").await.unwrap_err().contains("--endpoint"));
 }
+
+#[tokio::test]
+async fn removing_dockers_mirror_asks_for_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    mirror(folder.path(), "docker --endpoint http://127.0.0.1:5001 --output .").await.unwrap();
+    assert!(mirror(folder.path(), "docker --output . --remove").await.unwrap().contains("restart docker"));
+}

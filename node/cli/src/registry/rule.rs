@@ -254,7 +254,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
                 (None, Some(arn)) => set_credential(prefix, arn, session).await,
                 (Some(report), None) => Ok(report),
                 (Some(report), Some(arn)) => Ok(match set_credential(prefix, arn, session).await {
-                    Ok(changed) => Report { notes: [report.notes, changed.notes].concat(), ..report },
+                    Ok(changed) => Report { notes: changed.notes, ..report },
                     Err(error) => Report { outcome: Err(error), ..report },
                 }),
             }
