@@ -24,6 +24,7 @@ pub enum View<'a> {
     F64(&'a f64),
     Optional(Option<&'a dyn Data>),
     List(&'a dyn List),
+    Map(Vec<(&'a String, &'a dyn Data)>),
     Shape(&'static Layout, Vec<&'a dyn Data>),
     Leaf(&'a dyn Leaf),
 }
@@ -38,6 +39,7 @@ pub enum Slot<'a> {
     F64(&'a mut f64),
     Optional(&'a mut dyn Holder),
     List(&'a mut dyn Holder),
+    Map(&'a mut dyn Map),
     Shape(&'static Layout, Vec<&'a mut dyn Data>),
     Leaf(&'a mut dyn Leaf),
 }
@@ -64,6 +66,11 @@ pub trait List {
 pub trait Holder {
     /// Adds an item with the default value, and returns it.
     fn add(&mut self) -> &mut dyn Data;
+}
+
+pub trait Map {
+    /// Gives `key` the default value, and returns that value.
+    fn add(&mut self, key: String) -> &mut dyn Data;
 }
 
 /// A value with its own serde code.
@@ -100,13 +107,19 @@ macro_rules! scalars {
 scalars!(Text(String), Bool(bool), I64(i64), U32(u32), U64(u64), F64(f64));
 leaves!(Value, u8, u16, [u64; 10]);
 
-impl<T: Serialize + DeserializeOwned> Data for BTreeMap<String, T> {
+impl<T: Data + Default> Data for BTreeMap<String, T> {
     fn view(&self) -> View<'_> {
-        View::Leaf(self)
+        View::Map(self.iter().map(|(key, value)| (key, value as &dyn Data)).collect())
     }
 
     fn slot(&mut self) -> Slot<'_> {
-        Slot::Leaf(self)
+        Slot::Map(self)
+    }
+}
+
+impl<T: Data + Default> Map for BTreeMap<String, T> {
+    fn add(&mut self, key: String) -> &mut dyn Data {
+        self.entry(key).insert_entry(T::default()).into_mut()
     }
 }
 

@@ -8,7 +8,10 @@ use serde::{
 };
 use serde_json::Value;
 
-use super::{Data, Layout, Slot, Spelling, data::Holder};
+use super::{
+    Data, Layout, Slot, Spelling,
+    data::{Holder, Map},
+};
 
 pub(crate) fn read<'de, T: Data + Default, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     let mut shape = T::default();
@@ -31,6 +34,7 @@ impl<'de> DeserializeSeed<'de> for Slot<'_> {
             Self::F64(slot) => *slot = Deserialize::deserialize(deserializer)?,
             Self::Optional(option) => deserializer.deserialize_option(OptionVisitor(option))?,
             Self::List(list) => deserializer.deserialize_seq(ListVisitor(list))?,
+            Self::Map(map) => deserializer.deserialize_map(MapVisitor(map))?,
             Self::Leaf(leaf) => leaf.set(Value::deserialize(deserializer)?).map_err(Error::custom)?,
             Self::Shape(layout, members) => {
                 let mut visitor = ShapeVisitor { name: layout.name, members: Vec::with_capacity(members.len()) };
@@ -88,6 +92,23 @@ impl<'de> Visitor<'de> for ListVisitor<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
         while items.next_element_seed(NextItem(self.0))?.is_some() {}
+        Ok(())
+    }
+}
+
+struct MapVisitor<'a>(&'a mut dyn Map);
+
+impl<'de> Visitor<'de> for MapVisitor<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
+        while let Some(key) = entries.next_key()? {
+            entries.next_value_seed(self.0.add(key).slot())?;
+        }
         Ok(())
     }
 }

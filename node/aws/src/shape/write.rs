@@ -22,6 +22,7 @@ impl Serialize for View<'_> {
             Self::F64(value) => value.serialize(serializer),
             Self::Optional(value) => value.map(Data::view).serialize(serializer),
             Self::List(list) => serializer.collect_seq((0..).map_while(|index| list.item(index)).map(Data::view)),
+            Self::Map(entries) => serializer.collect_map(entries.iter().map(|(key, value)| (key, value.view()))),
             Self::Leaf(leaf) => leaf.get().map_err(Error::custom)?.serialize(serializer),
             Self::Shape(layout, members) => {
                 let mut map = serializer.serialize_map(None)?;
@@ -47,7 +48,7 @@ fn is_empty(view: &View<'_>) -> bool {
     match view {
         View::Optional(None) | View::Bool(false) => true,
         View::List(list) => list.item(0).is_none(),
-        View::Leaf(leaf) => leaf.get().is_ok_and(|value| value.as_object().is_some_and(serde_json::Map::is_empty)),
+        View::Map(entries) => entries.is_empty(),
         _ => false,
     }
 }
