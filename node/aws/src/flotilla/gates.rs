@@ -21,7 +21,8 @@ const MAX_NAME_CHARS: usize = 512;
 const MAX_FILE_CHARS: usize = 256 << 10;
 
 operation!(
-    /// Creates or changes a gate. An absent member keeps its value, so that an older client cannot weaken the gate.
+    /// Creates or changes a gate. `severity` is required. An absent optional member keeps its value, so that an older
+    /// client cannot weaken the gate.
     Flotilla::PutScanGate(ScanGate) -> ScanGate, check = check_gate
 );
 operation!(

@@ -43,7 +43,8 @@ pub const OWN_POLICIES_EXIST: &str = "OwnLifecyclePolicyExistsException";
 shapes! {
     PrefixLifecycleInput {
         prefix: String,
-        + lifecycle_policy_text: String,
+        + /// The policy. It is required, except in a preview.
+        lifecycle_policy_text: String,
         + /// Without it, a change is refused if there is an own policy, and a preview keeps them.
         own_policies: OwnPolicies,
         + /// Makes a preview begin after this repository. A change ignores it.
