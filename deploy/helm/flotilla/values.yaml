@@ -125,7 +125,7 @@ region:
 # Any key of `flotilla config default`, such as {storage: {max_bytes: 40 GiB}}. It overrides what the chart sets, and
 # goes into a ConfigMap: pass secrets through extraEnv or extraVolumes. A change restarts the pods, except in
 # rules.allowed_upstreams, upstream.hosts, access.oidc, limits and backup. Those reach the running nodes in a minute or
-# two, which --wait does not cover. An invalid value in them fails the upgrade: read `kubectl logs job/flotilla-drain`.
+# two, which --wait does not cover. An invalid value in them fails the upgrade: read the log of the Job flotilla-drain.
 config: {}
 
 service:
