@@ -120,6 +120,7 @@ shapes! {
     }
 
     RefreshImageOutput {
+        /// One entry for each tag.
         refreshed: Vec<RefreshedImage>,
     }
 
@@ -130,7 +131,8 @@ shapes! {
         + /// The digest before the refresh; present only if the tag moved.
         previous_digest: String,
         outcome: RefreshOutcome,
-        + message: String,
+        + /// Why the upstream failed; present only with `UPSTREAM_FAILED`.
+        message: String,
     }
 
     CheckImageReferenceInput {
@@ -146,8 +148,10 @@ shapes! {
         repository_name: String,
         + /// The prefix of the cache rule that covers the name.
         ecr_repository_prefix: String,
-        + upstream_host: String,
-        + upstream_name: String,
+        + /// The registry that the rule would ask.
+        upstream_host: String,
+        + /// The repository's name at that registry.
+        upstream_name: String,
         /// Whether the rule's filters prevent the name from being fetched upstream.
         filtered: bool,
         + /// The prefix of the template from which a new repository would be created.
@@ -162,12 +166,16 @@ shapes! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RefreshOutcome {
+    /// The upstream's tag names the cached image.
     #[default]
     Unchanged,
+    /// The tag now names the upstream's new image.
     Moved,
     /// The upstream's tag has moved, but the cached tag is immutable and was left unchanged.
     Frozen,
+    /// The upstream no longer has the tag.
     MissingUpstream,
+    /// The upstream gave no usable answer.
     UpstreamFailed,
 }
 

@@ -50,7 +50,8 @@ shapes! {
         upstream_registry: String,
         + credential_arn: String,
         + custom_role_arn: String,
-        + upstream_repository_prefix: String,
+        + /// The prefix that the rule puts before each name when it asks the upstream.
+        upstream_repository_prefix: String,
     }
 
     CreatePullThroughCacheRuleOutput {
@@ -58,10 +59,11 @@ shapes! {
         upstream_registry_url: String,
         created_at: f64,
         registry_id: String,
-        + upstream_registry: String,
+        + /// The kind of upstream registry, such as `docker-hub`.
+        upstream_registry: String,
         + credential_arn: String,
         + custom_role_arn: String,
-        + /// As in [`PullThroughCacheRule`].
+        + /// The prefix of the names at the upstream. Present only if the client set it.
         upstream_repository_prefix: String,
     }
 

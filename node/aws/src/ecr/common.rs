@@ -17,7 +17,8 @@ shapes! {
     EncryptionConfiguration {
         /// `AES256`, `KMS` or `KMS_DSSE`. An empty value means `AES256`.
         encryption_type: String,
-        + kms_key: String,
+        + /// The key for the types `KMS` and `KMS_DSSE`.
+        kms_key: String,
     }
 
     #[derive(Eq)]

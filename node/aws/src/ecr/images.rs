@@ -97,8 +97,10 @@ shapes! {
     }
 
     ImageScanStatus {
-        + status: String,
-        + description: String,
+        + /// The status as in ECR, such as `IN_PROGRESS`, `COMPLETE` or `FAILED`.
+        status: String,
+        + /// The status in words.
+        description: String,
     }
 
     ImageScanFindingsSummary {

@@ -76,7 +76,8 @@ shapes! {
     /// The input of operations that take one image of a repository.
     ImageInput {
         repository_name: String,
-        + image_id: ImageIdentifier,
+        + /// The image's tag or digest. This member is required.
+        image_id: ImageIdentifier,
         + registry_id: String,
     }
 

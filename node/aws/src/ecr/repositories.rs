@@ -33,8 +33,10 @@ shapes! {
         /// The repository's address as `host[:port]/name`, without a scheme.
         repository_uri: String,
         created_at: f64,
+        /// `MUTABLE`, `IMMUTABLE`, `MUTABLE_WITH_EXCLUSION` or `IMMUTABLE_WITH_EXCLUSION`.
         image_tag_mutability: String,
-        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        + /// The tags for which the opposite mutability holds.
+        image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
         image_scanning_configuration: ImageScanningConfiguration,
         encryption_configuration: EncryptionConfiguration,
     }

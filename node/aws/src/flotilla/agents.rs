@@ -29,6 +29,7 @@ shapes! {
     AgentGroup {
         /// The name as the agents gave it. Agents are not trusted, so it may contain any character.
         name: String,
+        /// The number of agents.
         count: u64,
     }
 }

@@ -17,10 +17,15 @@ shapes! {
 pub enum ConcernTopic {
     /// The cluster has no recent backup. A failing schedule is a fault of the cluster instead.
     Backups,
+    /// A node has little or no room left.
     Disks,
+    /// Images have critical findings.
     Findings,
+    /// Copies to a region fail or lag, or a repeating migration fails.
     Replication,
+    /// An upstream fails or is near its rate limit, or its credential does not work.
     Upstreams,
+    /// All nodes are in one zone.
     Zones,
     /// A fault of the cluster, or a topic of a later release.
     #[default]

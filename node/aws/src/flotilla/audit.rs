@@ -15,10 +15,12 @@ operation!(
 
 shapes! {
     ListAuditRecordsInput {
-        + /// Only records whose principal contains this text. `action` and `resource` also match substrings.
+        + /// Only records whose principal contains this text.
         principal: String,
-        + action: String,
-        + resource: String,
+        + /// Only records whose action contains this text.
+        action: String,
+        + /// Only records whose resource contains this text.
+        resource: String,
         + /// Only records from this time on, in seconds since the Unix epoch.
         since: f64,
         + /// Only records before this time, in seconds since the Unix epoch.
@@ -40,16 +42,20 @@ shapes! {
 
     AuditRecord {
         time: f64,
+        /// The node that wrote the record.
         node_name: String,
         /// The record's sequence number on its node. Numbers have no gaps.
         number: u64,
-        /// One of `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY` and `LOST`.
+        /// `DONE`, `DENIED`, `WRONG_KEY`, `UNKNOWN` for a change that may have been applied, or `LOST` for records that
+        /// the node could not write.
         outcome: String,
-        + principal: String,
+        + /// The caller's ARN.
+        principal: String,
         + /// The principal's account, if it is another one than the cluster's.
         other_account_id: String,
         + access_key_id: String,
-        + action: String,
+        + /// The action as policies name it, such as `ecr:PutImage`.
+        action: String,
         + resource: String,
         + source_ip: String,
         + request_id: String,

@@ -90,12 +90,14 @@ impl fmt::Debug for Base64 {
 
 shapes! {
     CreateBackupInput {
-        + passphrase: Sensitive,
+        + /// Encrypts the cluster's keys in the output. It has 12 to 1,024 characters.
+        passphrase: Sensitive,
     }
 
     CreateBackupOutput {
         /// The id for `ReadBackup`. It is valid only on the node that created the backup.
         backup_id: String,
+        /// The size of the snapshot, which holds no blobs.
         size_in_bytes: u64,
         /// The index of the last log entry that the snapshot includes.
         log_index: u64,
@@ -112,7 +114,9 @@ shapes! {
     }
 
     ReadBackupInput {
+        /// The id from `CreateBackup` on the same node.
         backup_id: String,
+        /// The offset, counted from 0.
         first_byte: u64,
     }
 
@@ -123,6 +127,7 @@ shapes! {
 
     ReadBackupBlobInput {
         layer_digest: String,
+        /// The offset, counted from 0.
         first_byte: u64,
         /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
         /// otherwise.
@@ -140,19 +145,21 @@ shapes! {
         unreadable: bool,
         /// The size of the entire blob.
         size_in_bytes: u64,
+        /// The next bytes from `first_byte` on.
         part: Base64,
     }
 
     HoldBackupTurnInput {
         /// A random number, which stays the same for one backup.
         turn_id: u64,
-        /// The time after which the turn may go to another backup.
+        /// The time after which the turn may go to another backup, from 1 to 120.
         seconds: u64,
         /// Whether to succeed only if no other backup has had a turn since this one.
         extends: bool,
     }
 
     HoldBackupTurnOutput {
+        /// Whether the caller has the turn now.
         is_held: bool,
     }
 
@@ -161,7 +168,8 @@ shapes! {
         taken_at: f64,
         + /// The URL or path of the backup to record. Without it, nothing is recorded.
         destination: String,
-        + turn_id: u64,
+        + /// The turn to end, as given to `HoldBackupTurn`.
+        turn_id: u64,
     }
 
     FinishBackupOutput {}
@@ -180,6 +188,7 @@ shapes! {
     ListBackupsOutput {
         /// The newest 1,000 backups, newest first.
         backups: Vec<ListedBackup>,
+        /// The number of backups, including those beyond the list.
         backup_count: u64,
         + /// Absent if no node has a destination.
         schedule: BackupScheduleState,
@@ -188,26 +197,33 @@ shapes! {
     }
 
     BackupScheduleState {
+        /// The bucket URL or the folder.
         destination: String,
         /// The node that makes the backups.
         node_name: String,
         /// When the next backup is due. The end of that backup changes it.
         next_at: f64,
+        /// Whether `next_at` has passed.
         is_due: bool,
+        /// Whether any backup holds the turn.
         is_running: bool,
-        + last_good_at: f64,
+        + /// The time of the state in the newest backup that lacks nothing.
+        last_good_at: f64,
         + /// When a backup last failed; absent if a good one has followed.
         failed_at: f64,
-        + failure: String,
+        + /// Why that backup failed.
+        failure: String,
     }
 
     ListedBackup {
         /// The name for `flotilla restore --at`.
         entry: String,
         taken_at: f64,
+        /// The size of the state's snapshot, without blobs.
         state_in_bytes: u64,
         /// Whether the backup lacked nothing when it was made.
         is_good: bool,
+        /// Whether the backup holds the cluster's keys.
         has_keys: bool,
     }
 }
@@ -215,6 +231,7 @@ shapes! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum BackupBlobStatus {
+    /// The reply has the blob's bytes.
     #[default]
     Held,
     /// No reachable node has the blob.

@@ -35,6 +35,7 @@ shapes! {
         children: Vec<ChildImage>,
         /// The configuration blob, followed by the layers.
         blobs: Vec<ImageBlob>,
+        /// The manifest's annotations.
         annotations: BTreeMap<String, String>,
         /// The labels in the image's configuration. Empty if the cluster does not store it, or if the caller lacks the
         /// permission `ecr:GetDownloadUrlForLayer`.
@@ -60,7 +61,9 @@ shapes! {
         command: Vec<String>,
         /// The variables, as `NAME=value`.
         environment: Vec<String>,
+        /// The exposed ports, such as `80/tcp`.
         ports: Vec<String>,
+        /// The paths in the container that are volumes.
         volumes: Vec<String>,
         /// The steps of the build, oldest first.
         history: Vec<BuildStep>,
@@ -70,6 +73,7 @@ shapes! {
     }
 
     BuildStep {
+        /// The step's command.
         created_by: String,
         + /// The layer that the step made. Absent if it made none, or if the history does not fit the layers.
         layer_digest: String,
@@ -79,7 +83,8 @@ shapes! {
         image_digest: String,
         /// Whether the repository has this image's manifest.
         stored: bool,
-        + platform: String,
+        + /// The platform that the index gives, such as `linux/arm64/v8`.
+        platform: String,
         + /// The size of its layers; absent if it is not stored.
         size_bytes: u64,
     }

@@ -31,6 +31,7 @@ operation!(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum EvictionEnd {
+    /// The goal was reached.
     #[default]
     Reached,
     /// The target was not reached, because no more blobs may be evicted. Each remaining blob was pushed, is in use, is
@@ -44,7 +45,9 @@ crate::shape::leaves!(EvictionEnd);
 
 shapes! {
     BlobAmount {
+        /// The number of blobs.
         blobs: u64,
+        /// Their total size.
         bytes: u64,
     }
 
@@ -63,6 +66,7 @@ shapes! {
         node_name: String,
         /// The space used by all blobs, including partial ones.
         used_bytes: u64,
+        /// The space that blobs may use.
         max_bytes: u64,
         /// Blobs that are kept permanently and never evicted, because they were pushed or a replication rule covers
         /// them. A copy that the bucket makes unnecessary counts as cached instead.
@@ -96,7 +100,8 @@ shapes! {
 
     PutCacheBudgetOutput {
         ecr_repository_prefix: String,
-        + max_bytes: u64,
+        + /// The budget on each node; absent if it was removed.
+        max_bytes: u64,
     }
 
     EvictCacheInput {
@@ -120,7 +125,9 @@ shapes! {
     }
 
     EvictCacheOutput {
+        /// The evicted blobs that the hash ring assigns to other nodes.
         edge_copies: BlobAmount,
+        /// The evicted blobs that the hash ring assigns to this node.
         replicas: BlobAmount,
         end: EvictionEnd,
     }

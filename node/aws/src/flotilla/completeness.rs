@@ -20,6 +20,7 @@ operation!(
 shapes! {
     CheckImagesInput {
         repository_name: String,
+        /// The digests of 1 to 100 manifests.
         image_digests: Vec<String>,
     }
 

@@ -17,6 +17,7 @@ shapes! {
         node_name: String,
         /// The size of the blobs that the running pass has finished. It equals `bytes_total` between passes.
         bytes_done: u64,
+        /// The size of all blobs of that pass.
         bytes_total: u64,
         /// The number of blobs that could not be converted yet.
         blobs_waiting: u64,

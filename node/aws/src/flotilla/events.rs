@@ -53,15 +53,17 @@ operation!(
 
 shapes! {
     PutEventRuleInput {
+        /// Up to 64 letters, digits and characters of `._-`.
         rule_name: String,
+        /// The webhook to which events are posted.
         url: String,
-        /// The event types to send. An empty list matches all events, as it does for `repository_prefixes` and
-        /// `severities`.
+        /// The event types to send, such as `ECR Image Action`. An empty list matches all.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         detail_types: Vec<String>,
+        /// The prefixes of the repositories whose events are sent. An empty list matches all.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         repository_prefixes: Vec<String>,
-        /// The severities of scan findings to send.
+        /// The severities of scan findings to send, such as `CRITICAL`. An empty list matches all.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         severities: Vec<String>,
         + /// The secret with which deliveries are signed. If absent, an existing rule keeps its secret and a new rule
@@ -79,9 +81,13 @@ shapes! {
 
     EventRule {
         rule_name: String,
+        /// The webhook to which events are posted.
         url: String,
+        /// The event types that are sent. An empty list matches all.
         detail_types: Vec<String>,
+        /// The prefixes of the repositories whose events are sent. An empty list matches all.
         repository_prefixes: Vec<String>,
+        /// The severities of the findings that are sent. An empty list matches all.
         severities: Vec<String>,
         enabled: bool,
         created_at: f64,
@@ -109,7 +115,8 @@ shapes! {
     TestEventRuleOutput {
         /// Whether the webhook accepted the test event.
         delivered: bool,
-        + failure: String,
+        + /// Why the delivery failed.
+        failure: String,
     }
 
     ListEventsInput {
@@ -127,6 +134,7 @@ shapes! {
     }
 
     NumberedEvent {
+        /// The event's position, which is the same on every node.
         number: u64,
         /// The event as a webhook receives it, in EventBridge's format.
         event: Value,

@@ -58,6 +58,7 @@ shapes! {
     ExplainedStep {
         step: PullStep,
         outcome: StepOutcome,
+        /// The step's result in words.
         text: String,
         + /// A suggested fix.
         hint: String,
@@ -81,6 +82,7 @@ shapes! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum BlobState {
+    /// The blob is stored.
     #[default]
     Held,
     /// The blob is being fetched.

@@ -52,6 +52,7 @@ shapes! {
 
     ListedFinding {
         vulnerability_id: String,
+        /// `CRITICAL`, `HIGH`, `MEDIUM`, `LOW` or `UNDEFINED`.
         severity: String,
         description: String,
         package_name: String,
@@ -59,7 +60,8 @@ shapes! {
         + fixed_in_version: String,
         + /// The CVSS score, from 0 to 10.
         score: f64,
-        + url: String,
+        + /// A page about the vulnerability.
+        url: String,
         + file_path: String,
         + /// Why the finding does not count: a gate has accepted it, or a VEX statement suppresses it.
         exemption: String,
@@ -83,7 +85,9 @@ shapes! {
         image_digest: String,
         /// The image's own tags, and those of the indexes that list it.
         image_tags: Vec<String>,
+        /// The number of findings of each severity.
         severity_counts: BTreeMap<String, u64>,
+        /// When the scan finished.
         completed_at: f64,
     }
 }

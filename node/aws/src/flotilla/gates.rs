@@ -22,7 +22,7 @@ const MAX_FILE_CHARS: usize = 256 << 10;
 
 operation!(
     /// Creates or changes a gate. `severity` is required. An absent optional member keeps its value, so that an older
-    /// client cannot weaken the gate.
+    /// client cannot weaken the gate. Accepted vulnerabilities stay only if the request names them again.
     Flotilla::PutScanGate(ScanGate) -> ScanGate, check = check_gate
 );
 operation!(
@@ -56,12 +56,12 @@ operation!(
 
 shapes! {
     ScanGateInput {
-        /// As in [`ScanGate`].
+        /// The gate's scope: a repository, a prefix that ends in `/`, or `ROOT` for all repositories.
         repository_name: String,
     }
 
     DeleteScanGateInput {
-        /// As in [`ScanGate`].
+        /// The gate's scope: a repository, a prefix that ends in `/`, or `ROOT` for all repositories.
         repository_name: String,
         + /// Must be true for a gate that demands a signature. An older client does not show that demand to its user.
         including_signatures: bool,
@@ -72,14 +72,16 @@ shapes! {
         repository_name: String,
         /// `LOW`, `MEDIUM`, `HIGH` or `CRITICAL`, or `NONE` for a gate that only demands a signature.
         severity: String,
-        + /// The ids of the vulnerabilities that do not count. Default: those in `acceptances`.
+        + /// The ids of the vulnerabilities that do not count. Default: those in the request's `acceptances`, or none.
         accepted_vulnerabilities: Vec<String>,
         + /// The details for those ids. Default: the stored ones.
         acceptances: Vec<GateAcceptance>,
         + /// Whether an image needs a complete scan. A new gate requires that unless its scope is one repository.
         refuse_unchecked: bool,
-        + ignore_unfixed: bool,
-        + report_only: bool,
+        + /// Whether only findings with a fixed version count. A new gate counts all.
+        ignore_unfixed: bool,
+        + /// Whether the gate serves the images that fail it, and only reports them. A new gate refuses them.
+        report_only: bool,
         + /// Default: the stored demand. A request that turns `reportOnly` on must repeat that demand.
         signatures: GateSignatures,
         + /// Only in replies: why the gate may not have the expected effect.
@@ -89,8 +91,9 @@ shapes! {
     GateAcceptance {
         /// A vulnerability's id, or `UNSUPPORTED` for images that Trivy does not support.
         id: String,
-        + reason: String,
-        + /// A time in the form of RFC 3339.
+        + /// Why the risk is accepted, in at most 256 characters.
+        reason: String,
+        + /// The end of the acceptance, such as `2027-01-31T12:00:00Z`. Default: never.
         expires_at: String,
         + /// The only repository in which the acceptance holds.
         repository_name: String,
@@ -108,6 +111,7 @@ shapes! {
     CheckFindingsInput {
         repository_name: String,
         image_digest: String,
+        /// The lowest severity that fails: `LOW`, `MEDIUM`, `HIGH` or `CRITICAL`.
         severity: String,
     }
 
@@ -121,6 +125,7 @@ shapes! {
     }
 
     PutVexDocumentInput {
+        /// Up to 64 letters, digits and characters of `._-`.
         name: String,
         /// The OpenVEX document.
         document: String,

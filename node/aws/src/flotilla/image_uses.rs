@@ -35,15 +35,18 @@ operation!(
 
 shapes! {
     ReportImagesInUseInput {
+        /// The Kubernetes cluster's name: up to 63 letters, digits and characters of `._-`.
         cluster_name: String,
         /// Whether the report has every image of the cluster. An incomplete report releases nothing.
         complete: bool,
+        /// At most 20,000 images.
         images: Vec<ReportedImage>,
     }
 
     ReportedImage {
         /// The name in the container's specification, such as `nginx:1.27`.
         image: String,
+        /// From 1 to 50 workloads that use the image.
         workloads: Vec<Workload>,
         /// The number of further workloads that `workloads` leaves out.
         more_workloads: u32,
@@ -90,8 +93,10 @@ shapes! {
         /// The image that the cluster named.
         image_digest: String,
         image_tags: Vec<String>,
+        /// The name under which the Kubernetes cluster reports.
         cluster_name: String,
         workloads: Vec<Workload>,
+        /// The number of further workloads that `workloads` leaves out.
         more_workloads: u32,
         /// The time of the cluster's last report, or of the first one that lacked the image.
         last_in_use_at: f64,
@@ -106,6 +111,7 @@ shapes! {
     }
 
     ImageReporter {
+        /// The name under which the Kubernetes cluster reports.
         cluster_name: String,
         /// The ARN of the principal that sent the last recorded report.
         reported_by: String,
@@ -116,6 +122,7 @@ shapes! {
     }
 
     DeleteImageReporterInput {
+        /// The name under which the Kubernetes cluster reports.
         cluster_name: String,
     }
 

@@ -61,9 +61,13 @@ shapes! {
     JoinToken {
         /// The token's id, which is not secret.
         token_id: String,
-        + node_name: String,
-        + network: String,
+        + /// The only name that the token admits.
+        node_name: String,
+        + /// The only network from which the token is accepted.
+        network: String,
+        /// Whether a node must wait for `ApproveJoinRequest`.
         approve: bool,
+        /// The number of nodes that can still join with the token.
         uses_left: u32,
         /// The creation time, in seconds since the Unix epoch.
         created_at: f64,
@@ -78,6 +82,7 @@ shapes! {
     }
 
     RevokeJoinTokenInput {
+        /// The id that `ListJoinTokens` shows.
         token_id: String,
     }
 
@@ -96,7 +101,9 @@ shapes! {
         node_name: String,
         region: String,
         zone: String,
+        /// The `host:port` addresses at which other nodes would reach it.
         peer_addresses: Vec<String>,
+        /// The URLs at which clients would reach it.
         http_addresses: Vec<String>,
         /// The address from which the request came.
         source: String,

@@ -54,6 +54,7 @@ operation!(
 
 shapes! {
     CreateRobotInput {
+        /// Up to 64 letters, digits and characters of `+=,.@_-`.
         robot_name: String,
         /// Globs of the repositories that the robot may pull from, where `*` matches any text. An empty list allows
         /// all, or only `push_repositories` if there are any.
@@ -62,7 +63,7 @@ shapes! {
         /// Globs of the repositories that the robot may push to, and also pull from. An empty list allows none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         push_repositories: Vec<String>,
-        + /// When the robot expires, in seconds since the Unix epoch.
+        + /// When the robot expires. Default: never.
         expires_at: f64,
     }
 
@@ -74,10 +75,13 @@ shapes! {
     Robot {
         robot_name: String,
         principal_arn: String,
+        /// Globs of the repositories that the robot may pull from. An empty list allows all.
         repositories: Vec<String>,
+        /// Globs of the repositories that it may push to and pull from. An empty list allows none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         push_repositories: Vec<String>,
-        + expires_at: f64,
+        + /// Absent if the robot never expires.
+        expires_at: f64,
         expired: bool,
         created_at: f64,
     }
@@ -106,6 +110,7 @@ shapes! {
     }
 
     CreateAccountKeyInput {
+        /// The other account, as 12 digits.
         account_id: String,
     }
 
@@ -140,7 +145,8 @@ shapes! {
 
     UpdateAccessKeyInput {
         access_key_id: String,
-        + enabled: bool,
+        + /// Whether the key is accepted. This member is required.
+        enabled: bool,
     }
 
     UpdateAccessKeyOutput {
@@ -157,7 +163,9 @@ shapes! {
 /// A new access key with its secret. `Debug` omits the secret, so that it is not logged by accident.
 #[derive(Clone, Default, PartialEq)]
 pub struct NewAccessKey {
+    /// The key's id, which is also the user name for `docker login`.
     pub access_key_id: String,
+    /// The secret, which is also the password. It is never returned again.
     pub secret_access_key: String,
     pub principal_arn: String,
 }

@@ -29,6 +29,7 @@ operation!(
 
 shapes! {
     FindLayersInput {
+        /// The digests of 1 to 1,000 blobs.
         layer_digests: Vec<String>,
     }
 

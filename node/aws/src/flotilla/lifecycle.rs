@@ -26,7 +26,9 @@ shapes! {
     }
 
     RunLifecycleOutput {
+        /// The number of images that were deleted.
         expired: u64,
+        /// The number of images that were archived.
         archived: u64,
     }
 
@@ -39,13 +41,17 @@ shapes! {
     Quota {
         name: String,
         description: String,
+        /// The limit in force.
         value: u64,
+        /// The limit that applies unless one is set.
         default: u64,
     }
 
     PutQuotaInput {
+        /// A name from `DescribeQuotas`, or `bytes` for the pushed images below a prefix.
         name: String,
-        + value: u64,
+        + /// The new limit. Without it the default applies again, which for `bytes` is no limit.
+        value: u64,
         + /// The prefix to which the quota `bytes` applies, such as `team/`. The other quotas have none.
         prefix: String,
     }
@@ -54,7 +60,8 @@ shapes! {
         name: String,
         /// For the quota `bytes`, 0 means that there is no limit.
         value: u64,
-        + prefix: String,
+        + /// Present only for the quota `bytes`.
+        prefix: String,
     }
 }
 

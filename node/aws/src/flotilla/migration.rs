@@ -39,6 +39,7 @@ operation!(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum MigrationMode {
+    /// Copies the source. This is the default.
     #[default]
     Copy,
     /// Counts what a copy would transfer.
@@ -88,10 +89,12 @@ shapes! {
         repositories: Vec<String>,
         /// Patterns for the names at the source. An empty list selects all names.
         include: Vec<String>,
+        /// Patterns for the names to leave out, even if `include` selects them.
         exclude: Vec<String>,
         /// Patterns for tags. An empty list selects all tags. If both lists are empty, the images without a tag that
         /// the source lists are selected too.
         include_tags: Vec<String>,
+        /// Patterns for the tags to leave out, even if `include_tags` selects them.
         exclude_tags: Vec<String>,
         /// Whether anonymous callers may read what is fetched with the credential, where they may pull at all.
         anonymous_allowed: bool,
@@ -110,7 +113,8 @@ shapes! {
     }
 
     DescribeMigrationsInput {
-        + migration_id: String,
+        + /// The migration to describe. If absent, all are described.
+        migration_id: String,
     }
 
     DescribeMigrationsOutput {
@@ -123,6 +127,7 @@ shapes! {
 
     MigrationDescription {
         migration_id: String,
+        /// The source's host.
         host: String,
         mode: MigrationMode,
         status: MigrationStatus,
@@ -130,11 +135,15 @@ shapes! {
         started_by: String,
         /// The number of the latest run, beginning with 1.
         run: u64,
+        /// When the latest run began.
         started_at: f64,
         counts: MigrationCounts,
-        + prefix: String,
-        + interval_seconds: u64,
-        + ended_at: f64,
+        + /// The prefix below which the repositories are stored here.
+        prefix: String,
+        + /// The time between runs; absent if the migration does not repeat.
+        interval_seconds: u64,
+        + /// Absent while the run is in progress.
+        ended_at: f64,
         + next_run_at: f64,
         +
         /// The reason why the run has failed, or why it is waiting.
@@ -153,8 +162,11 @@ shapes! {
         copied_bytes: u64,
         /// The repository settings, policies, templates and cache rules that the run has brought.
         copied_settings: u64,
+        /// The number of things that could not be read or stored.
         failures: u64,
+        /// The number of images and tags that are missing or different here.
         differences: u64,
+        /// The number of settings and images that do not carry over, or need attention.
         not_brought: u64,
     }
 

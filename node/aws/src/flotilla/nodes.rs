@@ -43,9 +43,11 @@ pub enum NodeState {
     /// The node is catching up with the log, and no blobs are assigned to it yet.
     #[default]
     Joining,
+    /// The node is a full member, with a share of the blobs.
     Active,
     /// The node is handing its blobs over to other nodes, and still serves requests.
     Draining,
+    /// The node has left the cluster for good.
     Removed,
     /// The node has been unreachable for so long that the cluster no longer counts on it.
     Lost,
@@ -56,7 +58,9 @@ crate::shape::leaves!(NodeState);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum NodeRole {
+    /// The voter that orders all changes.
     Leader,
+    /// The node elects the leader and confirms changes.
     Voter,
     /// The node replicates the state but does not vote.
     Learner,
@@ -83,14 +87,17 @@ shapes! {
         speaks: u64,
         /// The fraction of its region's blobs that the hash ring assigns to the node, from 0 to 1.
         ring_share: f64,
+        /// The node's relative share of its region's blobs, from 1 to 16.
         weight: u32,
         /// The newest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to
         /// it.
         placed_epoch: u64,
         /// When the node joined. This and the following times are in seconds since the Unix epoch.
         joined_at: f64,
-        + certificate_expires_at: f64,
-        + maintenance_until: f64,
+        + /// When the certificate that it shows to other nodes expires.
+        certificate_expires_at: f64,
+        + /// The end of the period that `SetMaintenance` began.
+        maintenance_until: f64,
         /// Whether other nodes have taken over the node's blobs and it no longer votes, so that it can be removed
         /// without any repair.
         drained: bool,
@@ -115,11 +122,15 @@ shapes! {
     }
 
     NodeReport {
+        /// The release of Flotilla that the node runs.
         version: String,
         uptime_seconds: u64,
+        /// Whether the node is ready to serve clients.
         ready: bool,
+        /// The index of the last applied log entry.
         last_applied: u64,
         storage: StorageStatus,
+        /// The number of blobs that the node is downloading.
         fills_in_flight: u64,
     }
 
@@ -134,6 +145,7 @@ shapes! {
     }
 
     SetMaintenanceInput {
+        /// The node's name or id.
         node: String,
         + /// The length of the maintenance period from now, at most a day. If absent, the maintenance ends immediately.
         for_seconds: u64,
@@ -144,6 +156,7 @@ shapes! {
     }
 
     DrainNodeInput {
+        /// The node's name or id.
         node: String,
     }
 
@@ -154,6 +167,7 @@ shapes! {
     }
 
     RemoveNodeInput {
+        /// The node's name or id.
         node: String,
         /// Whether an attacker may have the node's data. If so:
         /// - The cluster replaces its keys and its certificate authority.
@@ -175,8 +189,10 @@ shapes! {
     }
 
     ReweightNodeInput {
+        /// The node's name or id.
         node: String,
-        + weight: u32,
+        + /// The node's relative share, from 1 to 16. This member is required.
+        weight: u32,
     }
 
     ReweightNodeOutput {

@@ -69,7 +69,8 @@ shapes! {
         exact: bool,
         /// Whether to answer within about 50 ms instead of two seconds.
         quick: bool,
-        + vulnerability_id: String,
+        + /// An id such as `CVE-2023-4911`. Give either this or `package`.
+        vulnerability_id: String,
         + /// A text that the name of a package or of its source must contain, in any case.
         package: String,
         + /// The package's version or its beginning, or a range such as `>=2.0,<2.17.1`.
@@ -90,9 +91,11 @@ shapes! {
     SearchCoverage {
         /// All images that the search is about. This is a lower bound unless `counted` is set.
         total: u64,
+        /// Whether `total` is complete.
         counted: bool,
         /// The share of the scans that the search has passed. Below 100 it is an estimate.
         percent: u64,
+        /// The images that match.
         found: u64,
         /// The images that were searched in full.
         searched: u64,
@@ -115,6 +118,7 @@ shapes! {
     }
 
     ScanImagesOutput {
+        /// The number of images that this call has queued.
         queued: u64,
         /// The number of images that are archived, of an unsupported type, or closed by their key.
         unscannable: u64,

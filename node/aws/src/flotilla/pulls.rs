@@ -18,7 +18,8 @@ operation!(
 
 shapes! {
     ListPullsInput {
-        + repository_name: String,
+        + /// Only pulls from this repository.
+        repository_name: String,
         + /// Only repositories whose name begins with these whole path segments.
         prefix: String,
         + /// Only pulls that named this tag, whichever image it meant then.
@@ -40,6 +41,7 @@ shapes! {
     }
 
     ListPullsOutput {
+        /// The served pulls; empty with `failed`.
         pulls: Vec<PullRecord>,
         + /// The answer to `failed`. A node of an older release leaves it out.
         failures: Vec<FailedPullRecord>,
@@ -51,6 +53,7 @@ shapes! {
     PullRecord {
         /// The time of the first request. The same client's repeats within ten seconds share the record.
         time: f64,
+        /// The client's ARN.
         principal: String,
         + /// The principal's account, if it is another one than the cluster's.
         other_account_id: String,
@@ -65,6 +68,7 @@ shapes! {
         downloads: u64,
         /// The number of times that the client only asked for the digest, as it does for an image that it has.
         checks: u64,
+        /// The node that served the pull.
         node_name: String,
     }
 
@@ -89,15 +93,19 @@ shapes! {
         image: String,
         /// The stable `reason` of the registry's error, such as `blocked`.
         reason: String,
+        /// The error in words.
         message: String,
         + /// The error behind a failure of the node or the upstream. Needs `flotilla:ExplainImage`.
         cause: String,
+        /// The number of requests that share the record.
         requests: u64,
+        /// The node that answered them.
         node_name: String,
     }
 
     PullGap {
         reason: PullGapReason,
+        /// The nodes whose pulls may be missing.
         node_names: Vec<String>,
         + /// For `DROPPED` and `DELETED`, the time up to which pulls are missing.
         until: f64,

@@ -40,6 +40,7 @@ shapes! {
     }
 
     GetRecoveryStatusOutput {
+        /// The node that answers.
         node_name: String,
         /// The cluster's epoch, which increases each time a node takes over the cluster with `PromoteNode`.
         cluster_epoch: u64,
@@ -98,7 +99,8 @@ shapes! {
         + /// How many seconds (10 to 600) a node may keep acknowledging changes after it loses contact with the
         /// disaster recovery regions. Required if `fence` is `LEASE`, and forbidden otherwise.
         lease_seconds: u64,
-        + sync: bool,
+        + /// Whether a change is acknowledged only once every disaster recovery region has it and its blobs.
+        sync: bool,
         /// Whether to apply the settings even if too few disaster recovery nodes answer. A node that misses the change
         /// keeps the old settings. So this is safe only if such nodes are off, or will never take over the cluster.
         force: bool,
@@ -113,6 +115,7 @@ shapes! {
         region: String,
         /// Whether this is a disaster recovery region.
         dr: bool,
+        /// The number of the region's nodes.
         nodes: u64,
         /// The number of the region's nodes that answered.
         answering: u64,
@@ -142,7 +145,9 @@ shapes! {
     }
 
     PromotionRecord {
+        /// The epoch that the promotion began.
         cluster_epoch: u64,
+        /// The promoted node.
         node_id: String,
         /// The index of the last log entry that survived the promotion. Any later entries that the lost nodes had are
         /// discarded.

@@ -39,15 +39,18 @@ shapes! {
     RemoteComparisonOutput {
         /// Whether a requested comparison has yet to end. `comparison` is then an earlier one.
         is_pending: bool,
-        + comparison: RemoteComparison,
+        + /// The latest comparison that has ended. `StartRemoteComparison` leaves it out.
+        comparison: RemoteComparison,
     }
 
     RemoteComparison {
         started_at: f64,
         ended_at: f64,
+        /// The number of images that were compared.
         images: u64,
         /// The number of images that came from another registry, and do not travel on to this remote.
         left_out_images: u64,
+        /// One entry for each kind that was found.
         differences: Vec<RemoteDifferences>,
         +
         /// The reason why the comparison ended early.
@@ -55,7 +58,9 @@ shapes! {
     }
 
     RemoteDifferences {
+        /// `MISSING`, `TAG`, `UNCHECKED`, `UNSENT`, `UNRETURNED`, `UNDELETED`, `SURPLUS`, `WAITING` or `REPAIRING`.
         kind: String,
+        /// The kind in words.
         description: String,
         count: u64,
         /// Whether the status warns of these differences.
@@ -65,6 +70,7 @@ shapes! {
     }
 
     PutRemoteInput {
+        /// Up to 63 lower-case letters, digits and characters of `._-`, beginning with a letter or digit.
         name: String,
         /// The registry's host, as in a cache rule's `upstreamRegistryUrl`, but without a path.
         host: String,
@@ -83,6 +89,7 @@ shapes! {
     }
 
     RemoteNameInput {
+        /// The name that `PutRemote` gave the remote.
         name: String,
     }
 
@@ -98,6 +105,7 @@ shapes! {
 
     CheckRemoteOutput {
         remote: RemoteDescription,
+        /// Whether the sign-in succeeded.
         is_valid: bool,
         +
         /// The step that failed, and the cause.
@@ -108,12 +116,14 @@ shapes! {
         name: String,
         host: String,
         registry_id: String,
+        /// The region by which replication rules name the registry.
         region: String,
         /// The principal who last stored the remote.
         added_by: String,
         /// The number of replication rules that name the remote's account and region.
         rules: u64,
-        + prefix: String,
+        + /// The path below which the repositories are stored there.
+        prefix: String,
         + credential_arn: String,
         + custom_role_arn: String,
     }

@@ -24,21 +24,28 @@ shapes! {
         name: String,
         host: String,
         registry_id: String,
+        /// The region by which replication rules name the registry.
         region: String,
+        /// The number of pending images, including failed ones that will be retried.
         waiting_images: u64,
+        /// The size of the pending images.
         waiting_bytes: u64,
+        /// The failed images, counted by cause.
         failures: Vec<ReplicationFailures>,
+        /// Whether there are more pending images than were counted.
         has_more: bool,
         /// The number of deletions that the remote has not followed yet.
         waiting_deletions: u64,
         /// The number of deletions that were given up. The remote may still have those images or tags.
         dropped_deletions: u64,
         + last_comparison: RemoteComparison,
-        + oldest_at: f64,
+        + /// Since when the oldest pending change has been waiting.
+        oldest_at: f64,
     }
 
     UnservedDestination {
         registry_id: String,
+        /// The region by which replication rules name the registry.
         region: String,
         /// One sentence that names the problem and its remedy.
         advice: String,
@@ -48,7 +55,9 @@ shapes! {
         region: String,
         /// The number of pending images, including failed ones that will be retried.
         waiting_images: u64,
+        /// The size of the pending images.
         waiting_bytes: u64,
+        /// The failed images, counted by cause.
         failures: Vec<ReplicationFailures>,
         /// Whether there are more pending images than were counted.
         has_more: bool,
@@ -60,7 +69,9 @@ shapes! {
     ReplicationFailures {
         /// The failure code, as in `DescribeImageReplicationStatus`.
         failure_code: String,
+        /// The code in words.
         failure_reason: String,
+        /// The number of images that have failed in this way.
         images: u64,
     }
 }

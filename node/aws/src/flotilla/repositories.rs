@@ -28,9 +28,12 @@ shapes! {
     RepositorySettings {
         #[serde(flatten)]
         repository: Repository,
+        /// The repository's resource tags.
         tags: Vec<Tag>,
-        + repository_policy: String,
-        + lifecycle_policy: String,
+        + /// The access policy, as JSON text.
+        repository_policy: String,
+        + /// The lifecycle rules, as JSON text.
+        lifecycle_policy: String,
         + /// The key that really encrypts the repository's blobs: `KMS_KEY`, `CLUSTER_KEY` or `NONE`. Absent if the
         /// node runs a release that does not encrypt.
         encrypted_with: String,

@@ -18,6 +18,7 @@ operation!(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RolloutState {
+    /// Bytes are arriving.
     Moving,
     /// Nothing has arrived for 30 seconds, or the agent has stopped reporting.
     Stalled,
@@ -32,7 +33,8 @@ crate::shape::leaves!(RolloutState);
 
 shapes! {
     ListRolloutsInput {
-        + repository_name: String,
+        + /// Lists only the rollouts of this repository, or of those below this prefix.
+        repository_name: String,
     }
 
     ListRolloutsOutput {
@@ -60,14 +62,17 @@ shapes! {
 
     /// The sums over the nodes or the agents of a rollout.
     RolloutMachines {
+        /// The number of machines.
         count: u64,
         /// The bytes that the machines have asked for so far. An engine skips the layers that it has.
         wanted_bytes: u64,
+        /// The part of `wanted_bytes` that is already there.
         held_bytes: u64,
         /// The rate of the last seconds.
         bytes_per_second: u64,
         bytes_from_upstream: u64,
         bytes_from_bucket: u64,
+        /// The bytes from nodes of other regions.
         bytes_from_regions: u64,
         bytes_from_nodes: u64,
         bytes_from_agents: u64,
@@ -95,14 +100,18 @@ shapes! {
     RolloutMachine {
         /// A node's name, or an agent's address.
         name: String,
+        /// A node's region, or an agent's zone.
         group: String,
         state: RolloutState,
+        /// The bytes that the machine has asked for so far.
         wanted_bytes: u64,
+        /// The part of `wanted_bytes` that is already there.
         held_bytes: u64,
         /// The rate of the last seconds, or the average if the machine is done.
         bytes_per_second: u64,
         duration_ms: u64,
-        + failure: String,
+        + /// Why a download stopped.
+        failure: String,
     }
 }
 

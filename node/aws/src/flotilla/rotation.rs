@@ -47,6 +47,7 @@ shapes! {
     RotateClusterKeyInput {}
 
     RotateClusterKeyOutput {
+        /// The number of the new key.
         key_id: u64,
         /// The number of values that were re-encrypted with the new key.
         resealed: u64,

@@ -68,11 +68,17 @@ shapes! {
         + /// The prefix that the rule puts before every repository name when it asks the upstream. It comes from the
         /// path of the upstream's URL, or from `upstreamRepositoryPrefix`.
         upstream_prefix: String,
+        /// Whether clients can use the rule as a registry mirror of its upstream host.
         mirror: bool,
+        /// Whether anonymous callers may use the rule even though it has a credential.
         anonymous_allowed: bool,
+        /// Globs of the upstream names that may be fetched. An empty list allows all.
         allow: Vec<String>,
+        /// Globs of the upstream names that are never fetched.
         deny: Vec<String>,
+        /// Whether images may be pushed to the rule's repositories.
         allow_push: bool,
+        /// Whether the rule serves only cached images and never contacts the upstream.
         offline: bool,
         /// The policy for a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers
         /// 404.

@@ -46,7 +46,9 @@ shapes! {
         image_digest: String,
         /// The image's own tags, and those of the indexes that list it.
         image_tags: Vec<String>,
+        /// The vulnerability's severity, such as `HIGH`; empty in a search for a package.
         severity: String,
+        /// The packages that match the search.
         packages: Vec<VulnerablePackage>,
         + last_recorded_pull_time: f64,
         + /// The platform in the image's configuration, such as `linux/arm64/v8`.
@@ -80,7 +82,8 @@ shapes! {
         node_name: String,
         /// Whether Landlock keeps Trivy away from the node's files.
         landlock: bool,
-        + database_updated_at: f64,
+        + /// The build time of the node's vulnerability database.
+        database_updated_at: f64,
         + /// Why Trivy does not run, or why the node could not install a database.
         problem: String,
     }

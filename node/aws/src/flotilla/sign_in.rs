@@ -25,7 +25,9 @@ operation!(
 
 shapes! {
     RelaySignInInput {
+        /// A provider's issuer, as `DescribeSignIn` lists it.
         issuer: String,
+        /// The client id of the same entry.
         client_id: String,
         /// The endpoint's member in the discovery document, such as `token_endpoint`.
         endpoint: String,
@@ -34,7 +36,9 @@ shapes! {
     }
 
     RelaySignInOutput {
+        /// The HTTP status of the provider's response.
         status: u16,
+        /// The text of that response.
         body: Sensitive,
     }
 
@@ -44,11 +48,13 @@ shapes! {
     }
 
     SignInProvider {
+        /// The provider's OpenID Connect URL.
         issuer: String,
         /// The `Federated` principal that names the issuer in a trust policy.
         provider_arn: String,
         /// The part of a condition key before `:sub`, `:aud` or the colon and a claim's name.
         condition_prefix: String,
+        /// The cluster's OAuth client at the provider.
         client_id: String,
         /// Whether the client has a secret. Only nodes know it, so the command line needs [`RelaySignIn`].
         has_secret: bool,
@@ -59,6 +65,7 @@ shapes! {
     }
 
     ListAssumableRolesInput {
+        /// The provider's identity token, a JWT.
         web_identity_token: Sensitive,
         + /// The provider's access token, with which the node asks for the claims that the token lacks.
         access_token: Sensitive,

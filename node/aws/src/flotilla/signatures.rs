@@ -29,7 +29,8 @@ shapes! {
 
     /// Has exactly one of `profileName`, `publicKey`, `certificateAuthority` and `issuer`.
     GateSigner {
-        + profile_name: String,
+        + /// The name or ARN of one of this cluster's signing profiles.
+        profile_name: String,
         + /// A public key in PEM.
         public_key: String,
         + /// One or more certificates in PEM.
@@ -75,10 +76,11 @@ shapes! {
 
     /// All members are in PEM.
     ExportSigningProfileOutput {
-        /// For `cosign verify --key`.
+        /// The key for `cosign verify --key`, in PEM.
         public_key: String,
+        /// The profile's own certificate, in PEM.
         certificate: String,
-        /// For Notation's trust store.
+        /// The certificate for Notation's trust store, in PEM.
         authority_certificate: String,
     }
 }

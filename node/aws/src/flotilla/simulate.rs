@@ -20,6 +20,7 @@ operation!(
 
 shapes! {
     ReviewPolicyInput {
+        /// The policy document, as JSON text.
         policy: String,
     }
 
@@ -50,7 +51,8 @@ shapes! {
         deciding_statement: String,
         /// A human-readable explanation of the decision.
         reason: String,
-        + hint: String,
+        + /// A suggested fix.
+        hint: String,
     }
 }
 

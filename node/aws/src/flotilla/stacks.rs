@@ -60,10 +60,12 @@ shapes! {
         stack_name: String,
         /// The version that `GetStack` returned. The call fails if the stack has changed since.
         version: u64,
+        /// All resources of the stack, at most 5,000.
         resources: Vec<StackResource>,
     }
 
     PutStackOutput {
+        /// The record's new version.
         version: u64,
     }
 

@@ -24,16 +24,20 @@ shapes! {
     }
 
     GetStatusOutput {
+        /// The release of Flotilla that the node runs.
         version: String,
         node_id: String,
+        /// The node that answers.
         node_name: String,
         cluster_id: String,
         region: String,
         /// The URL at which clients reach this node.
         endpoint: String,
         uptime_seconds: u64,
+        /// Whether the node is ready to serve clients.
         ready: bool,
         raft: RaftStatus,
+        /// The answering node's disk.
         storage: StorageStatus,
         counts: Counts,
         /// The upstreams that this node has contacted since it started.
@@ -113,6 +117,7 @@ shapes! {
     /// The objects that stay in the bucket, although the cluster no longer names them.
     HeldObjects {
         swept_at: f64,
+        /// All such objects, each counted once.
         total: BlobAmount,
         /// Sorted by name. An object counts for each of its holders.
         holders: Vec<ObjectHolder>,
@@ -121,6 +126,7 @@ shapes! {
     ObjectHolder {
         /// `node 'NAME'`, `backups`, `the grace period`, or the name of a file in the bucket.
         name: String,
+        /// The objects that this holder may need.
         held: BlobAmount,
     }
 
@@ -131,6 +137,7 @@ shapes! {
 
     /// The total size of the layers of a repository or rule. A layer that several of them share is counted in each.
     ContentSize {
+        /// The repository's name, or the rule's prefix.
         name: String,
         bytes: u64,
     }
@@ -147,6 +154,7 @@ shapes! {
         cluster_epoch: u64,
         /// The cluster's level. All nodes support it.
         level: u64,
+        /// The version of the hash ring, which rises with each change of it.
         ring_epoch: u64,
         /// The versions (epochs) of the hash ring that are not settled yet, newest first. A version is settled once
         /// every node has fetched its share of the blobs.
@@ -158,8 +166,10 @@ shapes! {
         fills_in_flight: u64,
         + /// The number of blobs with too few replicas; absent until they have been counted.
         under_replicated_blobs: u64,
-        + repair: MoveProgress,
-        + rebalance: MoveProgress,
+        + /// The copying of blobs that have too few replicas.
+        repair: MoveProgress,
+        + /// The copying of blobs to their new owners after a change of the ring.
+        rebalance: MoveProgress,
     }
 
     /// The progress of moving blobs between nodes.
@@ -175,6 +185,7 @@ shapes! {
     RaftStatus {
         + /// The leader's node id; absent if there is no leader.
         leader: String,
+        /// Raft's term, which rises with each election.
         term: u64,
         /// The index of the last applied log entry.
         last_applied: u64,
@@ -193,18 +204,22 @@ shapes! {
     }
 
     StorageStatus {
+        /// The space that blobs use.
         used_bytes: u64,
         /// The space that blobs may use: the configured limit, or less if the disk is too small for it.
         max_bytes: u64,
         /// The free space on the file system.
         free_bytes: u64,
+        /// The number of stored blobs.
         blobs: u64,
         /// The number of corrupt blobs that have been moved to quarantine.
         quarantined: u64,
     }
 
     Counts {
+        /// The number of cache rules.
         rules: u64,
+        /// The number of repository creation templates.
         templates: u64,
         repositories: u64,
     }
@@ -228,6 +243,7 @@ shapes! {
 pub enum UpstreamContact {
     /// The node has sent no request to this upstream since it started.
     None,
+    /// The upstream responded with a status below 500.
     Answered,
     /// There was no response, or a 5xx one.
     Failed,

@@ -39,8 +39,10 @@ shapes! {
         writer_groups: Vec<String>,
         + /// The identity provider of the groups. Required only if several are configured.
         issuer: String,
-        + immutable_tags: bool,
-        + scan_on_push: bool,
+        + /// Whether new repositories have immutable tags.
+        immutable_tags: bool,
+        + /// Whether new repositories scan each pushed image.
+        scan_on_push: bool,
         + limit_bytes: u64,
         + /// Whether the prefix's quota is removed.
         remove_limit: bool,
@@ -52,7 +54,8 @@ shapes! {
         /// Globs of further repositories that the robot may pull from, such as those of base images.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         repositories: Vec<String>,
-        + expires_at: f64,
+        + /// When the robot expires. Default: never.
+        expires_at: f64,
     }
 
     PutTeamOutput {
@@ -64,13 +67,17 @@ shapes! {
     }
 
     Team {
+        /// The prefix of the team's repositories, which is also its name.
         prefix: String,
+        /// Those who may pull and browse. Change them with `reader_groups`.
         readers: TeamMembers,
+        /// Those who may also push and delete images. Change them with `writer_groups`.
         writers: TeamMembers,
         /// The robots that push below the prefix and nowhere else.
         robots: Vec<Robot>,
         /// Whether new repositories have immutable tags.
         immutable_tags: bool,
+        /// Whether new repositories scan each pushed image.
         scan_on_push: bool,
         /// The parts that `PutTeam` would add, in words.
         missing: Vec<String>,
@@ -82,10 +89,12 @@ shapes! {
     TeamMembers {
         /// The managed policy that grants this access. It can be attached to other users and roles too.
         policy_name: String,
+        /// The identity provider's groups that may assume the role.
         groups: Vec<String>,
         /// Whether the role's trust policy was written by hand. `groups` is then empty.
         has_custom_trust: bool,
-        + role_name: String,
+        + /// Absent if the team has no role for these members.
+        role_name: String,
     }
 
     ListTeamsInput {
@@ -101,6 +110,7 @@ shapes! {
     }
 
     DeleteTeamInput {
+        /// The prefix of the team's repositories, which is also its name.
         prefix: String,
     }
 

@@ -31,7 +31,9 @@ shapes! {
     }
 
     PolicyChange {
+        /// Names the policy, such as `policy of repository team/app`.
         policy: String,
+        /// The change of its effect, in words.
         change: String,
     }
 
@@ -47,7 +49,9 @@ shapes! {
     FinalizeUpgradeInput {}
 
     FinalizeUpgradeOutput {
+        /// The level before the call.
         previous: u64,
+        /// The level now.
         level: u64,
     }
 }

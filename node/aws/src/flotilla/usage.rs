@@ -71,7 +71,8 @@ shapes! {
         repository: Repository,
         + /// As in `DescribeRepositorySettings`, whose permission it needs, like `key_problem`.
         encrypted_with: String,
-        + key_problem: String,
+        + /// Why the repository is closed for pulls and pushes, if its KMS key cannot be used.
+        key_problem: String,
         + /// The size of the blobs of its images. A blob counts once. Needs the permission `ecr:DescribeImages`.
         size_bytes: u64,
         + /// When an image was last pulled, in seconds since 1970. Needs the permission `ecr:DescribeImages`.
@@ -89,9 +90,11 @@ shapes! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RepositoryOrder {
+    /// Alphabetical order, which is the default.
     #[default]
     Name,
     Size,
+    /// By the pulls of the last 30 days.
     Pulls,
     LastPull,
     WorstFinding,

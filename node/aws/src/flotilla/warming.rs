@@ -67,11 +67,13 @@ shapes! {
     }
 
     WarmImageOutput {
-        /// How many of the image's blobs have been found so far. `bytes` is their total size.
+        /// The number of the image's blobs that have been found so far.
         blobs: u64,
+        /// Their total size.
         bytes: u64,
         /// The progress on each node, starting with the answering node.
         nodes: Vec<WarmedNode>,
+        /// Whether all target nodes have all blobs.
         done: bool,
         /// Whether the fetch is delayed by the caller's rate limits or by a busy node.
         held_up: bool,
@@ -83,8 +85,10 @@ shapes! {
 
     WarmedNode {
         node_name: String,
+        /// The bytes of the image that the node stores.
         held_bytes: u64,
-        + failure: String,
+        + /// Why the node could not get its blobs.
+        failure: String,
     }
 
     StartWarmingInput {
@@ -92,6 +96,7 @@ shapes! {
         images: Vec<String>,
         /// The platforms to fetch from an index. An empty list means all platforms.
         platforms: Vec<String>,
+        /// Whether to copy the images to every node, as in `WarmImage`.
         all_nodes: bool,
     }
 
@@ -126,7 +131,9 @@ shapes! {
         created_at: f64,
         /// When the job last made progress or ended.
         updated_at: f64,
+        /// The number of the job's images, whether waiting, fetched or failed.
         image_count: u64,
+        /// The number of images that have been fetched in full.
         held_image_count: u64,
         /// The bytes stored on all nodes together, including those of unfinished images.
         held_bytes: u64,
