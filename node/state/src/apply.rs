@@ -170,7 +170,7 @@ impl Applier<'_, '_> {
         }
         let key_hash = idempotency.map(|key| deduplication::key_hash(&by, &key));
         self.by = by;
-        let reply = match self.previous_outcome(key_hash.as_ref())? {
+        let reply = match self.tables().previous_outcome(key_hash.as_ref(), self.meta.time)? {
             Some(outcome) => Ok(outcome),
             None => match self.op(op, single) {
                 Ok(outcome) => {
@@ -205,6 +205,12 @@ impl Applier<'_, '_> {
             Op::DeleteTemplate { prefix } => self.delete_template(prefix),
             Op::CreateRepository { name, settings } => self.create_repository(name, *settings),
             Op::DeleteRepository { name, force } => self.delete_repository(name, force),
+            Op::DeleteIncarnation { name, incarnation } => {
+                self.delete_repository(self.name_of_incarnation(name, incarnation)?, true)
+            }
+            Op::DeleteImagesOfIncarnation { name, incarnation, images } => {
+                self.delete_images(self.name_of_incarnation(name, incarnation)?, images)
+            }
             Op::ShrinkRepository { name, incarnation } => self.shrink_repository(name, incarnation),
             Op::PutMutability { name, mutability } => {
                 self.change_repository(name, |settings| settings.mutability = mutability)
@@ -255,6 +261,7 @@ impl Applier<'_, '_> {
             Op::ForgetCached(digests) => self.forget_cached(digests),
             Op::ImportNewTag { import, expect_deletions } => self.import_new_tag(*import, expect_deletions),
             Op::PutDocument { expect_revision, document } => self.put_document(expect_revision, *document),
+            Op::PutReplication { rules, author } => self.put_replication_rules(rules, *author),
             Op::DeleteDocument { id, expect_revision } => self.delete_document(id, expect_revision),
             Op::PutRepositoryPolicy { name, policy } => self.put_policy(name, policy),
             Op::PutLifecyclePolicy { name, policy } => self.put_lifecycle(name, policy),

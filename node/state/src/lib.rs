@@ -27,6 +27,7 @@ mod meta;
 mod migrations;
 mod objects;
 mod op;
+mod outcome;
 mod overlay;
 mod payloads;
 mod policies;
@@ -48,10 +49,7 @@ mod view;
 pub use apply::{ApplyError, MAX_UNSETTLED_EPOCHS, apply, apply_at_level};
 pub use arrivals::Arrival;
 pub use cluster::{Cluster, ClusterNode, DesiredVoters};
-pub use command::{
-    COMMAND_LIMIT, CacheRuleUpdate, Command, CommandBatch, Founding, IdempotencyKey, MAX_BLOBS, MAX_EVENTS,
-    MAX_KEY_USES, MAX_ROOTS, Op, Outcome, PART_LIMIT, Reply, TemplateSettingsUpdate, TemplateUpdate,
-};
+pub use command::{COMMAND_LIMIT, Command, CommandBatch, IdempotencyKey};
 pub use comparisons::{Comparison, ComparisonStep, Comparisons, Difference};
 pub use deleted::{DeletedImage, UNDELETE_WINDOW};
 pub use format::{BOOKKEEPING, TABLES, decode_error};
@@ -63,9 +61,14 @@ pub use known_row::BackupRow;
 pub use meta::{MAX_LEVEL, Meta};
 pub use migrations::{MAX_RUN_NOTES, SaveMigration};
 pub use objects::{BucketObject, OBJECT_FOLDER, ObjectChange, ObjectId};
-pub use op::{OpProperties, Survives, WaitsFor};
+pub use op::{
+    MAX_BLOBS, MAX_EVENTS, MAX_KEY_USES, MAX_ROOTS, Op, PART_LIMIT,
+    properties::{OpProperties, Survives, WaitsFor},
+};
+pub use outcome::{Outcome, Reply};
 pub use overlay::{Changes, Overlay};
 pub use payloads::{
+    config::{CacheRuleUpdate, Founding, TemplateSettingsUpdate, TemplateUpdate},
     images::{ImageDeletion, ImportImage, LinkBlob, PushBlob, PushImage, TagUpdate, UsageReport},
     lifecycle::{DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, policy_hash, tags_hash},
     membership::{Authority, Join, JoinRequest, JoinToken},

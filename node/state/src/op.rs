@@ -1,226 +1,498 @@
-//! Properties of each operation. The matches have no wildcard arm, so a new operation does not compile until it is
-//! classified here.
+//! The operations that change the replicated state.
+//!
+//! Operations are stored in the Raft log, and other releases must be able to read them. So add new variants only at the
+//! end, and raise [`crate::MAX_LEVEL`] for each addition.
 
+pub(crate) mod properties;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_base::{ByteLen, NodeId, Timestamp};
+use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
-    Settings,
-    document::{Document, Family},
+    Glob, Member, NodeRecord, NodeState, Prefix,
+    access::{AccessKey, Robot},
+    cache_rule::{CacheRule, CacheRuleOptions},
+    document::{Document, DocumentId, Replication, ReplicationAuthor},
     event::EventKind,
-    repository::Encryption,
-    template::Scenario,
+    image::ImageId,
+    repository::{Mutability, RepositorySettings},
+    secret::Secret,
+    template::Template,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Authority, BackfillPage, CacheRuleUpdate, FinishScan, Founding, ImportImage, Join, JoinRequest, JoinToken, KeyUse,
+    LifecycleRun, LinkBlob, ListedImages, MarkChanges, ObjectChange, Promotion, PushBlob, PushImage, RecordReferrers,
+    ReplicationReport, ScanDetails, ScanFiles, ScannerRecord, TemplateUpdate, Traffic, UsageReport,
 };
 
-use self::{
-    Survives::{Crash, Disaster},
-    WaitsFor::{AllNodes, OwnNode},
-};
-use crate::{ImportImage, Op};
+/// Maximum size of one part of a manifest that is split over several log entries. The part and its header must fit into
+/// one entry.
+pub const PART_LIMIT: ByteLen = ByteLen::kib(48);
 
-/// How consensus must treat an operation. [`Op::properties`] has one row for each operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OpProperties {
-    /// The level that introduced the operation. It must not be proposed below that level.
-    pub level: u16,
-    pub waits_for: WaitsFor,
-    pub survives: Survives,
-}
+/// Maximum number of BLAKE3 roots in one operation.
+pub const MAX_ROOTS: usize = 256;
 
-/// The nodes that must have applied an operation before its proposer gets the reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WaitsFor {
-    /// Enough for additions, because a node asks the leader before it reports that something is missing.
-    OwnNode,
-    /// Every reachable node. Operations that revoke or replace something need this, so that none of those nodes still
-    /// uses the old value after the call has returned (invariant 10 in `docs/invariants.md`).
-    AllNodes,
-}
+/// Maximum number of blobs in one operation.
+pub const MAX_BLOBS: usize = 1_000;
 
-/// The worst failure that an acknowledged operation must survive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Survives {
-    /// Enough for housekeeping, which nodes repeat if it is lost, and for operations that handle unreachable nodes.
-    Crash,
-    /// The loss of a region, because a client relies on the operation. The disaster recovery settings decide how that
-    /// is ensured, and may delay the reply. See `docs/protocols.md#losing-the-majority`.
-    Disaster,
-}
+/// Maximum number of events in one operation.
+pub const MAX_EVENTS: usize = 100;
 
-impl Op {
-    /// Returns the variant's name, such as `PushImage`, without its payload.
-    pub fn name(&self) -> &'static str {
-        self.into()
-    }
+/// Maximum number of access key uses in one operation.
+pub const MAX_KEY_USES: usize = 1_000;
 
-    pub fn properties(&self) -> OpProperties {
-        let all_nodes_if = |revokes: bool| if revokes { AllNodes } else { OwnNode };
-        let moves_tag = |import: &ImportImage| import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0);
-        let of_document = |family: Family| {
-            let level = match family {
-                Family::CacheRulePrefetch => 6,
-                Family::ScanGate | Family::BusRule | Family::ApiDestination | Family::Connection => 8,
-                Family::KmsKey | Family::KeyAlias => 9,
-                Family::Gate | Family::Vex => 12,
-                Family::BucketUse | Family::BackupHistory | Family::NextHttpAuthority => 13,
-                Family::ByteLimit => 14,
-                Family::Remote | Family::ReplicationAuthor | Family::Migration => 15,
-                Family::SigningProfile => 16,
-                _ => 5,
-            };
-            let is_user_data = !matches!(
-                family,
-                Family::Recovery
-                    | Family::Warming
-                    | Family::LifecyclePreview
-                    | Family::BucketUse
-                    | Family::BackupHistory
-            );
-            (level, all_nodes_if(family.is_watched()), if is_user_data { Disaster } else { Crash })
-        };
-        let of_event = |event: &EventKind| match event {
-            EventKind::Received { .. } => 15,
-            EventKind::FindingGroup(..) => 12,
-            EventKind::Scan(_) | EventKind::Finding(_) => 8,
-            EventKind::BlobIntegrity { .. } => 7,
-            _ => 5,
-        };
-        let level_for = |encryption: Option<&Encryption>, applied_for: &[Scenario]| {
-            let has_key = encryption.is_some_and(|encryption| encryption.key().is_some());
-            if has_key || applied_for.contains(&Scenario::CreateRepository) { 9 } else { 5 }
-        };
-        let (level, waits_for, survives) = match self {
-            Self::Found(_) => (5, OwnNode, Crash),
-            Self::Tick => (5, OwnNode, Crash),
-            Self::AdvanceTime { .. } => (5, OwnNode, Crash),
-            Self::RaiseClusterVersion { .. } => (5, OwnNode, Crash),
-            Self::PutNode(node) => (5, all_nodes_if(node.state.is_gone()), Crash),
-            Self::PutAccessKey(_) => (5, AllNodes, Disaster),
-            Self::PutAccountSetting { name, .. } => (if name == Settings::AES256 { 9 } else { 5 }, AllNodes, Disaster),
-            Self::CreateCacheRule(_) => (5, AllNodes, Disaster),
-            Self::UpdateCacheRule(_) => (5, AllNodes, Disaster),
-            Self::DeleteCacheRule { .. } => (5, AllNodes, Disaster),
-            Self::CreateTemplate(template) => {
-                (level_for(Some(&template.settings.encryption), &template.applied_for), AllNodes, Disaster)
-            }
-            Self::UpdateTemplate(update) => {
-                let applied_for = update.applied_for.as_deref().unwrap_or_default();
-                (level_for(update.settings.encryption.as_ref(), applied_for), AllNodes, Disaster)
-            }
-            Self::DeleteTemplate { .. } => (5, AllNodes, Disaster),
-            Self::CreateRepository { settings, .. } => (level_for(Some(&settings.encryption), &[]), OwnNode, Disaster),
-            Self::DeleteRepository { .. } => (5, AllNodes, Disaster),
-            Self::PutMutability { .. } => (5, AllNodes, Disaster),
-            Self::PutScanOnPush { .. } => (5, OwnNode, Disaster),
-            // A repository's resource tags can appear in policy conditions, so changing them can revoke access. The
-            // operation therefore waits for all nodes.
-            Self::TagRepository { .. } => (5, AllNodes, Disaster),
-            Self::PutManifestPart { .. } => (5, OwnNode, Crash),
-            Self::ImportImage(import) => (5, all_nodes_if(moves_tag(import)), Crash),
-            Self::LinkBlob(_) => (5, OwnNode, Crash),
-            Self::DeleteImages { .. } => (5, AllNodes, Disaster),
-            Self::RecordUse(_) => (5, OwnNode, Crash),
-            Self::PutCacheRuleOptions { .. } => (5, AllNodes, Disaster),
-            Self::PutSecret { .. } => (5, AllNodes, Disaster),
-            Self::DeleteSecret { .. } => (5, AllNodes, Disaster),
-            Self::CreateRobot { .. } => (5, AllNodes, Disaster),
-            Self::DeleteRobot { .. } => (5, AllNodes, Disaster),
-            Self::DeleteAccessKey { .. } => (5, AllNodes, Disaster),
-            Self::CreateCacheRuleWithOptions { .. } => (5, AllNodes, Disaster),
-            Self::PutAuthority(_) => (5, OwnNode, Disaster),
-            Self::RetireAuthority { .. } => (5, AllNodes, Disaster),
-            Self::PutJoinToken(_) => (5, OwnNode, Disaster),
-            Self::RevokeJoinToken { .. } => (5, AllNodes, Disaster),
-            // Joins must survive the loss of a region. After a disaster, a majority of the surviving region's nodes
-            // must agree to take over. To count that majority correctly, they must know of every node that has joined.
-            Self::RequestJoin(_) => (5, OwnNode, Disaster),
-            Self::RefuseJoin { .. } => (5, OwnNode, Disaster),
-            Self::Join(_) => (5, OwnNode, Disaster),
-            Self::Rejoin { .. } => (5, AllNodes, Crash),
-            Self::PutCertificate { .. } => (5, OwnNode, Crash),
-            Self::Announce { .. } => (5, OwnNode, Crash),
-            Self::SetNodeState { state, .. } => (5, all_nodes_if(state.is_gone()), Crash),
-            Self::SetMaintenance { .. } => (5, OwnNode, Crash),
-            Self::SetWeight { .. } => (5, OwnNode, Crash),
-            Self::Placed { .. } => (5, OwnNode, Crash),
-            Self::DesiredVoters { .. } => (5, OwnNode, Crash),
-            Self::RecordRoots(_) => (5, OwnNode, Crash),
-            Self::PlaceBlobs(_) => (5, OwnNode, Crash),
-            Self::Condemn(_) => (5, OwnNode, Crash),
-            Self::ForgetCached(_) => (5, OwnNode, Crash),
-            Self::ImportNewTag { .. } => (5, OwnNode, Crash),
-            Self::PutDocument { document, .. } => match &**document {
-                Document::Gate(gate) if gate.signature().is_some() => (16, AllNodes, Disaster),
-                other => of_document(other.id().family),
-            },
-            Self::DeleteDocument { id, .. } => of_document(id.family),
-            Self::PutRepositoryPolicy { .. } => (5, AllNodes, Disaster),
-            Self::PutLifecyclePolicy { .. } => (5, OwnNode, Disaster),
-            Self::RunLifecycle(run) => (5, all_nodes_if(!run.images.is_empty()), Crash),
-            Self::ArchiveImage { .. } => (5, AllNodes, Disaster),
-            Self::CreateRepositoryOnPush { .. } => (5, OwnNode, Disaster),
-            Self::PushBlob(_) => (5, OwnNode, Disaster),
-            // A push that moves an existing tag must wait until all nodes have applied it, so that none still serves
-            // the old image. This function cannot see whether the tag exists, so every push with a tag waits.
-            Self::PushImage(push) => (5, all_nodes_if(push.tag.is_some()), Disaster),
-            Self::RecordEvents(events) => (events.iter().map(of_event).max().unwrap_or(5), OwnNode, Crash),
-            Self::DeliverEvents { .. } => (5, OwnNode, Crash),
-            Self::RecordKeyUses(_) => (5, OwnNode, Crash),
-            Self::UnlinkBlobs { .. } => (5, AllNodes, Disaster),
-            Self::RecordReplication(_) => (5, OwnNode, Crash),
-            Self::StartBackfill { .. } => (5, OwnNode, Disaster),
-            Self::StopBackfill { .. } => (5, OwnNode, Disaster),
-            Self::ExtendBackfill(_) => (5, OwnNode, Crash),
-            Self::Promote(_) => (5, OwnNode, Crash),
-            Self::RestoreImage { tag, .. } => (5, all_nodes_if(tag.is_some()), Disaster),
-            Self::ReplicateListed(_) => (5, OwnNode, Crash),
-            Self::DeleteTag { .. } => (6, AllNodes, Disaster),
-            Self::RecordReferrers(_) => (6, OwnNode, Crash),
-            // A waiter may ask any node next, and must not be given the result of an earlier scan.
-            Self::StartScan { .. } => (8, AllNodes, Crash),
-            Self::RescanImages(_) => (8, OwnNode, Crash),
-            Self::ClaimScan { .. } => (8, OwnNode, Crash),
-            Self::FinishScan(_) => (8, OwnNode, Crash),
-            Self::PutScanner { .. } => (8, OwnNode, Crash),
-            Self::PutTemplateScanOnPush { .. } => (8, AllNodes, Disaster),
-            Self::CountPulls(_) => (9, OwnNode, Crash),
-            Self::UseToken { .. } => (10, AllNodes, Disaster),
-            Self::CountTraffic(_) => (10, OwnNode, Crash),
-            Self::FinishScanWithDetails(..) => (12, OwnNode, Crash),
-            Self::AddScanFiles(_) => (12, OwnNode, Crash),
-            Self::ExpediteScan { .. } => (12, OwnNode, Crash),
-            Self::ChangeObject(_) => (13, OwnNode, Crash),
-            Self::CreatePushingRobot { .. } => (14, AllNodes, Disaster),
-            Self::RenewRobot { .. } => (14, AllNodes, Disaster),
-            Self::ChangeMarks(_) => (14, OwnNode, Crash),
-            Self::ForgetReporter { .. } => (14, OwnNode, Crash),
-            Self::ExpireImages { .. } => (14, AllNodes, Crash),
-            Self::ReceiveImage { push, .. } => (15, all_nodes_if(push.tag.is_some()), Disaster),
-            Self::SaveMigration(_) => (15, OwnNode, Crash),
-            Self::MakePrivate { .. } => (15, AllNodes, Disaster),
-            Self::FinishRemoteDeletions { .. } => (15, OwnNode, Crash),
-            Self::PushImageToSign { push, .. } => (16, all_nodes_if(push.tag.is_some()), Disaster),
-            Self::KeepSignatures(_) => (16, OwnNode, Crash),
-            Self::FinishSigning(_) => (16, OwnNode, Crash),
-            Self::ReceiveImageWithHistory { push, .. } => (20, all_nodes_if(push.tag.is_some()), Disaster),
-            Self::CompareRemote { .. } => (20, OwnNode, Crash),
-            Self::ShrinkRepository { .. } => (21, OwnNode, Crash),
-            Self::SwapLifecyclePolicy { is_template, .. } => (22, all_nodes_if(*is_template), Disaster),
-        };
-        OpProperties { level, waits_for, survives }
-    }
-}
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+pub enum Op {
+    /// Creates the cluster. This is the first command in a cluster's log, and succeeds only once.
+    Found(Box<Founding>),
+    /// Advances the state's clock and deletes expired data. Proposed every minute.
+    Tick,
+    /// Advances the clock of the replicated state to the time `to`. Only this operation can advance it by more than an
+    /// hour at once.
+    ///
+    /// To guard against one wrong clock, `clocks` must hold the current times of a majority of the nodes. None of these
+    /// times may be more than a few seconds before `to`.
+    AdvanceTime {
+        to: Timestamp,
+        clocks: Vec<(NodeId, Timestamp)>,
+    },
+    RaiseClusterVersion {
+        to: u16,
+    },
+    PutNode(Box<NodeRecord>),
+    PutAccessKey(Box<AccessKey>),
+    PutAccountSetting {
+        name: String,
+        value: String,
+    },
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    CreateCacheRule(Box<CacheRule>),
+    UpdateCacheRule(CacheRuleUpdate),
+    DeleteCacheRule {
+        prefix: Prefix,
+    },
+    CreateTemplate(Box<Template>),
+    UpdateTemplate(Box<TemplateUpdate>),
+    DeleteTemplate {
+        prefix: Prefix,
+    },
 
-    #[test]
-    fn the_name_of_an_operation_is_its_variant_name() {
-        let named = [
-            (Op::Tick, "Tick"),
-            (Op::RecordRoots(vec![]), "RecordRoots"),
-            (Op::DeleteAccessKey { id: "AKIA1".into() }, "DeleteAccessKey"),
-        ];
-        for (op, name) in named {
-            assert_eq!(op.name(), name);
-        }
-    }
+    CreateRepository {
+        name: Name,
+        settings: Box<RepositorySettings>,
+    },
+    DeleteRepository {
+        name: Name,
+        force: bool,
+    },
+    PutMutability {
+        name: Name,
+        mutability: Mutability,
+    },
+    PutScanOnPush {
+        name: Name,
+        scan_on_push: bool,
+    },
+    TagRepository {
+        name: Name,
+        put: BTreeMap<String, String>,
+        remove: Vec<String>,
+    },
+
+    /// Stores one part of a manifest that is too large for one log entry, for a later operation to assemble. A part has
+    /// at most [`PART_LIMIT`] bytes, and expires after 10 minutes.
+    PutManifestPart {
+        digest: Digest,
+        index: u16,
+        bytes: Bytes,
+    },
+    ImportImage(Box<ImportImage>),
+    LinkBlob(LinkBlob),
+    DeleteImages {
+        repository: Name,
+        images: Vec<ImageId>,
+    },
+    /// Records when images were pulled, and when tags were checked against their upstream. Each node proposes this at
+    /// most once a minute.
+    RecordUse(UsageReport),
+
+    /// Replaces all options of a cache rule, provided that the rule's version is still `expect_version`. If
+    /// `revalidate_after` is `None`, that one setting is left unchanged.
+    PutCacheRuleOptions {
+        prefix: Prefix,
+        expect_version: u64,
+        options: Box<CacheRuleOptions>,
+        revalidate_after: Option<Duration>,
+    },
+    /// Stores a secret. Refused if the stored secret's revision is not `expect_revision`. To create a new secret, pass
+    /// revision 0.
+    PutSecret {
+        expect_revision: u64,
+        secret: Box<Secret>,
+    },
+    /// Deletes a secret immediately and permanently.
+    DeleteSecret {
+        name: String,
+        expect_revision: u64,
+    },
+    /// Creates a robot and its first access key.
+    CreateRobot {
+        robot: Box<Robot>,
+        key: Box<AccessKey>,
+    },
+    /// Deletes a robot and all its access keys.
+    DeleteRobot {
+        name: String,
+    },
+    DeleteAccessKey {
+        id: String,
+    },
+    /// Creates a rule and its options atomically.
+    CreateCacheRuleWithOptions {
+        rule: Box<CacheRule>,
+        options: Box<CacheRuleOptions>,
+    },
+
+    PutAuthority(Box<Authority>),
+    /// Stops an authority from issuing certificates. Nodes must renew the certificates that it issued.
+    RetireAuthority {
+        id: u64,
+    },
+    PutJoinToken(Box<JoinToken>),
+    RevokeJoinToken {
+        id: String,
+    },
+    /// Records a node's request to join, for an operator to approve. This consumes one use of the node's join token.
+    RequestJoin(Box<JoinRequest>),
+    RefuseJoin {
+        spki: [u8; 32],
+    },
+    Join(Box<Join>),
+    /// Admits a former member again after it lost its Raft log. The node keeps its key pair but gets a new id. The id
+    /// `old` is never used again.
+    Rejoin {
+        old: NodeId,
+        record: Box<NodeRecord>,
+        member: Box<Member>,
+    },
+    PutCertificate {
+        node: NodeId,
+        spki: [u8; 32],
+        authority: u64,
+        serial: u64,
+        not_after: Timestamp,
+    },
+    /// Updates a node's addresses and the highest level that it supports. Sent when the node starts.
+    Announce {
+        node: NodeId,
+        peer_addresses: Vec<String>,
+        http_addresses: Vec<String>,
+        max_level: u16,
+    },
+    SetNodeState {
+        node: NodeId,
+        state: NodeState,
+    },
+    SetMaintenance {
+        node: NodeId,
+        until: Option<Timestamp>,
+    },
+    SetWeight {
+        node: NodeId,
+        weight: u32,
+    },
+    /// Reports that a node has all the blobs that version `epoch` of the hash ring assigns to it.
+    Placed {
+        node: NodeId,
+        epoch: u64,
+    },
+    /// Records which nodes should be the Raft voters. `base_version` is the version of the set that the proposer read.
+    /// The change is refused if the set has changed since.
+    DesiredVoters {
+        set: BTreeSet<NodeId>,
+        base_version: u64,
+    },
+    /// Records the BLAKE3 hashes of up to [`MAX_ROOTS`] complete blobs. A blob's recorded hash never changes: a
+    /// different one is refused.
+    RecordRoots(Vec<(Digest, [u8; 32])>),
+    /// Records that these blobs have reached all the nodes that must keep them permanently. The copies that other nodes
+    /// held in the meantime are then no longer needed, and neither is the object in a bucket that is off. Takes at most
+    /// [`MAX_BLOBS`] blobs.
+    PlaceBlobs(Vec<Digest>),
+    /// Marks blobs for deletion from every disk. Skips any blob that is still referenced or whose grace period is not
+    /// over. Takes at most [`MAX_BLOBS`] blobs.
+    Condemn(Vec<Digest>),
+    /// Deletes the records of unused blobs. Takes at most [`MAX_BLOBS`] blobs, and skips any that are still in use.
+    ///
+    /// A blob that is kept permanently, such as a pushed one, must first be marked for deletion with `Condemn`.
+    /// Otherwise it is skipped too.
+    ForgetCached(Vec<Digest>),
+
+    /// Imports an image under a tag that does not exist yet.
+    ///
+    /// A slow import must not bring back a tag that was deleted in the meantime. So the proposer reads a counter of
+    /// deletions ([`crate::Tables::deletions`]) beforehand, and passes it as `expect_deletions`. The operation is
+    /// refused if the counter has changed.
+    ImportNewTag {
+        import: Box<ImportImage>,
+        expect_deletions: u64,
+    },
+
+    /// Stores a document, which is a small record such as a user or a policy. Refused if the stored document's revision
+    /// is not `expect_revision`. To create a new document, pass revision 0.
+    PutDocument {
+        expect_revision: u64,
+        document: Box<Document>,
+    },
+    /// Deletes a document, if it still has `expect_revision`.
+    DeleteDocument {
+        id: DocumentId,
+        expect_revision: u64,
+    },
+    /// Sets a repository's policy, or removes it if `policy` is `None`.
+    ///
+    /// Returns the repository's record. After a removal, it returns the old record, so that the caller can see which
+    /// policy was removed.
+    PutRepositoryPolicy {
+        name: Name,
+        policy: Option<String>,
+    },
+    /// Sets or removes a repository's lifecycle policy, like [`Op::PutRepositoryPolicy`].
+    PutLifecyclePolicy {
+        name: Name,
+        policy: Option<String>,
+    },
+    /// Deletes or archives the images that a lifecycle policy selected. Skips any image that has changed since it was
+    /// selected.
+    RunLifecycle(Box<LifecycleRun>),
+    /// Archives an image, or restores it from the archive. An archived image cannot be pulled.
+    ArchiveImage {
+        repository: Name,
+        digest: Digest,
+        archived: bool,
+    },
+    /// Creates a repository because a client is pushing to it. A creation template supplies the settings. If the
+    /// repository already exists, returns it unchanged.
+    CreateRepositoryOnPush {
+        name: Name,
+    },
+    PushBlob(Box<PushBlob>),
+    PushImage(Box<PushImage>),
+    /// Adds up to [`MAX_EVENTS`] events to the event log. This is for events that do not result from any other
+    /// operation, such as a failed upstream request.
+    RecordEvents(Vec<EventKind>),
+    /// Advances an event rule's delivery position. Every event with a number less than `below` has been delivered or
+    /// abandoned.
+    DeliverEvents {
+        rule: String,
+        below: u64,
+    },
+    /// Records the last use of up to [`MAX_KEY_USES`] access keys. Each node proposes this at most once a minute.
+    RecordKeyUses(Vec<(String, KeyUse)>),
+    /// Removes up to [`MAX_BLOBS`] links, except those of blobs that an image refers to.
+    UnlinkBlobs {
+        links: Vec<(Name, Digest)>,
+        /// Remove only links that are at least this old. A newer one may belong to a push whose manifest has not
+        /// arrived yet.
+        older_than: Duration,
+    },
+    /// Records the results of replicating queued images to a region. Takes at most [`crate::MAX_REPLICATIONS`] reports.
+    /// An outdated report is skipped without affecting the others.
+    RecordReplication(Vec<ReplicationReport>),
+    StartBackfill {
+        region: String,
+    },
+    StopBackfill {
+        number: u64,
+    },
+    ExtendBackfill(Box<BackfillPage>),
+    /// Lets one surviving node continue the cluster alone after a disaster, and raises the cluster epoch. This
+    /// operation is never proposed through Raft. The surviving node writes it directly into its own log.
+    Promote(Box<Promotion>),
+    /// Restores a deleted image. If it is an index, its deleted child images are restored too. The outcome lists all
+    /// restored images.
+    RestoreImage {
+        repository: Name,
+        digest: Digest,
+        /// The tag to set instead of the image's old tags.
+        tag: Option<Tag>,
+    },
+    /// Adds more child images of a manifest list to a region's replication queue. The list itself is already queued.
+    ReplicateListed(Box<ListedImages>),
+
+    // The following operations need level 6.
+    /// Deletes a tag. If it was the image's last tag, the image is deleted too.
+    ///
+    /// An image that an index lists is not deleted, and stays without tags. [`Op::DeleteImages`] would refuse to delete
+    /// the tag in that case.
+    DeleteTag {
+        repository: Name,
+        tag: Tag,
+    },
+    RecordReferrers(Box<RecordReferrers>),
+
+    // The following operations need level 8.
+    /// Requests the scan of an image, or of the children of an index.
+    StartScan {
+        repository: Name,
+        digest: Digest,
+    },
+    /// Queues up to [`crate::MAX_SCANNED_IMAGES`] images because the vulnerability database or the rules have changed.
+    RescanImages(Vec<(Name, Digest)>),
+    /// Gives a queued scan to `node`, provided that it has been claimed exactly `attempts` times.
+    ClaimScan {
+        digest: Digest,
+        node: NodeId,
+        attempts: u32,
+    },
+    FinishScan(Box<FinishScan>),
+    /// Records the state of a node's scanner, or with `None` that it has none.
+    PutScanner {
+        node: NodeId,
+        scanner: Option<ScannerRecord>,
+    },
+    PutTemplateScanOnPush {
+        prefix: Prefix,
+        scan_on_push: bool,
+    },
+
+    // The following operations need level 9.
+    /// Adds up to [`crate::MAX_PULL_COUNTS`] counts, each a repository, an hour since 1970 and a number of pulls.
+    CountPulls(Vec<(Name, u64, u64)>),
+
+    // The following operations need level 10.
+    /// Records a token as used up until it expires. Refused with `Moved` if it is recorded already, or
+    /// expired so long ago that its record may be gone.
+    UseToken {
+        id: u128,
+        expires_at: Timestamp,
+        /// The user or role against whose limit the record counts.
+        owner: String,
+    },
+    /// Adds to up to [`crate::MAX_TRAFFIC_BUCKETS`] buckets, each given by its number.
+    CountTraffic(Vec<(u64, Traffic)>),
+
+    // The following operations need level 12.
+    FinishScanWithDetails(Box<FinishScan>, Box<ScanDetails>),
+    AddScanFiles(Box<ScanFiles>),
+    /// Queues an image for which a pull is waiting, ahead of those of [`Op::RescanImages`].
+    ExpediteScan {
+        repository: Name,
+        digest: Digest,
+    },
+
+    // The following operations need level 13.
+    /// Records, replaces or forgets a blob's object in the bucket.
+    ChangeObject(Box<ObjectChange>),
+
+    // The following operations need level 14.
+    /// Creates a robot that may push to the repositories that `pushes` match, and its first access key.
+    CreatePushingRobot {
+        robot: Box<Robot>,
+        key: Box<AccessKey>,
+        pushes: Vec<Glob>,
+    },
+    /// Gives a robot another access key and a new expiry time.
+    RenewRobot {
+        name: String,
+        key: Box<AccessKey>,
+        expires_at: Timestamp,
+    },
+    /// Records a report of the images that a Kubernetes cluster uses.
+    ChangeMarks(Box<MarkChanges>),
+    /// Removes a bounded number of a cluster's marks, and its reporter with the last of them.
+    ForgetReporter {
+        cluster: String,
+    },
+    /// Deletes up to [`crate::MAX_LIFECYCLE_IMAGES`] idle images, except those that are in use.
+    ExpireImages {
+        repository: Name,
+        images: Vec<Digest>,
+    },
+
+    // The following operations need level 15.
+    /// Stores an image that another account's replication sent, or that a migration fetched.
+    ReceiveImage {
+        push: Box<PushImage>,
+        arrival: Box<crate::Arrival>,
+    },
+    SaveMigration(Box<crate::SaveMigration>),
+    /// Closes a repository to anonymous callers, because it is about to get content that was fetched with a credential.
+    MakePrivate {
+        repository: Name,
+    },
+    /// Removes up to [`crate::MAX_REPLICATIONS`] deletions from a remote's queue, by their numbers.
+    FinishRemoteDeletions {
+        destination: flotilla_registry::document::Destination,
+        done: Vec<u64>,
+        /// The deletions that the remote cannot or will not make. They count as dropped.
+        given_up: Vec<u64>,
+    },
+
+    // The following operations need level 16.
+    /// Stores a pushed image, and queues it for the profiles of the signing rules that match its repository. Such a
+    /// repository refuses [`Op::PushImage`].
+    PushImageToSign {
+        push: Box<PushImage>,
+        request: crate::SigningRequest,
+    },
+    /// Stores an image's signatures by one profile, or their failure. Refused unless the image still waits for them.
+    FinishSigning(Box<crate::FinishSigning>),
+    KeepSignatures(Box<crate::KeepSignatures>),
+
+    // The following operations need level 20.
+    /// Like [`Op::ReceiveImage`], with what the other registry knows of the image.
+    ReceiveImageWithHistory {
+        push: Box<PushImage>,
+        arrival: Box<crate::Arrival>,
+        history: Box<flotilla_registry::replica::History>,
+    },
+    CompareRemote {
+        destination: flotilla_registry::document::Destination,
+        step: crate::ComparisonStep,
+    },
+    /// Removes some of the restorable images and links of a repository that has no images and is about to be deleted.
+    ShrinkRepository {
+        name: Name,
+        incarnation: u64,
+    },
+
+    // The following operations need level 22.
+    /// Sets or removes a lifecycle policy. Refused with `Moved` unless the stored one is the `expected` one.
+    SwapLifecyclePolicy {
+        /// A repository, or the prefix of a template.
+        name: Name,
+        is_template: bool,
+        /// The [`crate::policy_hash`] of the stored policy, or `None` if there must be none.
+        expected: Option<[u8; 32]>,
+        policy: Option<String>,
+    },
+
+    // The following operations need level 23. Lists of void changes show them under the names of those they replace.
+    /// Like [`Op::DeleteImages`], but refused with `NoRepository` if the name belongs to another incarnation.
+    #[strum(serialize = "DeleteImages")]
+    DeleteImagesOfIncarnation {
+        name: Name,
+        incarnation: u64,
+        images: Vec<ImageId>,
+    },
+    /// Like a forced [`Op::DeleteRepository`], with the same condition as [`Op::DeleteImagesOfIncarnation`].
+    #[strum(serialize = "DeleteRepository")]
+    DeleteIncarnation {
+        name: Name,
+        incarnation: u64,
+    },
+    /// Replaces the replication rules and their author atomically.
+    #[strum(serialize = "PutDocument")]
+    PutReplication {
+        rules: Replication,
+        author: Box<ReplicationAuthor>,
+    },
 }

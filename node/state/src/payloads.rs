@@ -1,5 +1,6 @@
 //! The types that operations carry through the log, and the related records, grouped by topic.
 
+pub(crate) mod config;
 pub(crate) mod images;
 pub(crate) mod lifecycle;
 pub(crate) mod membership;

@@ -1,7 +1,10 @@
 //! Derives the searchable resource name that an audit record carries.
 
 use flotilla_oci::{Name, Tag};
-use flotilla_registry::access::Resource;
+use flotilla_registry::{
+    access::Resource,
+    document::{DocumentId, Replication},
+};
 use flotilla_state::Op;
 
 use super::{AuditRecord, logs::Log};
@@ -26,6 +29,7 @@ pub fn of(op: &Op) -> String {
     match op {
         Op::CreateRepository { name, .. }
         | Op::DeleteRepository { name, .. }
+        | Op::DeleteIncarnation { name, .. }
         | Op::PutMutability { name, .. }
         | Op::PutScanOnPush { name, .. }
         | Op::TagRepository { name, .. }
@@ -70,6 +74,7 @@ pub fn of(op: &Op) -> String {
         Op::DeleteAccessKey { id } => format!("access-key/{id}"),
         Op::PutAccountSetting { name, .. } => format!("setting/{name}"),
         Op::PutDocument { document, .. } => of_document(&document.id()),
+        Op::PutReplication { .. } => of_document(&DocumentId::of::<Replication>("")),
         Op::DeleteDocument { id, .. } => of_document(id),
         Op::ForgetReporter { cluster } => format!("image-reporter/{cluster}"),
         Op::CompareRemote { destination, .. } => format!("remote-comparison/{}", destination.queue_name()),
@@ -115,7 +120,7 @@ pub(super) fn of_resource(resource: &Resource) -> String {
     }
 }
 
-fn of_document(id: &flotilla_registry::document::DocumentId) -> String {
+fn of_document(id: &DocumentId) -> String {
     let family = id.family.noun().replace(' ', "-");
     if id.name.is_empty() { family } else { format!("{family}/{}", id.name) }
 }

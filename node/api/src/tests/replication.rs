@@ -4,9 +4,10 @@ use flotilla_aws::{
     ecr::*,
     flotilla::{PutRemote, PutRemoteInput},
 };
+use flotilla_base::RequestId;
 use flotilla_registry::{access::PrincipalArn, document::ReplicationAuthor};
 use flotilla_runtime::Host;
-use flotilla_service::AccessConfig;
+use flotilla_service::{AccessConfig, Caller};
 use flotilla_state::{Op, ReplicationOutcome, ReplicationReport};
 
 use super::world::{ACCOUNT, World};
@@ -100,4 +101,34 @@ async fn a_tag_filter_needs_a_valid_pattern_another_account_and_level_15() {
         assert!(refusal(&world, &[OTHER_ACCOUNT], filter).await.contains("regular expression"), "{filter:?}");
     }
     assert_eq!(author(&world), None, "refused rules must not change the author");
+}
+
+#[tokio::test]
+async fn the_author_changes_only_together_with_the_rules() {
+    let world = World::new(true).await;
+    let earlier = PrincipalArn(format!("arn:aws:iam::{ACCOUNT}:user/dev"));
+    let by = Caller::internal(earlier.clone(), RequestId(1)).requester();
+    let op = Op::PutReplication { rules: Default::default(), author: Box::new(ReplicationAuthor { by }) };
+    world.consensus.propose(&earlier, None, op).await.unwrap();
+
+    let prefix = "a".repeat(240);
+    let fitting = rules(&[OTHER_ACCOUNT], &[("PREFIX_MATCH", prefix.as_str()); 100]);
+    let rule = fitting.replication_configuration.clone().unwrap().rules.remove(0);
+    let replication_configuration = Some(ReplicationConfiguration { rules: vec![rule; 4] });
+    let oversized = PutReplicationConfigurationInput { replication_configuration };
+    let refused = world.call::<PutReplicationConfiguration>(&oversized).await.unwrap_err();
+    assert!(refused.message.contains("64 KiB"), "{refused:?}");
+    assert_eq!(author(&world), Some(earlier));
+
+    world.call::<PutReplicationConfiguration>(&fitting).await.unwrap();
+    let described = world.call::<DescribeRegistry>(&NoInput {}).await.unwrap().replication_configuration;
+    assert_eq!(Some(described), fitting.replication_configuration);
+    assert_eq!(author(&world), Some(PrincipalArn::root(ACCOUNT)));
+}
+
+#[tokio::test]
+async fn rules_get_their_author_below_level_23_too() {
+    let world = World::at_level(22, Host::system(), AccessConfig::default(), |listeners| listeners).await;
+    world.call::<PutReplicationConfiguration>(&rules(&[OTHER_ACCOUNT], &[("PREFIX_MATCH", "quay/")])).await.unwrap();
+    assert_eq!(author(&world), Some(PrincipalArn::root(ACCOUNT)));
 }

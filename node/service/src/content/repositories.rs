@@ -118,10 +118,37 @@ impl Repositories {
     /// - `Refused(NoRepository)` if the repository does not exist.
     /// - `Refused(RepositoryNotEmpty)` if it has images and `force` is not set.
     pub async fn delete(&self, permit: Permit<'_>, name: &Name, force: bool) -> Result<Repository, ServiceError> {
-        if force {
-            self.empty(name).await?;
+        if !force {
+            return self.change(permit, Op::DeleteRepository { name: name.clone(), force }).await;
         }
-        self.change(permit, Op::DeleteRepository { name: name.clone(), force }).await
+        // A barrier gives up sooner than a proposal. Without it, the node can still delete what it knows.
+        let caught_up = self.proposer.barrier().await;
+        // The repository may be missing because this call is a retry, which must still get its stored outcome.
+        let incarnation = self.view.load().tables().repository(name)?.map_or(0, |found| found.incarnation);
+        match self.delete_incarnation(permit, name, incarnation).await {
+            missing @ Err(ServiceError::Refused(Refusal::NoRepository(_))) => caught_up.and(missing),
+            outcome => outcome,
+        }
+    }
+
+    /// Deletes a repository with its images, and spares a later one of the same name.
+    async fn delete_incarnation(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+        incarnation: u64,
+    ) -> Result<Repository, ServiceError> {
+        let caller = permit.caller();
+        let is_retry = self.view.load().has_outcome(&caller.principal, caller.idempotency.as_ref())?;
+        if !is_retry {
+            self.empty(name, incarnation).await?;
+        }
+        let op = if self.view.load().meta.deletes_incarnations() {
+            Op::DeleteIncarnation { name: name.clone(), incarnation }
+        } else {
+            Op::DeleteRepository { name: name.clone(), force: true }
+        };
+        self.change(permit, op).await
     }
 
     /// Sets which of the repository's tags may be overwritten.
@@ -168,9 +195,8 @@ impl Repositories {
 
     /// Empties a large repository in batches, before the repository itself is deleted. One command for all of it would
     /// hold up every other change. Whatever arrives meanwhile is deleted with the repository.
-    async fn empty(&self, name: &Name) -> Result<(), ServiceError> {
+    async fn empty(&self, name: &Name, incarnation: u64) -> Result<(), ServiceError> {
         let view = self.view.load();
-        let Some(Repository { incarnation, .. }) = view.tables().repository(name)? else { return Ok(()) };
         let needs_shrinking = || {
             let view = self.view.load();
             view.tables().needs_shrinking(name).map(|needs| needs && view.meta.shrinks_repositories())
@@ -214,7 +240,11 @@ impl Repositories {
                 let Some(last) = page.last() else { break };
                 after = Some(last.digest);
                 let images = page.iter().map(|image| ImageId { digest: Some(image.digest), tag: None }).collect();
-                let op = Op::DeleteImages { repository: name.clone(), images };
+                let op = if self.view.load().meta.deletes_incarnations() {
+                    Op::DeleteImagesOfIncarnation { name: name.clone(), incarnation, images }
+                } else {
+                    Op::DeleteImages { repository: name.clone(), images }
+                };
                 let Outcome::ImagesDeleted(done) = self.proposer.propose_as_node(op).await? else {
                     return Err(ServiceError::Unexpected("DeleteImages"));
                 };

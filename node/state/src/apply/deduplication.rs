@@ -9,7 +9,7 @@ use flotilla_registry::{Refusal, access::PrincipalArn};
 
 use super::Applier;
 use crate::{
-    IdempotencyKey, Outcome, Reply,
+    IdempotencyKey, Outcome, Reply, Tables, View,
     format::{
         IDEMPOTENCY, IDEMPOTENCY_BY_TIME, PROCESSES, REPLIES, decode_row, empty_row, node_key, read_number, reply_key,
         time_key,
@@ -42,6 +42,31 @@ const ROWS_PER_PAGE: usize = 256;
 pub(super) fn key_hash(by: &PrincipalArn, key: &IdempotencyKey) -> [u8; 32] {
     let bytes = codec::encode(1, &(by, key)).expect("serializing these types cannot fail");
     blake3::hash(&bytes).into()
+}
+
+impl View {
+    /// Returns whether the call has succeeded already, so that its retry will get the stored outcome.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn has_outcome(&self, by: &PrincipalArn, key: Option<&IdempotencyKey>) -> Result<bool, StoreError> {
+        let hash = key.map(|key| key_hash(by, key));
+        Ok(self.tables().previous_outcome(hash.as_ref(), self.meta.time)?.is_some())
+    }
+}
+
+impl Tables<'_> {
+    /// Detects a retried API call, and returns the outcome of the original call. `key_hash` identifies the caller and
+    /// its idempotency key. Only successful calls from the last 15 minutes are remembered.
+    pub(super) fn previous_outcome(
+        &self,
+        key_hash: Option<&[u8; 32]>,
+        now: Timestamp,
+    ) -> Result<Option<Outcome>, StoreError> {
+        let Some(key_hash) = key_hash else { return Ok(None) };
+        let kept = self.row::<StoredOutcome>(IDEMPOTENCY, key_hash)?;
+        Ok(kept.filter(|kept| now.since(kept.at) < OUTCOME_TTL).map(|kept| kept.outcome))
+    }
 }
 
 impl Applier<'_, '_> {
@@ -156,14 +181,6 @@ impl Applier<'_, '_> {
 
     fn process(&self, node: NodeId) -> Result<Option<ProposerSession>, StoreError> {
         self.tables().row(PROCESSES, &node_key(node))
-    }
-
-    /// Detects a retried API call, and returns the outcome of the original call. `key_hash` identifies the caller and
-    /// its idempotency key. Only successful calls from the last 15 minutes are remembered.
-    pub(super) fn previous_outcome(&self, key_hash: Option<&[u8; 32]>) -> Result<Option<Outcome>, StoreError> {
-        let Some(key_hash) = key_hash else { return Ok(None) };
-        let kept = self.tables().row::<StoredOutcome>(IDEMPOTENCY, key_hash)?;
-        Ok(kept.filter(|kept| self.meta.time.since(kept.at) < OUTCOME_TTL).map(|kept| kept.outcome))
     }
 
     pub(super) fn store_outcome(&mut self, key_hash: Option<[u8; 32]>, outcome: &Outcome) -> Result<(), StoreError> {

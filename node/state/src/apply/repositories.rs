@@ -88,6 +88,14 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
+    /// Returns `name` if this incarnation still has it. Otherwise the repository is gone, even if its name is in use.
+    pub(super) fn name_of_incarnation(&self, name: Name, incarnation: u64) -> Result<Name, OpError> {
+        match self.tables().repository(&name)? {
+            Some(current) if current.incarnation == incarnation => Ok(name),
+            _ => Err(Refusal::NoRepository(name).into()),
+        }
+    }
+
     pub(super) fn delete_repository(&mut self, name: Name, force: bool) -> Result<Outcome, OpError> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if !force && !self.tables().images(&name, None, 1)?.is_empty() {

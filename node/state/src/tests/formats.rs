@@ -27,9 +27,11 @@ use flotilla_oci::MediaType;
 use flotilla_registry::{
     Glob, Member, NodeRecord, NodeState, Refusal, ReplicationFailure, Repository, RepositoryCreation, Settings,
     cache_rule::CacheRuleOptions,
-    document::{CacheRulePrefetch, Document, DocumentId, PrefetchMode, Role},
+    document::{
+        CacheRulePrefetch, Document, DocumentId, PrefetchMode, Replication, ReplicationAuthor, Requester, Role,
+    },
     event::{CopyState, Event, EventKind, PullThroughFailure},
-    image::{ImageRecord, Provenance},
+    image::{ImageId, ImageRecord, Provenance},
     repository::{Encryption, EncryptionKind, Mutability, RepositorySettings},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -306,8 +308,22 @@ fn record_encodings_match_the_stored_fixtures() {
     comparison_records(&mut fixtures);
     fixtures.operation(&shrink_repository());
     fixtures.operation(&swap_lifecycle());
+    for op in level_23_ops() {
+        fixtures.operation(&op);
+    }
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
+}
+
+fn level_23_ops() -> Vec<Op> {
+    let principal = flotilla_registry::access::PrincipalArn("p".into());
+    let by = Requester { principal, session_policy: None, source_ip: None, private: true, region: None };
+    let images = vec![ImageId { digest: None, tag: None }];
+    vec![
+        Op::DeleteImagesOfIncarnation { name: name("a"), incarnation: 2, images },
+        Op::DeleteIncarnation { name: name("a"), incarnation: 2 },
+        Op::PutReplication { rules: Replication::default(), author: Box::new(ReplicationAuthor { by }) },
+    ]
 }
 
 fn swap_lifecycle() -> Op {
@@ -369,7 +385,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
     let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops(), vec![shrink_repository()]].concat();
-    let ops = [ops, vec![swap_lifecycle()]].concat();
+    let ops = [ops, vec![swap_lifecycle()], level_23_ops()].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -385,7 +401,8 @@ fn operations_keep_their_numbers() {
             94..97 => 16,
             97..99 => 20,
             99 => 21,
-            _ => 22,
+            100 => 22,
+            _ => 23,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }

@@ -9,7 +9,7 @@ use flotilla_registry::{
     access::PrincipalArn,
     document::{
         CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, DocumentType, Family,
-        IdentityPolicies, ManagedPolicy, Role, ScanGate,
+        IdentityPolicies, ManagedPolicy, Replication, ReplicationAuthor, Role, ScanGate,
     },
     event::{BusRule, EventKind},
 };
@@ -65,6 +65,21 @@ impl Applier<'_, '_> {
         self.put(DOCUMENTS, document_key(&id), &record)?;
         self.prune_remote_deletions(id.family)?;
         Ok(Outcome::Document(Box::new(record)))
+    }
+
+    /// Stores both documents. No check applies to either of them, so the second cannot be refused after the first.
+    pub(in crate::apply) fn put_replication_rules(
+        &mut self,
+        rules: Replication,
+        author: ReplicationAuthor,
+    ) -> Result<Outcome, OpError> {
+        self.replace_document(author.into())?;
+        self.replace_document(rules.into())
+    }
+
+    fn replace_document(&mut self, document: Document) -> Result<Outcome, OpError> {
+        let revision = self.tables().document(&document.id())?.map_or(0, |stored| stored.revision);
+        self.put_document(revision, document)
     }
 
     pub(in crate::apply) fn delete_document(
