@@ -148,6 +148,8 @@ shapes! {
         +
         /// The reason why the run has failed, or why it is waiting.
         reason: String,
+        + /// True if all counts are given as zero, because they cover a repository that the caller is denied.
+        counts_hidden: bool,
     }
 
     /// The figures of one run. A dry run counts as copied what it would copy.

@@ -81,6 +81,8 @@ shapes! {
         +
         /// The bytes that the answering node received during this call. Present only if the input has `waitSeconds`.
         fetched_bytes: u64,
+        + /// The reason why an attestation of the requested platforms is left out. `done` does not wait for it.
+        skipped_attestation: String,
     }
 
     WarmedNode {
@@ -137,7 +139,7 @@ shapes! {
         held_image_count: u64,
         /// The bytes stored on all nodes together, including those of unfinished images.
         held_bytes: u64,
-        /// The images that were given up after several attempts.
+        /// The images that were given up after several attempts, or that lack an attestation.
         failed_images: Vec<FailedWarming>,
     }
 
