@@ -8,6 +8,33 @@ use std::{
 
 use super::{before, between, link, prose, sources, table};
 
+/// The meanings of the members that recur. A member's own comment takes precedence.
+const RECURRING: [(&str, &str); 20] = [
+    ("credential_arn", "The secret, named `ecr-pullthroughcache/…`, that signs in to the other registry."),
+    ("custom_role_arn", "The IAM role that signs in to the other registry, if that is ECR."),
+    ("ecr_repository_prefix", "The cache rule's prefix, such as `docker-hub`."),
+    ("file_path", "The package's file in the image."),
+    ("fixed_in_version", "The package's version with the fix; absent if none is known."),
+    ("image_digest", "The manifest's digest, as `sha256:HEX`."),
+    ("layer_digest", "The blob's digest, as `sha256:HEX`."),
+    ("limit_bytes", "The prefix's quota for pushed images."),
+    ("max_results", "The most entries in a page, from 1 to 1,000. Default: 100."),
+    ("migration_id", "The id that `StartMigration` assigns."),
+    ("next_token", "Pass a reply's token to the next call to continue. The last page has none."),
+    ("principal_arn", "The name by which policies know the principal."),
+    ("registry_id", "The registry's account, as 12 digits."),
+    ("repository_name", "The whole name without a host, such as `team/app`."),
+    ("source_ip", "The client's address."),
+    ("stack_name", "Up to 128 letters, digits and hyphens."),
+    ("upstream_registry_url", "The upstream's address, such as `registry-1.docker.io`."),
+    ("vulnerability_id", "An id such as `CVE-2023-4911`."),
+    ("warming_id", "The id that `StartWarming` assigns."),
+    ("warnings", "Warnings for the operator, one sentence each."),
+];
+
+/// The endings of the names of the numbers that are points in time.
+const TIME_ENDINGS: [&str; 5] = ["_at", "since", "start", "time", "until"];
+
 /// A line of code, with the doc comment, the serde attributes and the `+` of `shapes!` that precede it.
 #[derive(Clone, Default)]
 pub(super) struct Line {
@@ -145,7 +172,7 @@ impl Shapes {
     pub(super) fn members(&mut self, name: &str) -> Vec<[String; 3]> {
         let ((head, members), mut rows) = (self.get(name), Vec::new());
         for member in members {
-            let (_, rust) = member.code.trim_end_matches(',').split_once(": ").unwrap();
+            let (field, rust) = member.code.trim_end_matches(',').split_once(": ").unwrap();
             if member.serde.iter().any(|it| it == "flatten") {
                 rows.extend(self.members(rust));
                 continue;
@@ -153,7 +180,10 @@ impl Shapes {
             let is_skipped = member.is_optional || member.serde.iter().any(|it| it.starts_with("skip_serializing_if"));
             let optional = if is_skipped && !rust.starts_with("Option<") { ", optional" } else { "" };
             let name = format!("`{}`", member.wire_name(&head));
-            rows.push([name, self.json_type(rust) + optional, self.in_wire_terms(&member.doc)]);
+            let is_time = rust == "f64" && TIME_ENDINGS.iter().any(|ending| field.ends_with(*ending));
+            let kind = if is_time { "time".to_owned() } else { self.json_type(rust) };
+            let recurring = RECURRING.iter().find(|it| it.0 == field && member.doc.is_empty());
+            rows.push([name, kind + optional, self.in_wire_terms(recurring.map_or(member.doc.as_str(), |it| it.1))]);
         }
         rows
     }
