@@ -19,12 +19,21 @@ mod run;
 mod signing;
 mod site;
 
-use std::{collections::BTreeMap, env, io::Write, thread};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    io::Write,
+    thread,
+};
 
-use plan::Plan;
+use catalogue::Catalogue;
+use plan::{Operation, Plan, Step};
+use reference::Model;
 use run::Outcome;
 use site::Tools;
 
+/// The seeds in CI, in the pairs that run side by side.
+const QUICK_SEEDS: [[u64; 2]; 2] = [[321, 1], [383, 1_002]];
 /// The number of steps of a seed in CI.
 const QUICK_STEPS: usize = 24;
 /// The number of steps of a seed in [`many_seeds`], unless `STEPS` says otherwise.
@@ -32,12 +41,30 @@ const LONG_STEPS: usize = 60;
 
 #[test]
 fn one_node_and_three_nodes_behave_like_the_model() {
-    assert_pass([321, 1]);
+    assert_pass(QUICK_SEEDS[0]);
 }
 
 #[test]
 fn two_regions_and_a_cluster_with_a_bucket_behave_like_the_model() {
-    assert_pass([383, 1_002]);
+    assert_pass(QUICK_SEEDS[1]);
+}
+
+#[test]
+fn the_quick_seeds_set_replace_and_remove_a_prefix_policy_beside_an_own_one() {
+    let mut changes = BTreeSet::new();
+    for seed in QUICK_SEEDS.concat() {
+        let (plan, catalogue) = (Plan::new(seed, QUICK_STEPS), Catalogue::new(seed));
+        let mut model = Model::new(&catalogue, plan.layout, plan.has_bucket());
+        for step in &plan.steps {
+            if let Step::Do(Operation::PrefixPolicy { prefix, keep }) = *step
+                && model.state.has_own_policy_below(prefix)
+            {
+                changes.insert((model.state.prefix_policy(prefix).is_some(), keep.is_some()));
+            }
+            model.apply(step);
+        }
+    }
+    assert_eq!(changes, BTreeSet::from([(false, true), (true, true), (true, false)]));
 }
 
 /// Runs two short seeds side by side, because each mostly waits for grace periods. The seeds in CI were chosen to cover

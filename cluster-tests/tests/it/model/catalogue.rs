@@ -26,6 +26,12 @@ pub struct Repository {
     pub is_replicated: bool,
 }
 
+impl Repository {
+    pub fn prefix(&self) -> &'static str {
+        self.name.split('/').next().unwrap()
+    }
+}
+
 const PLAIN: Repository =
     Repository { name: "plain/a", key: None, upstream_name: None, is_private: false, is_replicated: false };
 

@@ -9,12 +9,13 @@ use std::{
 };
 
 use cluster_tests::{Content, Image};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     catalogue::{Item, ItemId, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, send},
     faults::blob_files,
+    operations::policy_text,
     plan::FAR_NODE,
     reference::{KeyState, Model, Verdict},
     signing,
@@ -29,14 +30,28 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
         let found = key_state(node, key)?;
         ensure(found == expected, || format!("{key} is {found:?}, not {expected:?}"))?;
     }
-    (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
+    let listings = (0..REPOSITORIES.len()).map(|at| listing(node, model, at)).collect::<Attempt<Vec<_>>>()?;
+    policies(node, model)?;
     signing::compare(node, model)?;
-    usage(node, model)?;
+    usage(node, model, &listings)?;
     remote_queue(node, model)?;
     [node, &site.through_agent(node)]
         .into_iter()
         .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))?;
     refusal(node, model)
+}
+
+/// Compares the lifecycle policies of the repositories that take pushes.
+pub fn policies(node: &Node, model: &Model<'_>) -> Attempt {
+    for (repository, contents) in REPOSITORIES.iter().zip(&model.state.repositories).filter(|(it, _)| !it.is_private) {
+        let found = match node.ecr("GetLifecyclePolicy", &json!({"repositoryName": repository.name})) {
+            Err(error) if error.contains("LifecyclePolicyNotFound") => None,
+            answer => Some(answer?["lifecyclePolicyText"].as_str().unwrap().trim_end().to_owned()),
+        };
+        let expected = contents.policy.map(policy_text);
+        ensure(found == expected, || format!("{} has the policy {found:?}, not {expected:?}", repository.name))?;
+    }
+    Ok(())
 }
 
 /// Checks that a refused pull can be found, or else that the search admits a gap.
@@ -56,7 +71,7 @@ fn remote_queue(node: &Node, model: &Model<'_>) -> Attempt {
             let id = json!({"imageDigest": model.catalogue.items[*item].image.digest()});
             let input = json!({"repositoryName": repository.name, "imageId": id});
             let found = node.ecr("DescribeImageReplicationStatus", &input)?;
-            let waits = |one: &serde_json::Value| one["registryId"] == REMOTE_ACCOUNT && one["status"] != "COMPLETE";
+            let waits = |one: &Value| one["registryId"] == REMOTE_ACCOUNT && one["status"] != "COMPLETE";
             let is_queued = found["replicationStatuses"].as_array().unwrap().iter().any(waits);
             ensure(is_queued, || format!("item {item} does not wait for the remote: {found}"))?;
         }
@@ -75,16 +90,18 @@ pub fn key_state(node: &Node, key: &str) -> Attempt<KeyState> {
     })
 }
 
-fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
+/// Compares a repository's images, and returns their details.
+fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt<Vec<Value>> {
     let (name, contents) = (REPOSITORIES[repository].name, &model.state.repositories[repository]);
     let described = node.ecr("DescribeImages", &json!({"repositoryName": name}));
     // The first import creates the private repository.
     if described.is_err() && REPOSITORIES[repository].is_private && contents.images.is_empty() {
-        return done_if("RepositoryNotFound", described);
+        return done_if("RepositoryNotFound", described).map(|()| Vec::new());
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
     let mut found = BTreeSet::new();
-    for details in described?["imageDetails"].as_array().unwrap() {
+    let images = described?["imageDetails"].as_array().unwrap().clone();
+    for details in &images {
         assert!(
             details["imagePushedAt"].as_f64().unwrap() < now + 3600.0,
             "an image is dated in the future: {details}"
@@ -101,7 +118,8 @@ fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt 
     }
     let expected: BTreeSet<_> = contents.images.iter().map(|item| (*item, tags(model, repository, *item))).collect();
     ensure(found == expected, || format!("{name} has the items {found:?}, not {expected:?}"))?;
-    uses(node, model, repository)
+    uses(node, model, repository)?;
+    Ok(images)
 }
 
 fn uses(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
@@ -115,14 +133,12 @@ fn uses(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
 }
 
 /// Checks that the pushed bytes of each prefix equal a recount of the images that the node lists.
-fn usage(node: &Node, model: &Model<'_>) -> Attempt {
+fn usage(node: &Node, model: &Model<'_>, listings: &[Vec<Value>]) -> Attempt {
     let mut blobs = BTreeMap::<String, BTreeMap<String, u64>>::new();
-    for name in REPOSITORIES.iter().filter(|repository| !repository.is_private).map(|repository| repository.name) {
-        let described = node.ecr("DescribeImages", &json!({"repositoryName": name}))?;
-        let images = described["imageDetails"].as_array().unwrap();
+    for (repository, images) in REPOSITORIES.iter().zip(listings).filter(|(it, _)| !it.is_private) {
         let is_listed = |item: &&Item| images.iter().any(|details| details["imageDigest"] == item.image.digest());
         let pushed = model.catalogue.items.iter().filter(|item| !item.is_upstream()).filter(is_listed);
-        let of_prefix = blobs.entry(format!("{}/", name.split('/').next().unwrap())).or_default();
+        let of_prefix = blobs.entry(format!("{}/", repository.prefix())).or_default();
         of_prefix.extend(pushed.flat_map(|item| &item.image.blobs).map(|blob| (blob.digest().to_owned(), blob.len())));
         of_prefix.extend(images.iter().filter(|details| signing::is_signature(details)).flat_map(signing::blobs));
     }

@@ -138,6 +138,14 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             create_repository(site, node, repository)
         }
         O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
+        O::OwnPolicy { repository, keep } => put_own_policy(node, name(repository), keep),
+        O::PrefixPolicy { prefix, keep: Some(keep) } => {
+            let input = json!({"prefix": prefix, "lifecyclePolicyText": policy_text(keep), "ownPolicies": "KEEP"});
+            node.flotilla("PutPrefixLifecyclePolicy", &input).map(drop)
+        }
+        O::PrefixPolicy { prefix, keep: None } => {
+            done_if("LifecyclePolicyNotFound", node.flotilla("DeletePrefixLifecyclePolicy", &json!({"prefix": prefix})))
+        }
         O::Use { repository, item } => {
             let workloads = json!([{"namespace": "model", "kind": "Pod", "name": "app"}]);
             let used = format!("localhost/{}@{}", name(repository), image(item).digest());
@@ -235,10 +243,18 @@ fn push(
     Ok(())
 }
 
-fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
+pub fn policy_text(keep: usize) -> String {
     let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": keep});
-    let policy = json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]});
-    node.ecr("PutLifecyclePolicy", &json!({"repositoryName": repository, "lifecyclePolicyText": policy.to_string()}))?;
+    json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]}).to_string()
+}
+
+fn put_own_policy(node: &Node, repository: &str, keep: usize) -> Attempt {
+    let input = json!({"repositoryName": repository, "lifecyclePolicyText": policy_text(keep)});
+    node.ecr("PutLifecyclePolicy", &input).map(drop)
+}
+
+fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
+    put_own_policy(node, repository, keep)?;
     node.run(&format!("lifecycle run {repository}"))?;
     // The hourly run must not apply the policy later.
     node.ecr("DeleteLifecyclePolicy", &json!({"repositoryName": repository})).map(drop)

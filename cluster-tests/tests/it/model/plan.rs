@@ -10,6 +10,9 @@ use super::{
 /// The number of tags that users choose from. There are few, so that they often move.
 const TAGS: u64 = 5;
 
+/// The number of images that a lasting lifecycle policy keeps. No repository has as many, so its runs change nothing.
+const KEEP_ALL: usize = 1_000;
+
 /// The first seed whose cluster has a bucket.
 const BUCKET_SEEDS: u64 = 1_000;
 
@@ -78,6 +81,16 @@ pub enum Operation {
     Lifecycle {
         repository: RepositoryId,
         keep: usize,
+    },
+    /// Gives a repository its own, lasting lifecycle policy.
+    OwnPolicy {
+        repository: RepositoryId,
+        keep: usize,
+    },
+    /// Sets or removes the lifecycle policy of a prefix.
+    PrefixPolicy {
+        prefix: &'static str,
+        keep: Option<usize>,
     },
     /// Reports that a pod runs the image. No report ends that.
     Use {
@@ -184,12 +197,27 @@ pub enum Outage {
 }
 
 impl Step {
-    /// Returns the use that follows every third push or import. It draws no random number and does not count towards a
-    /// plan's length, so that a seed keeps its faults.
+    /// Returns the use that follows every third push or import.
     fn use_after(&self) -> Option<Self> {
         use Operation::{Import, Push, Use};
         let Self::Do(Push { repository, item, .. } | Import { repository, item, .. }) = *self else { return None };
         (repository + item).is_multiple_of(3).then_some(Self::Do(Use { repository, item }))
+    }
+
+    /// Returns the change of a lifecycle policy that follows a push. A prefix's policy is set, replaced and removed in
+    /// turn. At first it has the same rules as the own policies, from which the cluster must still tell it apart.
+    fn policy_after(&self, model: &Model<'_>) -> Option<Self> {
+        let Self::Do(Operation::Push { repository, item, .. }) = *self else { return None };
+        let prefix = REPOSITORIES[repository].prefix();
+        if item.is_multiple_of(2) && !model.state.has_own_policy_below(prefix) {
+            return Some(Self::Do(Operation::OwnPolicy { repository, keep: KEEP_ALL }));
+        }
+        let keep = match model.state.prefix_policy(prefix) {
+            None => Some(KEEP_ALL),
+            Some(KEEP_ALL) => Some(KEEP_ALL + 1),
+            Some(_) => None,
+        };
+        Some(Self::Do(Operation::PrefixPolicy { prefix, keep }))
     }
 
     /// Returns the name of the step's variant.
@@ -217,17 +245,23 @@ impl Plan {
         let catalogue = Catalogue::new(seed);
         let mut model = Model::new(&catalogue, layout, seed >= BUCKET_SEEDS);
         let mut chooser = Chooser::new(seed, layout);
-        let (mut steps, mut uses) = (Vec::new(), 0);
-        while steps.len() - uses < length || model.fault.is_some() {
+        let (mut steps, mut drawn) = (Vec::new(), 0);
+        while drawn < length || model.fault.is_some() {
             for step in chooser.steps(&model) {
                 if !model.allows(&step) {
                     break;
                 }
                 model.apply(&step);
-                let used = step.use_after().filter(|used| model.allows(used));
-                used.iter().for_each(|used| model.apply(used));
-                uses += usize::from(used.is_some());
-                steps.extend([step].into_iter().chain(used));
+                // These steps draw no random number and do not count, so that a seed keeps its faults.
+                let followers = [step.use_after(), step.policy_after(&model)];
+                steps.push(step);
+                drawn += 1;
+                for follower in followers.into_iter().flatten() {
+                    if model.allows(&follower) {
+                        model.apply(&follower);
+                        steps.push(follower);
+                    }
+                }
             }
         }
         Self { seed, layout, steps }

@@ -23,6 +23,9 @@ pub struct Contents {
     /// Signatures and artifacts that may or may not exist, such as those of a deleted image. They must do no harm.
     pub leftovers: BTreeSet<ItemId>,
     pub has_gate: bool,
+    /// The number of images that the repository's lifecycle policy keeps.
+    pub policy: Option<usize>,
+    has_own_policy: bool,
     /// The images that the replication rule has covered.
     replicated: BTreeSet<ItemId>,
     /// The images that wait for the remote, which is down.
@@ -43,6 +46,7 @@ pub struct State {
     pub marked: BTreeSet<(RepositoryId, ItemId)>,
     pub is_aes256_on: bool,
     has_replication_rule: bool,
+    prefix_policies: BTreeMap<&'static str, Option<usize>>,
 }
 
 /// What a caller gets who pulls an image that exists.
@@ -76,6 +80,28 @@ impl State {
 
     pub fn holds(&self, repository: RepositoryId, item: ItemId) -> bool {
         self.repositories[repository].images.contains(&item)
+    }
+
+    pub fn prefix_policy(&self, prefix: &str) -> Option<usize> {
+        self.prefix_policies.get(prefix).copied().flatten()
+    }
+
+    pub fn has_own_policy_below(&self, prefix: &str) -> bool {
+        REPOSITORIES.iter().zip(&self.repositories).any(|(it, held)| it.prefix() == prefix && held.has_own_policy)
+    }
+
+    fn set_own_policy(&mut self, repository: RepositoryId, keep: Option<usize>) {
+        let contents = &mut self.repositories[repository];
+        (contents.policy, contents.has_own_policy) = (keep, keep.is_some());
+    }
+
+    fn set_prefix_policy(&mut self, prefix: &'static str, keep: Option<usize>) {
+        self.prefix_policies.insert(prefix, keep);
+        for (repository, contents) in REPOSITORIES.iter().zip(&mut self.repositories) {
+            if repository.prefix() == prefix && !contents.has_own_policy {
+                contents.policy = keep;
+            }
+        }
     }
 
     fn is_open(&self, repository: RepositoryId) -> bool {
@@ -234,6 +260,8 @@ impl<'a> Model<'a> {
             O::DeleteImage { repository, item } => state.holds(repository, item) && !self.is_child(repository, item),
             O::Recreate { repository } => state.is_open(repository) && REPOSITORIES[repository].upstream_name.is_none(),
             O::Lifecycle { repository, .. } => !state.repositories[repository].images.is_empty(),
+            O::OwnPolicy { repository, .. } => !REPOSITORIES[repository].is_private,
+            O::PrefixPolicy { prefix, keep } => keep != state.prefix_policy(prefix),
             O::Gate { repository, is_on } => {
                 let Contents { images, has_gate, .. } = &state.repositories[repository];
                 // The layers of a blocked image cannot be scanned.
@@ -307,9 +335,16 @@ impl<'a> Model<'a> {
                 let old = std::mem::take(&mut self.state.repositories[repository]);
                 let all = old.images.into_iter().chain(old.leftovers).chain(old.uncollected).chain(old.restorable);
                 self.state.repositories[repository].uncollected = all.collect();
+                self.state.repositories[repository].policy =
+                    self.state.prefix_policy(REPOSITORIES[repository].prefix());
             }
             O::Use { repository, item } => _ = self.state.marked.insert((repository, item)),
-            O::Lifecycle { repository, keep } => self.keep_newest(repository, keep),
+            O::Lifecycle { repository, keep } => {
+                self.keep_newest(repository, keep);
+                self.state.set_own_policy(repository, None);
+            }
+            O::OwnPolicy { repository, keep } => self.state.set_own_policy(repository, Some(keep)),
+            O::PrefixPolicy { prefix, keep } => self.state.set_prefix_policy(prefix, keep),
             O::Collect => self.state.repositories.iter_mut().for_each(|contents| contents.uncollected.clear()),
             O::Gate { repository, is_on } => self.state.repositories[repository].has_gate = is_on,
             O::Block { item, is_on: true } => _ = self.state.blocked.insert(item),

@@ -98,7 +98,12 @@ impl Run<'_> {
             Step::Mend => self.end_trouble(),
         }
         self.model.apply(step);
-        self.compare(matches!(step, Step::Mend | Step::Do(Operation::Restore | Operation::Drain { .. })));
+        match step {
+            // These steps are frequent, so the slow comparison of images and disks is left to the next one.
+            Step::Do(Operation::OwnPolicy { .. } | Operation::PrefixPolicy { .. }) => self.compare_policies(),
+            Step::Mend | Step::Do(Operation::Restore | Operation::Drain { .. }) => self.compare(true),
+            _ => self.compare(false),
+        }
     }
 
     /// Prints the step with the time, so that it can be found in the nodes' logs.
@@ -159,6 +164,12 @@ impl Run<'_> {
             _ => vec![self.healthy_node()],
         };
         nodes.iter().for_each(|node| eventually(|| compare::answers(&self.site, node, &self.model)));
+    }
+
+    fn compare_policies(&self) {
+        if let Some(&node) = self.healthy_nodes().last() {
+            eventually(|| compare::policies(&self.site.node(node), &self.model));
+        }
     }
 
     fn healthy_nodes(&self) -> Vec<usize> {
