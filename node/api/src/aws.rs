@@ -5,8 +5,8 @@
 //! - AWS Query with XML responses, for IAM, STS and CloudWatch.
 //! - REST-JSON, for Signer.
 //!
-//! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
-//! resource.
+//! Checks run in this order: signature, input constraints, permission, unknown members, existence of the resource,
+//! state of the resource.
 
 mod cloudwatch;
 mod dispatch;

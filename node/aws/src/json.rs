@@ -7,7 +7,7 @@ use serde::{
 };
 use serde_json::Value;
 
-use crate::{AnyInput, Data, InputOf, Operation, member::Member, required, unsupported, validate::Checked};
+use crate::{AnyInput, Data, InputOf, Operation, member::Member, required, unknown, unsupported, validate::Checked};
 
 /// A body that cannot be decoded. The server reports it as `SerializationException`.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     T::deserialize(Member::json(object(body)?)).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation, and runs all its checks. Returns both the input and their result.
+/// Decodes the input of an operation, and checks its constraints. Returns both the input and their result.
 ///
 /// # Errors
 /// Fails like [`decode`].
@@ -44,6 +44,20 @@ pub fn decode_input<O: Operation>(body: &[u8]) -> Result<(O::Input, Checked), Ma
 /// Fails like [`decode`].
 pub fn read_input(body: &[u8], input: &mut dyn AnyInput) -> Result<Checked, MalformedBody> {
     read_members(object(body)?, Member::json, input).map_err(MalformedBody::Type)
+}
+
+/// Compares a body with the `input` that [`read_input`] has made of it.
+///
+/// # Errors
+/// Names the first unknown member, unless the operation ignores those.
+pub fn refuse_unknown_members(body: &[u8], input: &mut dyn AnyInput) -> Checked {
+    let (service, name) = input.operation();
+    if unknown::applies_to(service, name)
+        && let Ok(request) = object(body)
+    {
+        return unknown::check(&request, input.shape());
+    }
+    Ok(())
 }
 
 /// Decodes and checks the members of a request. Two checks need the raw members, because decoding drops an unsupported

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A member that is `null` or missing is absent. Absent members of an output are not written.
-//! - Unknown members of an input are ignored, except those that `unsupported` refuses.
+//! - Unknown members of an input are ignored, except those that `unknown` and `unsupported` refuse.
 //! - [`Operation::check`], not deserialization, validates values. A wrong value is therefore an
 //!   `InvalidParameterException`, and only a wrong JSON type is a `SerializationException`.
 
@@ -33,6 +33,7 @@ mod shape;
 pub mod signer;
 pub mod sigv4;
 pub mod sts;
+mod unknown;
 mod unsupported;
 pub mod validate;
 

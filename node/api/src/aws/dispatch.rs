@@ -111,16 +111,23 @@ async fn run(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsE
     let Invocation { row, app, context, .. } = invocation;
     let is_form = matches!(payload, Payload::Query(_));
     let mut input = (row.default_input)();
+    let mut known = Ok(());
     let checked = match payload {
-        Payload::Json(body) => json::read_input(&body, &mut *input).map_err(|error| row.malformed(&error))?,
+        Payload::Json(body) => {
+            let checked = json::read_input(&body, &mut *input).map_err(|error| row.malformed(&error))?;
+            known = json::refuse_unknown_members(&body, &mut *input);
+            checked
+        }
         Payload::Query(form) if query::is_spoken_by(row.service) => {
             form.read_input(&mut *input).map_err(|error| row.malformed(&error))?
         }
         Payload::Query(_) => return Err(row.malformed(&"this service does not speak the Query protocol")),
     };
-    checked?;
+    // A misspelt member is the likely cause of a missing one.
+    checked.map_err(|violation| known.clone().err().unwrap_or(violation))?;
     let mut demand = input.demand()?;
     let permit = invocation.authorize(&mut demand).await?;
+    known?;
     let stream = Mutex::new(None);
     let call = Call { app, context, permit, stream: &stream };
     let output = input.handle(call).await.map_err(|failure| invocation.error(failure))?;

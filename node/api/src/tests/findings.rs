@@ -114,8 +114,8 @@ async fn a_gate_from_below_level_12_stays_in_effect_until_it_is_replaced() {
     };
     assert_eq!([is_served("v1").await, is_served("unscanned").await], [false, true]);
     let input = json!({ "repositoryName": "team/app", "severity": "LOW" });
-    assert_eq!(world.json(Flotilla, "PutScanGate", input.clone()).await["refuseUnchecked"], false);
-    world.json(Flotilla, "DeleteScanGate", input).await;
+    assert_eq!(world.json(Flotilla, "PutScanGate", input).await["refuseUnchecked"], false);
+    world.json(Flotilla, "DeleteScanGate", json!({ "repositoryName": "team/app" })).await;
     assert!(is_served("v1").await, "the replaced gate must not return");
 }
 

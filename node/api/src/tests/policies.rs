@@ -341,6 +341,13 @@ async fn every_operation_fails_without_its_permission() {
             let allowed = world.services.access.allow(&caller, action, &on).await;
             assert!(matches!(allowed, Err(ServiceError::Denied { .. })), "{name} on {on:?}");
         }
+        // These handlers judge the caller themselves, and a request with unknown members would not reach them.
+        let body = match name {
+            "WarmImage" => r#"{"image": "own/app:v1"}"#,
+            "StartWarming" => r#"{"images": ["own/app:v1"]}"#,
+            "EndSession" | "RelaySignIn" => "{}",
+            _ => body.as_str(),
+        };
         let target = format!("{}.{name}", service.target_prefix());
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target.as_str())];
         let reply =

@@ -122,3 +122,11 @@ async fn the_lists_of_a_user_and_a_policy_are_paged_and_filtered() {
     let keys = world.json(Iam, "ListAccessKeys", json!({ "UserName": "member", "MaxItems": 1 })).await;
     assert_eq!((keys["AccessKeyMetadata"].as_array().unwrap().len(), &keys["IsTruncated"]), (1, &json!(true)));
 }
+
+#[tokio::test]
+async fn a_misspelt_limit_creates_no_robot() {
+    let world = World::new(false).await;
+    let input = json!({"robotName": "ci", "repository": ["team/*"]});
+    assert_eq!(world.refusal(Service::Flotilla, "CreateRobot", input).await, "InvalidParameterException");
+    assert_eq!(world.json(Service::Flotilla, "ListRobots", json!({})).await["robots"], json!([]));
+}

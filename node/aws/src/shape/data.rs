@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::{Layout, leaves};
+use super::{Layout, Spelling, leaves};
 
 /// A shape, or the value of one of its members.
 #[diagnostic::on_unimplemented(note = "declare the type with `shapes!`, or name it in `leaves!`")]
@@ -48,6 +48,19 @@ impl<'a> View<'a> {
     #[inline(never)]
     pub(crate) fn shape(layout: &'static Layout, members: &[&'a dyn Data]) -> Self {
         Self::Shape(layout, members.into())
+    }
+
+    /// Returns a shape's members with their names on the wire. Other values have none.
+    pub(crate) fn into_members(self) -> Vec<(&'static str, &'a dyn Data)> {
+        let Self::Shape(layout, members) = self else { return Vec::new() };
+        let mut named = Vec::new();
+        for ((name, spelling), member) in layout.members().zip(members) {
+            match spelling {
+                Spelling::Flattened => named.extend(member.view().into_members()),
+                _ => named.push((name, member)),
+            }
+        }
+        named
     }
 }
 
