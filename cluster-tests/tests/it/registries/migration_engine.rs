@@ -139,9 +139,15 @@ fn a_dry_run_predicts_the_copy_and_a_second_run_only_checks_the_tags() {
     assert!(!has(&root, "old/a", "test") && !has(&root, "old/a", unwanted_signature.digest()));
 
     source.forget_requests();
+    source.fault(On::referrers(), Times::Always, Fault::status(404));
     assert_eq!(copied(&run(&aws, &input)), [0; 3]);
     let of_manifests = source.requests().into_iter().filter(|request| request.path.contains("/manifests/"));
     assert_eq!(of_manifests.map(|request| request.method).collect::<Vec<_>>(), ["HEAD"; 5]);
+    for image in [&nested, &one, &two, &foreign] {
+        let path = format!("/referrers/{}", image.digest());
+        let is_asked = source.requests().iter().any(|request| request.path.ends_with(&path));
+        assert!(is_asked, "a 404 for one manifest must not hide the referrers of another");
+    }
     assert_outcome(&aws, &run(&aws, &compare), "COMPLETE", &[]);
     source.put("b", "v2", &one);
     assert_outcome(&aws, &run(&aws, &compare), "INCOMPLETE", &["DIFFERENCE b:v2 the tag has another image"]);

@@ -36,7 +36,7 @@ pub(super) struct Visit<'a> {
     pub(super) listing: Listing,
     /// The tags such as `sha256-<hex>.sig` that wait for the image that they name.
     attached_tags: Mutex<BTreeMap<ShortDigest, Vec<Tag>>>,
-    has_referrers_api: OnceCell<bool>,
+    lacks_referrers_route: OnceCell<bool>,
     /// The manifests that are counted, and whose attachments are followed.
     pub(super) seen: DigestSet,
     pub(super) copied: DigestSet,
@@ -83,7 +83,7 @@ impl<'a> Visit<'a> {
             here,
             listing,
             attached_tags: Mutex::default(),
-            has_referrers_api: OnceCell::new(),
+            lacks_referrers_route: OnceCell::new(),
             seen: DigestSet::default(),
             copied: DigestSet::default(),
             revived: DigestSet::default(),
@@ -266,16 +266,16 @@ impl<'a> Visit<'a> {
         if self.takes_all_images() {
             return Ok(Vec::new());
         }
-        let (source, mut first) = (&self.run.source, None);
-        let ask_first = async {
-            first = source.referrers(self.name, subject).await?;
-            Ok::<_, Trouble>(first.is_some())
+        let source = &self.run.source;
+        let probe = || async move {
+            let Ok(client) = source.client() else { return false };
+            client.lacks_referrers_route(self.name, subject).await
         };
-        let has_api = *self.has_referrers_api.get_or_try_init(|| ask_first).await?;
-        if has_api && first.is_none() {
-            first = source.referrers(self.name, subject).await?;
+        if *self.lacks_referrers_route.get_or_init(probe).await {
+            return Ok(Vec::new());
         }
-        Ok(first.unwrap_or_default())
+        // Any other 404 may concern this manifest alone, so it says nothing about the next one.
+        Ok(source.referrers(self.name, subject).await?.unwrap_or_default())
     }
 
     /// Takes over the pulls that clients have made at the source since an image was brought. Otherwise a lifecycle

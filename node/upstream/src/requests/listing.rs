@@ -127,11 +127,25 @@ impl Upstream {
             Ok(_) | Err(UpstreamError::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
+        let (status, headers) = self.probe_referrers(name, subject).await?;
+        Ok(status == StatusCode::UNAUTHORIZED && Challenge::choose(&headers).is_none())
+    }
+
+    /// Returns whether the registry itself, rather than a proxy, says that it has no path for referrers.
+    /// docker-registry says that in plain text, whereas its 404 for a manifest or a repository is JSON.
+    pub async fn lacks_referrers_route(&self, name: &Name, subject: &Digest) -> bool {
+        let Ok((status, headers)) = self.probe_referrers(name, subject).await else { return false };
+        status == StatusCode::NOT_FOUND
+            && headers.contains_key("docker-distribution-api-version")
+            && headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"text/plain"))
+    }
+
+    async fn probe_referrers(&self, name: &Name, subject: &Digest) -> Result<(StatusCode, HeaderMap), UpstreamError> {
         let _permit = self.acquire_slot().await?;
         let request = RegistryRequest::new(Method::GET, format!("/v2/{name}/referrers/{subject}"));
         let answer = self.session().exchange(&RegistryRequest { name: Some(name.clone()), ..request }).await?;
         answer.body.discard().await;
-        Ok(answer.status == StatusCode::UNAUTHORIZED && Challenge::choose(&answer.headers).is_none())
+        Ok((answer.status, answer.headers))
     }
 }
 

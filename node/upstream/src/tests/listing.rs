@@ -108,6 +108,19 @@ async fn a_copy_takes_only_known_statuses_for_a_missing_referrers_api() {
 }
 
 #[tokio::test]
+async fn only_the_registrys_own_plain_404_proves_a_missing_referrers_route() {
+    for (header, kind, is_proof) in [
+        ("docker-distribution-api-version", "text/plain; charset=utf-8", true),
+        ("docker-distribution-api-version", "application/json", false),
+        ("via", "text/plain; charset=utf-8", false),
+    ] {
+        let server = Server::start(move |_| Reply::new(404).header(header, "2").header("content-type", kind)).await;
+        let lacks = Node::new(&server).anonymous().lacks_referrers_route(&name(), &digest(b"subject")).await;
+        assert_eq!(lacks, is_proof, "{header}, {kind}");
+    }
+}
+
+#[tokio::test]
 async fn a_list_without_links_is_read_to_its_end_or_is_an_error() {
     // The registry has `count` tags, sends at most 100, and understands only the `known` parameters.
     for (count, known, listed, requests) in [
