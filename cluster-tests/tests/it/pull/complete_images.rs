@@ -98,7 +98,13 @@ fn warming_a_platform_adds_the_attestation_that_its_index_lacks() {
     pull(&client(&flotilla), APP, index.children[0].digest(), &index.children[0]);
     wait_until_complete(&flotilla, &index.children[0]);
     assert_eq!(is_complete(&flotilla, &index), Some(false));
-    flotilla.run(&["cache", "warm", APP, "--platform", "linux/amd64"]);
+    for (mode, result) in
+        [("--offline", "held without an attestation: the cache rule is offline"), ("--offline=false", "held")]
+    {
+        flotilla.run(&["rule", "update", "docker-hub", mode]);
+        let report = flotilla.run(&["cache", "warm", APP, "--platform", "linux/amd64"]);
+        assert!(report.trim_end().ends_with(result), "{report}");
+    }
     assert_eq!(hub.count("GET", index.children[3].digest()), 0);
     hub.off();
     pull_with_attestation(&flotilla, &index, 0);

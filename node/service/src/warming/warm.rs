@@ -97,6 +97,8 @@ pub struct WarmProgress {
     pub is_done: bool,
     /// Whether the work is delayed by the caller's rate limits or by a busy node.
     pub is_delayed: bool,
+    /// Why an attestation of the requested platforms is left out, if one is.
+    pub skipped_attestation: Option<&'static str>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,7 +180,11 @@ impl Warmer {
         let collected = timeout_at(deadline, self.collect_blobs(permit, target, image, platforms, &mut contents)).await;
         // The list of blobs may be incomplete, if time ran out or the caller reached a rate limit.
         let (is_collected, is_delayed) = match collected {
-            Ok(collected) => none_if_delayed(collected)?.map_or((false, true), |()| (true, false)),
+            Ok(collected) => {
+                let collected = none_if_delayed(collected)?;
+                warmed.skipped_attestation = collected.flatten();
+                (collected.is_some(), collected.is_none())
+            }
             Err(_) => (false, false),
         };
         warmed.blobs = contents.len() as u64;
@@ -220,7 +226,8 @@ impl Warmer {
         listed.map(|(it, at)| RecentWarming { idle_ms: at.elapsed().as_millis() as u64, ..it.clone() }).collect()
     }
 
-    /// Adds the blobs of an image to `contents`. For an index, imports its children and adds their blobs.
+    /// Adds the blobs of an image to `contents`. For an index, imports its children and adds their blobs. Returns the
+    /// reason if it leaves out an attestation.
     async fn collect_blobs(
         &self,
         permit: Permit<'_>,
@@ -228,7 +235,7 @@ impl Warmer {
         image: ServedManifest,
         platforms: &[Platform],
         contents: &mut Contents,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Option<&'static str>, ServiceError> {
         let (mut image, mut walk, mut offered, mut foreign) = (image, Walk::default(), Vec::new(), BTreeSet::new());
         let mut attached = BTreeSet::new();
         loop {
@@ -255,8 +262,9 @@ impl Warmer {
         check_platforms(platforms, &offered)?;
         walk.follow(attached);
         walk.check_limits(0).map_err(|why| ServiceError::Invalid { member: "image", why: why.to_string() })?;
+        let mut skipped = None;
         for attestation in walk {
-            self.collect_attestation(permit, target, attestation, contents).await?;
+            skipped = self.collect_attestation(permit, target, attestation, contents).await?.or(skipped);
         }
         // A layer with `urls` belongs to the image if the repository or its upstream has it.
         let lookups =
@@ -275,32 +283,30 @@ impl Warmer {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(skipped)
     }
 
     /// Imports an attestation and adds its blobs to `contents`. One that no retry could supply is left out, because
-    /// most clients pull the image without it.
+    /// most clients pull the image without it. The result is then the reason.
     async fn collect_attestation(
         &self,
         permit: Permit<'_>,
         target: &Target,
         digest: Digest,
         contents: &mut Contents,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Option<&'static str>, ServiceError> {
         let reference = Reference::Digest(digest);
         let served = match self.pull.manifest_within(permit, target, &reference, Duration::ZERO).await {
-            Err(
-                ServiceError::NoManifest { .. }
-                | ServiceError::Offline { .. }
-                | ServiceError::Filtered { .. }
-                | ServiceError::ImportDenied { .. },
-            ) => return Ok(()),
+            Err(ServiceError::NoManifest { .. }) => return Ok(Some("the attestation was not found")),
+            Err(ServiceError::Offline { .. }) => return Ok(Some("the cache rule is offline")),
+            Err(ServiceError::Filtered { .. }) => return Ok(Some("the cache rule's filters exclude the repository")),
+            Err(ServiceError::ImportDenied { .. }) => return Ok(Some("the caller may not import from the upstream")),
             served => served?,
         };
         let manifest = Manifest::parse(Some(&served.media_type.0), &served.bytes)
             .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
         contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
-        Ok(())
+        Ok(None)
     }
 
     /// Makes sure that all blobs of `contents` are stored on this node. Each is requested as in a client's pull, but

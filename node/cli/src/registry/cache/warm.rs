@@ -253,12 +253,13 @@ fn text(images: &[WarmResult]) -> String {
         images.iter().map(|image| {
             let output = &image.output;
             let holders = output.nodes.iter().filter(|node| node.held_bytes >= output.bytes).count();
+            let skipped = output.skipped_attestation.as_ref().map(|why| format!("held without an attestation: {why}"));
             [
                 image.image.clone(),
                 output.image_digest.as_deref().map_or_else(|| "-".into(), short_digest),
                 ByteLen(output.bytes).to_string(),
                 format!("{holders} of {}", output.nodes.len()),
-                image.failure.clone().unwrap_or_else(|| "held".into()),
+                image.failure.clone().or(skipped).unwrap_or_else(|| "held".into()),
             ]
         }),
     )

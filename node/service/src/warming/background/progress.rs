@@ -26,6 +26,8 @@ const RECORD_OVERHEAD_BYTES: usize = 32;
 enum Attempt {
     /// The image is on all target nodes, and takes this many bytes there.
     Complete(u64),
+    /// Like `Complete`, but an attestation is left out for this reason, which a retry would not change.
+    Unattested(u64, &'static str),
     /// The image is still incomplete, but the attempt stored more of it. The value is the total number of bytes stored
     /// now.
     Progressed(u64),
@@ -45,7 +47,7 @@ impl Attempt {
         };
         let stored = warmed.nodes.iter().fold(0u64, |sum, node| sum.saturating_add(node.stored_bytes));
         if warmed.is_done {
-            return Self::Complete(stored);
+            return warmed.skipped_attestation.map_or(Self::Complete(stored), |why| Self::Unattested(stored, why));
         }
         if stored > stored_before {
             return Self::Progressed(stored);
@@ -82,6 +84,10 @@ pub(super) fn advance(
                 warming.held_images = warming.held_images.saturating_add(1);
                 warming.held_bytes = warming.held_bytes.saturating_add(bytes);
                 continue;
+            }
+            Attempt::Unattested(bytes, why) => {
+                warming.held_bytes = warming.held_bytes.saturating_add(bytes);
+                format!("held without an attestation: {why}")
             }
             Attempt::Progressed(held_bytes) => {
                 warming.waiting.push(WarmingImage { held_bytes, failures: 0, not_before: now, ..image });
@@ -161,6 +167,14 @@ mod tests {
 
     fn failed(why: &str) -> Result<WarmProgress, ServiceError> {
         Err(ServiceError::NotNow(why.to_owned()))
+    }
+
+    #[test]
+    fn a_skipped_attestation_is_reported_without_a_retry() {
+        let fetched = warmed(7, true, false).map(|it| WarmProgress { skipped_attestation: Some("offline"), ..it });
+        let ended = advance(job(["app".to_owned()], "v1"), [(0, fetched)].into(), Timestamp(0), AGE);
+        assert_eq!((ended.held_images, ended.held_bytes, ended.end), (0, 7, Some(WarmingEnd::Done)));
+        assert_eq!(ended.failed[0].reason, "held without an attestation: offline");
     }
 
     #[test]

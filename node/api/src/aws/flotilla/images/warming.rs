@@ -55,6 +55,7 @@ impl Handle for WarmImage {
             held_up: warmed.is_delayed,
             image_digest: warmed.digest.map(|digest| digest.to_string()),
             fetched_bytes: wait.map(|_| warmed.fetched_bytes),
+            skipped_attestation: warmed.skipped_attestation.map(str::to_owned),
         })
     }
 }
