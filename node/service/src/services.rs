@@ -142,7 +142,7 @@ impl Services {
             inspector: Inspector::new(parts, servable),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,
-            replications: Replications::new(parts, proposer.clone()),
+            replications: Replications::new(parts, access.policy_engine(), proposer.clone()),
             stacks: Stacks::new(parts, proposer.clone()),
             policies: PolicyTexts::new(for_access, access.clone(), proposer.clone()),
             events: Events::new(parts, access.policy_engine(), proposer),

@@ -53,10 +53,14 @@ impl<'a> Visibility<'a> {
         Ok(Self { authorizer: engine.authorizer(permit.caller())?, actions, is_audit_log })
     }
 
+    /// Returns whether the reader is root. Root can lift any Deny, so hiding would protect nothing.
+    pub fn shows_all(&self) -> bool {
+        self.authorizer.sees_nearly_all()
+    }
+
     /// Returns whether the report may name a repository. The answer is no if the state cannot be read.
     pub fn shows(&self, repository: &Name) -> bool {
-        // Root can lift any Deny, so hiding would protect nothing.
-        if self.authorizer.sees_nearly_all() {
+        if self.shows_all() {
             return true;
         }
         let on = Resource::Repository(repository.clone());

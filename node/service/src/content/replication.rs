@@ -3,7 +3,12 @@
 //!
 //! This module copies nothing. Background jobs do that.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod counts;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name};
@@ -12,11 +17,9 @@ use flotilla_registry::{
     document::{Destination, Remote, Replication, ReplicationAuthor, ReplicationRule},
 };
 use flotilla_runtime::{Host, Published};
-use flotilla_state::{
-    Backfill, Comparison, ComparisonStep, Comparisons, Op, Outcome, ReplicationState, View, WaitingImage,
-};
+use flotilla_state::{Backfill, Comparison, ComparisonStep, Comparisons, Op, Outcome, ReplicationState, View};
 
-use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
+use crate::{Configuration, Parts, Permit, PolicyEngine, Proposer, ServiceError, Visibility};
 
 /// Number of rows read at a time when counting the images that wait to be replicated to a region. Counting stops after
 /// `MAX_PAGES` pages, so that it takes at most about a second.
@@ -26,6 +29,7 @@ const MAX_PAGES: usize = 100;
 pub struct Replications {
     host: Host,
     view: Published<View>,
+    policy: Arc<PolicyEngine>,
     proposer: Proposer,
     configuration: Configuration,
 }
@@ -66,9 +70,9 @@ pub struct BackfillResult {
 }
 
 impl Replications {
-    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, proposer: Proposer) -> Self {
         let configuration = Configuration::new(parts, proposer.clone());
-        Self { host: parts.host.clone(), view: parts.view.clone(), proposer, configuration }
+        Self { host: parts.host.clone(), view: parts.view.clone(), policy, proposer, configuration }
     }
 
     /// Replaces the replication rules. Images are sent to remotes with the permissions of this caller.
@@ -94,9 +98,13 @@ impl Replications {
         let has_author = names_remote && view.meta.knows_remotes();
         drop(view);
         if has_author {
+            let author = ReplicationAuthor { by: permit.caller().requester() };
+            if self.view.load().meta.puts_replication_with_author() {
+                let op = Op::PutReplication { rules: replication, author: Box::new(author) };
+                return self.proposer.propose(permit, op).await.map(drop);
+            }
             // The author comes first, so that the new rules never run with the permissions of an earlier one. `update`
             // leaves the caller's idempotency key to the rules.
-            let author = ReplicationAuthor { by: permit.caller().requester() };
             self.configuration.update(permit, "", &|_| Ok::<_, ServiceError>(author.clone())).await?;
         }
         self.configuration.put(permit, replication).await
@@ -141,21 +149,23 @@ impl Replications {
     }
 
     /// Returns the backlog of every region that is a replication destination or has waiting images, and then of every
-    /// remote that a rule names.
+    /// remote that a rule names. The repositories that the caller is denied are left out.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub async fn backlogs(&self, _: Permit<'_>) -> Result<Vec<RegionBacklog>, ServiceError> {
-        let view = self.view.clone();
-        let count = move || {
+    pub async fn backlogs(&self, permit: Permit<'_>) -> Result<Vec<RegionBacklog>, ServiceError> {
+        let (view, policy, permit) = (self.view.clone(), self.policy.clone(), permit.into_owned());
+        let count = move || -> Result<Vec<RegionBacklog>, ServiceError> {
+            let visibility = Visibility::new(&policy, permit.as_permit())?;
             let mut regions: BTreeSet<String> = view.load().wanted_regions(None);
             regions.extend(view.load().tables().waiting_regions()?);
             let remotes: BTreeSet<Destination> =
                 view.load().wanted_remotes(None).into_iter().map(|remote| remote.destination.clone()).collect();
-            let regions = regions.into_iter().map(|region| backlog(&view, region));
-            regions.chain(remotes.iter().map(|to| remote_backlog(&view, to))).collect::<Result<Vec<_>, StoreError>>()
+            let regions = regions.into_iter().map(|region| counts::backlog(&view, region, &visibility));
+            let remotes = remotes.iter().map(|to| counts::remote_backlog(&view, to, &visibility));
+            Ok(regions.chain(remotes).collect::<Result<Vec<_>, StoreError>>()?)
         };
-        Ok(self.host.blocking.run(count).await?)
+        self.host.blocking.run(count).await
     }
 
     /// Asks the leader to compare a remote with what it should have.
@@ -251,6 +261,18 @@ impl Replications {
         Ok(backfills)
     }
 
+    /// Returns a backfill whose counts leave out the repositories that the caller is denied.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn visible_part(&self, permit: Permit<'_>, backfill: Backfill) -> Result<Backfill, ServiceError> {
+        let (view, policy, permit) = (self.view.load(), self.policy.clone(), permit.into_owned());
+        let count = move || -> Result<Backfill, ServiceError> {
+            Ok(counts::backfill(&view, backfill, &Visibility::new(&policy, permit.as_permit())?)?)
+        };
+        self.host.blocking.run(count).await
+    }
+
     /// Lists at most `limit` per-image results of a backfill, starting after `after`. `failed` selects only the
     /// failures if it is `Some(true)`, and only the successes if it is `Some(false)`.
     ///
@@ -317,42 +339,4 @@ fn state_at_remote(
     Ok(state.map(
         |state| if is_in_doubt && state == ReplicationState::Complete { ReplicationState::Waiting } else { state },
     ))
-}
-
-fn remote_backlog(view: &Published<View>, to: &Destination) -> Result<RegionBacklog, StoreError> {
-    let (images, view) = (backlog(view, to.queue_name())?, view.load());
-    let counts = view.tables().remote_deletion_counts(to)?;
-    let deleted_at = view.tables().remote_deletions(to, None, 1)?.pop().map(|deletion| deletion.deleted_at);
-    let oldest = images.oldest.into_iter().chain(deleted_at).min();
-    let comparison = view.tables().comparisons(to)?.last;
-    Ok(RegionBacklog {
-        oldest,
-        comparison,
-        waiting_deletions: counts.waiting,
-        dropped_deletions: counts.dropped,
-        ..images
-    })
-}
-
-fn backlog(view: &Published<View>, region: String) -> Result<RegionBacklog, StoreError> {
-    let (mut backlog, mut after): (_, Option<WaitingImage>) = (RegionBacklog::default(), None);
-    for _ in 0..MAX_PAGES {
-        let view = view.load();
-        let tables = view.tables();
-        let page = tables.waiting_page(&region, after.as_ref(), PAGE_SIZE)?;
-        for (image, size) in &page {
-            backlog.images += 1;
-            backlog.bytes = backlog.bytes.saturating_add(size.0);
-            backlog.oldest = backlog.oldest.or(Some(image.wanted_at));
-            let record = tables.replication(&image.repository, &image.digest, &region)?;
-            if let Some(ReplicationState::Failed(why)) = record.map(|record| record.state) {
-                *backlog.failures.entry(why).or_default() += 1;
-            }
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE_SIZE => after = Some(last.clone()),
-            _ => return Ok(RegionBacklog { region, ..backlog }),
-        }
-    }
-    Ok(RegionBacklog { region, has_more: true, ..backlog })
 }

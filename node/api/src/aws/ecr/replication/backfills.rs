@@ -40,6 +40,7 @@ pub(super) async fn describe(
     let after = page.after.as_deref().map(position).transpose()?;
     let replications = &call.services().replications;
     let backfill = replications.backfill(call.permit, number(&input.replication_backfill_id)).await?;
+    let backfill = replications.visible_part(call.permit, backfill).await?;
     let failed = input.result_status_filter.map(|status| status == "FAILED");
     let mut results = match backfill.is_finished() {
         true => replications.results(call.permit, backfill.number, failed, after, page.fetch_count()).await?,
@@ -78,8 +79,12 @@ pub(super) async fn list(
     backfills.retain(|backfill| before.is_none_or(|before| backfill.number < before));
     let next_token =
         page.truncate::<ListReplicationBackfills, _>(call, &mut backfills, |backfill| backfill.number.to_string())?;
-    let backfills = backfills.iter().map(|backfill| summary(&registry_id, backfill)).collect();
-    Ok(ListReplicationBackfillsOutput { registry_id, backfills, next_token })
+    let mut summaries = Vec::new();
+    for backfill in backfills {
+        let backfill = call.services().replications.visible_part(call.permit, backfill).await?;
+        summaries.push(summary(&registry_id, &backfill));
+    }
+    Ok(ListReplicationBackfillsOutput { registry_id, backfills: summaries, next_token })
 }
 
 /// Formats a backfill's number as a UUID, because AWS clients expect the id to be one.
