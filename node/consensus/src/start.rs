@@ -149,7 +149,9 @@ pub(crate) async fn start(
         promises: promises.clone(),
         is_handing_over: AtomicBool::new(false),
     });
-    let leader_client = LeaderClient { writer, peers, view: view.clone(), halt: halt.clone(), fence: fence.clone() };
+    let drain = host.tasks.drain();
+    let leader_client =
+        LeaderClient { writer, peers, view: view.clone(), halt: halt.clone(), fence: fence.clone(), drain };
     let members = MembershipManager {
         leader_client: leader_client.clone(),
         view: view.clone(),

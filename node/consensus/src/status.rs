@@ -89,10 +89,8 @@ impl Consensus {
     /// A node that starts in this situation counts as isolated at once. It then serves what it has, instead of waiting
     /// [`ISOLATED_AFTER`] for a leader.
     fn lacks_voter_majority(&self, raft: &RaftMetricsSnapshot) -> bool {
-        let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
-        let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();
         let hears_leader = self.leader_contact.elapsed() < self.leader_client.writer.quorum_timeout;
-        !hears_leader && silent > 0 && silent * 2 >= membership.voter_ids().count()
+        !hears_leader && self.leader_client.misses_half_of_voters(raft)
     }
 
     pub fn status(&self) -> ConsensusStatus {

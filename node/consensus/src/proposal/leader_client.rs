@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::Peers;
-use flotilla_runtime::Published;
+use flotilla_runtime::{Drain, Published};
 use flotilla_state::{Command, Op, View};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -36,6 +36,7 @@ pub(crate) struct LeaderClient {
     pub view: Published<View>,
     pub halt: Halt,
     pub fence: Fence,
+    pub drain: Drain,
 }
 
 enum SendOutcome {
@@ -65,7 +66,27 @@ impl LeaderClient {
             biased;
             _ = self.fence.wait() => Err(ProposeError::Stopped),
             result = self.send_until(commands, attempt_timeout, deadline) => result,
+            () = self.until_stopping_without_majority() => Err(Unavailable { retry_after: RETRY_AFTER }.into()),
         }
+    }
+
+    /// Waits until this node is shutting down while at least half of the voters are unreachable. A proposal would then
+    /// only delay the shutdown until its deadline.
+    async fn until_stopping_without_majority(&self) {
+        self.drain.begun().await;
+        loop {
+            // The pause comes first, so that a leader still logs the commands. They can commit after its restart.
+            sleep(RETRY_DELAY).await;
+            if self.misses_half_of_voters(&self.writer.raft.metrics().borrow()) {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetricsSnapshot) -> bool {
+        let (health, membership) = (self.writer.health.load(), raft.membership_config.membership());
+        let silent = membership.voter_ids().filter(|it| *it != self.writer.node && health.is_suspect(*it)).count();
+        silent > 0 && silent * 2 >= membership.voter_ids().count()
     }
 
     async fn send_until(

@@ -12,7 +12,7 @@ use std::{
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_peer::{Health, HealthSample, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeRecord, NodeState, access::PrincipalArn};
-use flotilla_runtime::{Published, Publisher};
+use flotilla_runtime::{Host, Published, Publisher};
 use flotilla_state::{MAX_LEVEL, Op, View};
 use tokio::time::Instant;
 
@@ -29,6 +29,7 @@ pub struct Group {
     pub hub: MemoryNetwork,
     pub machines: BTreeMap<NodeId, Machine>,
     pub nodes: BTreeMap<NodeId, Arc<Consensus>>,
+    pub hosts: BTreeMap<NodeId, Host>,
     /// The round-trip time that the failure detectors report between any two nodes. `None` means not measured.
     pub rtt: Option<Duration>,
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
@@ -52,6 +53,7 @@ impl Group {
             hub: MemoryNetwork::default(),
             machines: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             rtt: None,
             health: BTreeMap::new(),
             snapshot_ms: Arc::default(),
@@ -141,6 +143,7 @@ impl Group {
             max_level: MAX_LEVEL,
             clock_may_jump: machine.clock_may_jump,
         };
+        self.hosts.insert(node, parts.host.clone());
         machine.start_with(parts).await.unwrap()
     }
 

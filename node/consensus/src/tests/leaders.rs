@@ -45,6 +45,20 @@ async fn a_hand_over_among_five_voters_takes_less_than_two_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stopping_node_waits_for_its_proposals_only_while_a_majority_is_reachable() {
+    let group = Group::voting(3).await;
+    let leader = group.leader().await;
+    group.hosts[&leader.node].tasks.begin_drain();
+    create(&leader, "committed").await.unwrap();
+    group.isolate(leader.node);
+    group.suspect(leader.node, &group.nodes_except(leader.node).into_iter().collect());
+    let begin = Instant::now();
+    assert!(matches!(create(&leader, "abandoned").await, Err(ProposeError::Unavailable(_))));
+    leader.stop().await;
+    assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_stops_hands_over_first() {
     let mut group = Group::voting(3).await;
     let leader = group.leader().await;
