@@ -11,11 +11,13 @@
 
 mod blobs;
 pub(crate) mod ecr;
+mod hidden;
 mod images;
 mod journal;
 mod leader;
 mod listing;
 mod metrics;
+mod planned;
 mod repository;
 mod run;
 mod source;

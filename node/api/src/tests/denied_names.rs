@@ -1,6 +1,8 @@
 //! Tests that reports about the whole registry name no repository that their reader is denied.
 
 use flotilla_aws::Service::{self, CloudWatch, Ecr, Flotilla};
+use flotilla_registry::access::PrincipalArn;
+use flotilla_state::{BackfillPage, Op, ReplicationOutcome, ReplicationReport};
 use serde_json::{Value, json};
 
 use super::{
@@ -11,7 +13,7 @@ use super::{
 
 /// Creates a user who may read every report, and whose policy has the further `statements`.
 async fn reader(world: &World, name: &str, statements: &[Value]) -> Key {
-    let allow = json!({"Effect": "Allow", "Action": ["flotilla:*", "cloudwatch:*"], "Resource": "*"});
+    let allow = json!({"Effect": "Allow", "Action": ["flotilla:*", "cloudwatch:*", "ecr:*Backfill*"], "Resource": "*"});
     let statements = [&[allow], statements].concat();
     user(world, name, policy_set(&json!({"Version": "2012-10-17", "Statement": statements}).to_string(), &[])).await
 }
@@ -96,5 +98,66 @@ async fn a_repositorys_own_policy_hides_its_events_but_not_its_audit_records() {
     for (name, is_shown) in [("ListEvents", false), ("ListAuditRecords", true)] {
         let listed = world.json_as(reader.pair(), Flotilla, name, json!({})).await.unwrap().to_string();
         assert_eq!(listed.contains("own/open"), is_shown, "{name}: {listed}");
+    }
+}
+
+#[tokio::test]
+async fn backlogs_and_backfills_count_only_the_visible_repositories() {
+    let (world, denied) = world().await;
+    let other = reader(&world, "other", &[]).await;
+    let assert_counted = async |service: Service, name: &str, pointer: &str| {
+        for (key, count) in [(&other, 2), (&denied, 1)] {
+            let report = world.json_as(key.pair(), service, name, json!({})).await.unwrap();
+            assert_eq!(report.pointer(pointer), Some(&json!(count)), "{pointer}: {report}");
+        }
+    };
+    let to = json!({"region": "eu-west-1", "registryId": "222222222222"});
+    let rules = json!({"rules": [{"destinations": [to], "deleteReplication": {"enabled": true}}]});
+    world.json(Ecr, "PutReplicationConfiguration", json!({"replicationConfiguration": rules})).await;
+    world
+        .json(Flotilla, "PutRemote", json!({"name": "other", "host": "quay.io", "registryId": to["registryId"]}))
+        .await;
+    world.json(Ecr, "StartReplicationBackfill", json!({"destination": to})).await;
+    let view = || world.consensus.view().load();
+    let propose = async |op: Op| drop(world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap());
+    let backfill = view().tables().backfills().unwrap().remove(0);
+    let names = ["own/open", "own/secret"];
+    let digest = view().tables().images(&names[0].parse().unwrap(), None, 1).unwrap()[0].digest;
+    let images = names.iter().map(|name| (name.parse().unwrap(), digest)).collect();
+    propose(Op::ExtendBackfill(Box::new(BackfillPage { number: backfill.number, images, position: None }))).await;
+    assert_counted(Flotilla, "DescribeReplication", "/remotes/0/waitingImages").await;
+    assert_counted(Ecr, "ListReplicationBackfills", "/backfills/0/progress/totalReplicationCount").await;
+
+    let waiting = view().tables().waiting_page(&backfill.region, None, 2).unwrap();
+    for (image, _) in waiting {
+        let incarnation = view().tables().repository(&image.repository).unwrap().unwrap().incarnation;
+        let (region, outcome) = (backfill.region.clone(), ReplicationOutcome::Complete);
+        propose(Op::RecordReplication(vec![ReplicationReport { region, image, incarnation, outcome }])).await;
+    }
+    assert_counted(Ecr, "ListReplicationBackfills", "/backfills/0/progress/totalReplicationCount").await;
+    assert_counted(Ecr, "ListReplicationBackfills", "/backfills/0/progress/completedReplicationCount").await;
+
+    for name in names {
+        world.json(Ecr, "BatchDeleteImage", json!({"repositoryName": name, "imageIds": [{"imageTag": "v1"}]})).await;
+    }
+    assert_counted(Flotilla, "DescribeReplication", "/remotes/0/waitingDeletions").await;
+}
+
+#[tokio::test]
+async fn a_migration_that_covers_a_denied_repository_hides_its_counts() {
+    let (world, denied) = world().await;
+    for (mut input, is_hidden) in [
+        (json!({}), true),
+        (json!({"prefix": "own"}), true),
+        (json!({"prefix": "own", "exclude": ["sec*"]}), false),
+        (json!({"prefix": "own", "repositories": ["secret"]}), true),
+        (json!({"prefix": "own", "repositories": ["open"]}), false),
+        (json!({"prefix": "other"}), false),
+    ] {
+        input["host"] = json!("quay.io");
+        let started = world.json(Flotilla, "StartMigration", input.clone()).await;
+        let id = json!({"migrationId": started["migration"]["migrationId"]});
+        let found = world.json_as(denied.pair(), Flotilla, "DescribeMigrations", id).await.unwrap();
+        assert_eq!(found["migrations"][0]["countsHidden"] == true, is_hidden, "{input}");
     }
 }

@@ -16,8 +16,8 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
                 + migration.prefix.as_ref().map(|prefix| detail(format!("to {prefix}"))),
             text(mode(migration)),
             state(migration),
-            progress(&migration.counts),
-            text(copied(migration)),
+            figure(migration, progress(&migration.counts)),
+            figure(migration, copied(migration)),
             ago(cx, migration.started_at),
         ]
     });
@@ -51,12 +51,12 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         ("State", state(&migration)),
         ("Mode", text(mode(&migration))),
         ("Prefix", text(migration.prefix.as_deref().unwrap_or_default()).or("None")),
-        ("Repositories", progress(counts)),
-        ("Images", text(copied(&migration))),
-        ("Settings", text(number(counts.copied_settings))),
-        ("Failures", text(number(counts.failures))),
-        ("Differences", text(number(counts.differences))),
-        ("Not brought", text(number(counts.not_brought))),
+        ("Repositories", figure(&migration, progress(counts))),
+        ("Images", figure(&migration, copied(&migration))),
+        ("Settings", figure(&migration, number(counts.copied_settings))),
+        ("Failures", figure(&migration, number(counts.failures))),
+        ("Differences", figure(&migration, number(counts.differences))),
+        ("Not brought", figure(&migration, number(counts.not_brought))),
         ("Run", text(number(migration.run))),
         ("Started", ago(cx, migration.started_at)),
         ("Ended", migration.ended_at.map(|at| ago(cx, at)).unwrap_or_default()),
@@ -103,8 +103,12 @@ fn state(migration: &MigrationDescription) -> Html {
     state + migration.reason.as_ref().map(detail)
 }
 
-fn progress(counts: &MigrationCounts) -> Html {
-    text(format!("{} of {}", number(counts.finished_repositories), number(counts.repositories)))
+fn figure(migration: &MigrationDescription, value: String) -> Html {
+    if migration.counts_hidden == Some(true) { text("Hidden") } else { text(value) }
+}
+
+fn progress(counts: &MigrationCounts) -> String {
+    format!("{} of {}", number(counts.finished_repositories), number(counts.repositories))
 }
 
 fn copied(migration: &MigrationDescription) -> String {

@@ -18,6 +18,7 @@ use flotilla_transfer::Origins;
 use flotilla_upstream::{EcrCallError, Upstream, UpstreamError};
 use tokio::sync::OnceCell;
 
+use super::planned::Planned;
 use crate::{Caller, ServiceError};
 
 /// Number of repositories or images that one call asks for. It is ECR's maximum.
@@ -64,6 +65,7 @@ pub struct SettingsJob {
     pub selects: NameFilter,
     /// The source's cache rules, which are read once. Start with the default.
     pub cache_rules: OnceCell<Vec<PullThroughCacheRule>>,
+    pub planned: Arc<Planned>,
 }
 
 impl SettingsJob {

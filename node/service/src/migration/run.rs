@@ -1,6 +1,6 @@
 //! One run of a migration: lists the source's repositories, and walks several of them at a time.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_aws::flotilla::{MigrationMode, MigrationNoteKind};
 use flotilla_base::RequestId;
@@ -18,6 +18,7 @@ use super::{
     Migrations,
     ecr::{self, Brought, SettingsJob, SourceSettings},
     journal::Journal,
+    planned::Planned,
     repository::Visit,
     source::{Content, Source},
     trouble::Trouble,
@@ -51,6 +52,7 @@ pub(super) struct Run<'a> {
     pub(super) recent_blobs: TtlCache<Digest, Name>,
     /// The blobs that a dry run has counted.
     pub(super) counted_blobs: DigestSet,
+    pub(super) planned: Arc<Planned>,
 }
 
 /// The means to bring the settings of a source that has ECR's API.
@@ -80,6 +82,7 @@ impl<'a> Run<'a> {
             blob_locks: DigestLocks::default(),
             recent_blobs: TtlCache::new(RECENT_BLOBS),
             counted_blobs: DigestSet::default(),
+            planned: Arc::default(),
             settings,
         }
     }
@@ -224,6 +227,7 @@ impl<'a> Run<'a> {
             prefix: settings.prefix.clone(),
             selects: Box::new(move |name| settings.selects(name)),
             cache_rules: Default::default(),
+            planned: self.planned.clone(),
         };
         Ok(Some(Settings { bringer: &**bringer, job }))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Refusal,
+    Quota, Refusal,
     access::{Action, Resource},
     document::{Login, RunMode},
 };
@@ -56,7 +56,7 @@ impl Visit<'_> {
             Some(repository) => repository.incarnation,
             None => {
                 let permit = services.access.allow(&run.caller, CREATE, &on).await?;
-                if writes { self.create(permit).await? } else { 0 }
+                self.create(permit).await?
             }
         };
         if run.settings.login != Login::Anonymous && !run.settings.anonymous_allowed {
@@ -80,8 +80,13 @@ impl Visit<'_> {
     async fn create(&self, permit: Permit<'_>) -> Result<u64, Trouble> {
         let (name, resource_tags) = (self.here.clone(), BTreeMap::new());
         let new = NewRepository { name, mutability: None, scan_on_push: None, encryption: None, resource_tags };
-        match self.run.migrations.services.repositories.create(permit, new).await {
-            Ok(repository) => Ok(repository.incarnation),
+        let Run { migrations, settings, planned, .. } = self.run;
+        let created = match settings.mode {
+            RunMode::Copy => migrations.services.repositories.create(permit, new).await.map(|it| it.incarnation),
+            _ => planned.add(&migrations.view.load(), Quota::Repositories, self.here.as_str()).map(|()| 0),
+        };
+        match created {
+            Ok(incarnation) => Ok(incarnation),
             Err(error @ ServiceError::Refused(Refusal::RepositoryExists(_))) => {
                 Err(Trouble::Conflict(error.to_string()))
             }

@@ -385,12 +385,17 @@ impl Rules {
         login::check_reading_role(&self.view.load(), arn)
     }
 
+    /// Parses the URL of a new rule's upstream.
+    ///
+    /// # Errors
+    /// `UnsupportedUpstream` for a host that is not allowed.
+    pub fn allowed_upstream(&self, text: &str) -> Result<upstream::UpstreamUrl, ServiceError> {
+        let url = upstream::parse_url(text).ok().filter(|url| self.allows(url));
+        url.ok_or_else(|| ServiceError::UnsupportedUpstream(text.to_owned()))
+    }
+
     fn build_rule(&self, new: NewCacheRule) -> Result<CacheRule, ServiceError> {
-        let unsupported = || ServiceError::UnsupportedUpstream(new.upstream_url.clone());
-        let url = upstream::parse_url(&new.upstream_url).map_err(|_| unsupported())?;
-        if !self.allows(&url) {
-            return Err(unsupported());
-        }
+        let url = self.allowed_upstream(&new.upstream_url)?;
         let known = upstream::known(&url.host).map(|known| known.id);
         if let (Some(sent), Some(known)) = (new.upstream_registry.as_deref(), known)
             && sent != known

@@ -63,7 +63,11 @@ async fn describe(call: Call<'_>, input: DescribeMigrationsInput) -> Result<Desc
         Some(id) => vec![migrations.find(call.permit, id).await?],
         None => migrations.list(call.permit).await?,
     };
-    Ok(DescribeMigrationsOutput { migrations: found.into_iter().map(shape).collect() })
+    let mut output = DescribeMigrationsOutput::default();
+    for migration in found {
+        output.migrations.push(visible_shape(call, migration).await?);
+    }
+    Ok(output)
 }
 
 async fn list_notes(call: Call<'_>, input: ListMigrationNotesInput) -> Result<ListMigrationNotesOutput, Failure> {
@@ -77,7 +81,8 @@ async fn list_notes(call: Call<'_>, input: ListMigrationNotesInput) -> Result<Li
 }
 
 async fn delete(call: Call<'_>, input: DeleteMigrationInput) -> Result<MigrationOutput, Failure> {
-    Ok(MigrationOutput { migration: shape(call.services().migrations.delete(call.permit, &input.migration_id).await?) })
+    let deleted = call.services().migrations.delete(call.permit, &input.migration_id).await?;
+    Ok(MigrationOutput { migration: visible_shape(call, deleted).await? })
 }
 
 fn note_shape(RunNote { kind, subject, reason, .. }: RunNote) -> MigrationNote {
@@ -87,6 +92,13 @@ fn note_shape(RunNote { kind, subject, reason, .. }: RunNote) -> MigrationNote {
         RunNoteKind::NotBrought => MigrationNoteKind::NotBrought,
     };
     MigrationNote { kind, subject, reason }
+}
+
+async fn visible_shape(call: Call<'_>, migration: Migration) -> Result<MigrationDescription, Failure> {
+    if !call.services().migrations.hides_counts(call.permit, &migration).await? {
+        return Ok(shape(migration));
+    }
+    Ok(MigrationDescription { counts: MigrationCounts::default(), counts_hidden: Some(true), ..shape(migration) })
 }
 
 fn shape(migration: Migration) -> MigrationDescription {
@@ -127,6 +139,7 @@ fn shape(migration: Migration) -> MigrationDescription {
         interval_seconds: settings.interval.map(|interval| interval.as_secs()),
         ended_at: run.ended_at.map(Timestamp::seconds),
         next_run_at,
+        counts_hidden: None,
         reason: if run.ended_at.is_some() { run.reason } else { run.reason.map(|it| format!("waiting: {it}")) },
     }
 }

@@ -3,9 +3,9 @@
 //! A copied tag is never checked against an upstream, and a rule refuses pushes. A cache therefore moves as its rule,
 //! without its images.
 
-use flotilla_aws::ecr::*;
+use flotilla_aws::{ecr::*, flotilla::MigrationMode};
 use flotilla_oci::Name;
-use flotilla_registry::{Prefix, upstream};
+use flotilla_registry::{Prefix, Quota, upstream};
 use flotilla_service::ServiceError;
 
 use super::step::{Problem, Step};
@@ -117,7 +117,14 @@ async fn bring_one(step: &mut Step<'_>, source: &Prefix, theirs: &PullThroughCac
         upstream_repository_prefix: theirs.upstream_repository_prefix.clone(),
         ..Default::default()
     };
-    step.make::<CreatePullThroughCacheRule>(&input).await
+    if step.job.mode == MigrationMode::DryRun {
+        step.app
+            .services
+            .rules
+            .allowed_upstream(&input.upstream_registry_url)
+            .map_err(|it| step.service_problem(&it))?;
+    }
+    step.make_within::<CreatePullThroughCacheRule>(Some((Quota::CacheRules, prefix.as_str())), &input).await
 }
 
 fn is_ecr(rule: &PullThroughCacheRule) -> bool {

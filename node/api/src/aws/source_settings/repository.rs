@@ -2,6 +2,7 @@
 
 use flotilla_aws::{ecr::*, flotilla::MigrationMode};
 use flotilla_oci::Name;
+use flotilla_registry::Quota;
 
 use super::{
     cache_rules,
@@ -87,7 +88,7 @@ async fn create(step: &mut Step<'_>, name: &Name, theirs: &Repository, tags: Vec
         image_scanning_configuration: Some(theirs.image_scanning_configuration.clone()),
         encryption_configuration: encryption_here(&theirs.encryption_configuration).filter(|_| !template_has_key),
     };
-    step.make::<CreateRepository>(&input).await
+    step.make_within::<CreateRepository>(Some((Quota::Repositories, name.as_str())), &input).await
 }
 
 /// Checks that images which the source keeps under a KMS key will be encrypted here too.

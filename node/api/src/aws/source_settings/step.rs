@@ -9,7 +9,7 @@ use flotilla_aws::{
     json,
 };
 use flotilla_base::causes;
-use flotilla_registry::{Prefix, upstream::EcrHost};
+use flotilla_registry::{Prefix, Quota, upstream::EcrHost};
 use flotilla_server::{AppState, RequestContext};
 use flotilla_service::{Brought, ServiceError, SettingsJob};
 use flotilla_upstream::{EcrCallError, UpstreamError};
@@ -183,12 +183,24 @@ impl<'a> Step<'a> {
     /// Makes a setting that is absent, and counts it. A dry run checks the input and the permission instead, and a
     /// comparison reports the absence.
     pub(super) async fn make<O: Handle>(&mut self, input: &O::Input) -> Result<(), Problem> {
+        self.make_within::<O>(None, input).await
+    }
+
+    /// Like [`Step::make`], for a setting whose name counts against a quota.
+    pub(super) async fn make_within<O: Handle>(
+        &mut self,
+        quota: Option<(Quota, &str)>,
+        input: &O::Input,
+    ) -> Result<(), Problem> {
         O::check(input).map_err(AwsError::from)?;
         match self.job.mode {
             MigrationMode::Compare => return Err(self.differs("it is missing here")),
             MigrationMode::DryRun => {
                 let demand = aws::demand_of::<O>(input).map_err(AwsError::from)?;
                 self.app.services.access.try_out(&self.job.caller, &demand).map_err(|it| self.service_problem(&it))?;
+                if let Some((quota, name)) = quota {
+                    self.job.planned.add(&self.job.view.load(), quota, name).map_err(|it| self.service_problem(&it))?;
+                }
             }
             MigrationMode::Copy => match self.call(O::NAME, &json::encode(input)).await {
                 // An earlier attempt, or an earlier leader, has made it in the meantime.

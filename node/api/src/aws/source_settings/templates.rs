@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_aws::ecr::*;
-use flotilla_registry::Prefix;
+use flotilla_registry::{Prefix, Quota};
 
 use super::{
     policy,
@@ -76,7 +76,7 @@ async fn bring_one(
         let text = format!("it would hide the encryption or the policy of the template {} here", hidden.prefix);
         return Err(Problem::lasting(text));
     }
-    step.make::<CreateRepositoryCreationTemplate>(&wanted).await
+    step.make_within::<CreateRepositoryCreationTemplate>(Some((Quota::Templates, prefix.as_str())), &wanted).await
 }
 
 /// Returns the template for this registry, and notes the parts that do not carry over.

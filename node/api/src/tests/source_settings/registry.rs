@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_aws::flotilla::MigrationNoteKind::{Difference, NotBrought};
+use flotilla_service::{LimitsConfig, RulesConfig};
 
 use super::*;
 use crate::tests::world::{ACCOUNT, UPSTREAM};
@@ -119,4 +120,28 @@ async fn a_cache_moves_as_its_rule_and_other_settings_are_noted() {
     let by_name = sites.migrate(json!({"prefix": "kept", "repositories": ["cache/tool"]})).await;
     assert_eq!(by_name.counts.copied_images, 1, "{by_name:#?}");
     assert_eq!(rules(here).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_dry_run_predicts_the_refusals_of_quotas_and_of_unlisted_upstreams() {
+    let sites = Sites::new().await;
+    let Sites { there, here, .. } = &sites;
+    there.services.reconfigure(RulesConfig { allowed_upstreams: vec!["own.test".into()] }, &LimitsConfig::default());
+    there
+        .ok::<CreatePullThroughCacheRule>(json!({"ecrRepositoryPrefix": "aa", "upstreamRegistryUrl": "own.test"}))
+        .await;
+    for name in ["one", "two"] {
+        there.ok::<CreateRepository>(json!({"repositoryName": format!("apps/{name}")})).await;
+        there.push_tagged(&format!("apps/{name}"), "v1").await;
+        add_template(there, name, json!({})).await;
+        add_rule(there, name, json!({})).await;
+    }
+    for quota in ["repositories", "templates", "cache-rules"] {
+        here.ok::<PutQuota>(json!({"name": quota, "value": 1})).await;
+    }
+    let predicted = sites.migrate(json!({"mode": "DRY_RUN"})).await;
+    let copied = sites.migrate(json!({})).await;
+    assert_eq!(predicted.counts, copied.counts);
+    assert_eq!((predicted.counts.copied_settings, predicted.counts.failures), (3, 1), "{predicted:#?}");
+    assert_eq!(predicted.noted("cache rule aa", "rules.allowed_upstreams"), NotBrought);
 }

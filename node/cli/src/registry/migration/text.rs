@@ -17,7 +17,7 @@ pub(super) fn list(migrations: &[MigrationDescription], now: Timestamp) -> Strin
                 migration.prefix.clone().unwrap_or_else(|| "-".into()),
                 kind(migration).into(),
                 status(migration).into(),
-                repositories(&migration.counts),
+                if is_counted(migration) { repositories(&migration.counts) } else { "hidden".into() },
                 migration.interval_seconds.map_or_else(|| "-".into(), duration),
                 format!("{} ago", age(migration.started_at, now)),
             ]
@@ -29,6 +29,7 @@ pub(super) fn progress(migration: &MigrationDescription) -> ProgressUpdate {
     let MigrationCounts { repositories: all, finished_repositories, images, copied_bytes, .. } = migration.counts;
     let done = format!("{finished_repositories} of {}, {}", count(all, "repository"), count(images, "image"));
     let mut text = match (all, migration.mode) {
+        _ if !is_counted(migration) => status(migration).to_owned(),
         (0, _) => format!("listing the repositories of {}", migration.host),
         (_, MigrationMode::Compare) => done,
         _ => format!("{done}, {}", ByteLen(copied_bytes)),
@@ -59,7 +60,7 @@ pub(super) fn notes(migration: &MigrationDescription, notes: &[MigrationNote]) -
 }
 
 pub(super) fn summary(migration: &MigrationDescription) -> String {
-    let counts = &migration.counts;
+    let (counts, is_counted) = (&migration.counts, is_counted(migration));
     let unless_zero = |count: u64| (count > 0).then(|| count.to_string());
     let (images, blobs) = (count(counts.copied_images, "image"), count(counts.copied_blobs, "blob"));
     let mut copied = format!("{images}, {blobs}, {}", ByteLen(counts.copied_bytes));
@@ -75,10 +76,11 @@ pub(super) fn summary(migration: &MigrationDescription) -> String {
         ("prefix", migration.prefix.clone()),
         ("status", Some(status(migration).to_owned())),
         ("reason", migration.reason.clone()),
-        ("repositories", Some(repositories(counts))),
-        ("images", Some(counts.images.to_string())),
-        ("copied", in_mode(MigrationMode::Copy).then(|| copied.clone())),
-        ("would copy", in_mode(MigrationMode::DryRun).then_some(copied)),
+        ("counts", (!is_counted).then(|| "hidden, because you are denied one of the repositories".to_owned())),
+        ("repositories", is_counted.then(|| repositories(counts))),
+        ("images", is_counted.then(|| counts.images.to_string())),
+        ("copied", (is_counted && in_mode(MigrationMode::Copy)).then(|| copied.clone())),
+        ("would copy", (is_counted && in_mode(MigrationMode::DryRun)).then_some(copied)),
         ("differences", unless_zero(counts.differences).or_else(|| is_compared.then(|| "none".to_owned()))),
         ("failures", unless_zero(counts.failures)),
         ("not brought", unless_zero(counts.not_brought)),
@@ -95,12 +97,17 @@ pub(super) fn shortfall(migration: &MigrationDescription) -> Option<String> {
         MigrationStatus::Failed => {
             Some(format!("the {kind} has failed: {}", migration.reason.as_deref().unwrap_or("no reason is given")))
         }
+        MigrationStatus::Incomplete if !is_counted(migration) => Some(format!("the {kind} is incomplete")),
         MigrationStatus::Incomplete => {
             let found = [(failures, "failure"), (differences, "difference")].into_iter().filter(|it| it.0 > 0);
             let found: Vec<String> = found.map(|(n, noun)| count(n, noun)).collect();
             Some(format!("the {kind} has ended with {}", found.join(" and ")))
         }
     }
+}
+
+fn is_counted(migration: &MigrationDescription) -> bool {
+    migration.counts_hidden != Some(true)
 }
 
 fn repositories(counts: &MigrationCounts) -> String {
