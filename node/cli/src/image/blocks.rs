@@ -34,9 +34,30 @@ pub(super) async fn unblock(image: &str, session: &Session) -> Result<Report, Cl
     };
     let output = match exact {
         Some(lifted) => lifted?,
-        None => lift(names::image_for(Purpose::Cover, image, session).await?, session).await?,
+        None => lift_resolved(image, session).await?,
     };
     Ok(session.report(&output, || "the block is lifted\n".to_owned()))
+}
+
+/// Lifts the block of the image that a name stands for. If there is none, the error names the similar blocks.
+async fn lift_resolved(image: &str, session: &Session) -> Result<UnblockImageOutput, CliError> {
+    let mut name = names::image_for(Purpose::Cover, image, session).await?;
+    if !name.repository.contains('/') {
+        // A blocked image need not be stored, and only a pull's reading of a short name finds it then.
+        name = names::image_for(Purpose::Fetch, image, session).await?;
+    }
+    let wanted = name.to_string();
+    let error = match lift(name, session).await {
+        Err(error) if error.is_not_found() => error,
+        lifted => return lifted,
+    };
+    let listed = session.call_all::<ListBlockedImages>(ListBlockedImagesInput::default()).await.unwrap_or_default();
+    let blocks = listed.blocked_images.into_iter().map(|block| block.image);
+    let similar = Vec::from_iter(blocks.filter(|it| it.rsplit(['/', '@']).next() == wanted.rsplit(['/', '@']).next()));
+    match similar.is_empty() {
+        true => Err(error),
+        false => Err(CliError::Outcome(format!("{error}\nsimilar blocks: {}", similar.join(", ")))),
+    }
 }
 
 /// Returns the only block that begins with a name and a short digest. Its image may have been deleted.

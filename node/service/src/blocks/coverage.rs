@@ -1,9 +1,25 @@
 //! Warns of a block or a gate whose name covers fewer pulls than its operator may think.
 
+use std::collections::BTreeSet;
+
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::{cache_rule::CacheRule, document::Block, upstream};
 use flotilla_state::View;
+
+/// Returns the repositories that a name stands for, each in all its spellings.
+pub(crate) fn repositories_of(view: &View, name: &Name) -> BTreeSet<Name> {
+    let caches = view.rules.caches_of(name);
+    BTreeSet::from_iter(if caches.is_empty() { view.rules.spellings(name) } else { caches })
+}
+
+/// Returns the name of a stored block that covers the same pulls as a block of `name` and `reference` would.
+pub(crate) fn equivalent_block(view: &View, name: &Name, reference: Option<&Reference>) -> Option<String> {
+    let covered = repositories_of(view, name);
+    let others = covered.iter().flat_map(|it| view.names_of(it)).filter(|it| repositories_of(view, it) == covered);
+    let mut blocks = [name.clone()].into_iter().chain(others).map(|it| Block::name_of(&it, reference));
+    blocks.find(|block| view.documents.get::<Block>(block).is_some())
+}
 
 /// Returns a warning if nothing here has the name `scope`, or begins with it if it ends in a slash.
 pub(crate) fn unmatched(view: &View, scope: &str) -> Result<Option<String>, StoreError> {

@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 
 use flotilla_base::{ByteLen, Timestamp};
+use flotilla_oci::{Name, Reference};
 use flotilla_registry::{
     ByteLimit, Prefix, Quota, Refusal,
-    document::{Document, DocumentId, DocumentRecord, DocumentType, Quotas},
+    document::{Block, Document, DocumentId, DocumentRecord, DocumentType, Quotas},
 };
 use flotilla_runtime::Published;
 use flotilla_state::{Op, Outcome, View};
 
-use crate::{Parts, Permit, Proposer, ServiceError};
+use crate::{Parts, Permit, Proposer, ServiceError, blocks::coverage::equivalent_block};
 
 /// Maximum number of attempts to change a stored document. A retry is needed only if someone else changed it at the
 /// same time.
@@ -196,6 +197,21 @@ impl Configuration {
             };
         }
         Err(Refusal::Moved.into())
+    }
+
+    /// Deletes the block of this name, or else one that spells the same repositories differently.
+    ///
+    /// # Errors
+    /// `Refused` if there is no such block.
+    pub async fn unblock(
+        &self,
+        permit: Permit<'_>,
+        name: &Name,
+        reference: Option<&Reference>,
+    ) -> Result<Block, ServiceError> {
+        self.proposer.barrier().await?;
+        let stored = equivalent_block(&self.view.load(), name, reference);
+        self.delete(permit, &stored.unwrap_or_else(|| Block::name_of(name, reference))).await
     }
 
     /// Returns the current value of every quota.

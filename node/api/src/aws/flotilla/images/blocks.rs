@@ -23,7 +23,8 @@ calls! {
 }
 
 async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImageOutput, Failure> {
-    let (repository, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    let (repository, reference) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    let what = Block::name_of(&repository, reference.as_ref());
     let by = call.permit.caller().principal.clone();
     let block = Block { what, repository, reason: input.reason, by };
     let configuration = &call.services().configuration;
@@ -33,8 +34,8 @@ async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImag
 }
 
 async fn unblock_image(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
-    let (_, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
-    call.services().configuration.delete::<Block>(call.permit, &what).await?;
+    let (repository, reference) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    call.services().configuration.unblock(call.permit, &repository, reference.as_ref()).await?;
     Ok(UnblockImageOutput {})
 }
 
@@ -51,16 +52,18 @@ async fn list_blocked_images(
     Ok(ListBlockedImagesOutput { blocked_images: blocks.into_iter().map(shape).collect(), next_token })
 }
 
-/// Parses the image or repository to block or unblock. Returns the repository's name, and the key under which the block
-/// is stored.
-fn block_target(repository_name: &str, tag: Option<String>, digest: Option<String>) -> Result<(Name, String), Failure> {
+/// Parses the image or repository to block or unblock.
+fn block_target(
+    repository_name: &str,
+    tag: Option<String>,
+    digest: Option<String>,
+) -> Result<(Name, Option<Reference>), Failure> {
     let name = repository("repositoryName", repository_name)?;
     let tag = tag.map(|tag| tag.parse().map(Reference::Tag)).transpose();
     let tag = tag.map_err(|_| InvalidParameter::new("imageTag", "is not a tag"))?;
     let digest = digest.map(|digest| digest.parse().map(Reference::Digest)).transpose();
     let digest = digest.map_err(|_| InvalidParameter::new("imageDigest", "is not a digest"))?;
-    let what = Block::name_of(&name, tag.or(digest).as_ref());
-    Ok((name, what))
+    Ok((name, tag.or(digest)))
 }
 
 fn shape((at, block): (Timestamp, Block)) -> BlockedImage {
