@@ -23,17 +23,19 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum GateCommand {
-    /// Create a gate, or change one; whatever the options do not name stays as it is
-    #[command(visible_alias = "update")]
+    /// Create a gate; fails if the scope already has one
     #[command(after_long_help = "Examples:\n  \
         flotilla gate create docker-hub/ --severity high    # also covers repositories that do not exist yet\n  \
         flotilla gate create team/app --severity critical --refuse-unchecked --ignore-unfixed\n  \
-        flotilla gate create team/ --signed-by-profile release --signed-by-key cosign.pub\n  \
-        flotilla gate update team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
-        flotilla gate update docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
-        flotilla gate update team/ --remove-signer release\n\n\
+        flotilla gate create team/ --signed-by-profile release --signed-by-key cosign.pub\n\n\
         A gate with a severity scans the images that it covers. An image must pass every gate that covers it.")]
     Create(GateSettings),
+    /// Change a gate, or create a missing one; whatever the options do not name stays as it is
+    #[command(after_long_help = "Examples:\n  \
+        flotilla gate update team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
+        flotilla gate update docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
+        flotilla gate update team/ --remove-signer release")]
+    Update(GateSettings),
     /// List the gates
     List,
     /// Show a gate with its warnings
@@ -122,14 +124,17 @@ impl Severity {
 }
 
 pub(crate) async fn run(command: GateCommand, session: &Session) -> Result<Report, CliError> {
+    let must_be_new = matches!(command, GateCommand::Create(_));
     let (scope, mut options) = match command {
         GateCommand::List => return list(session).await,
         GateCommand::Show(scope) => (scope, GateOptions::default()),
         GateCommand::Delete(scope) => (scope, GateOptions { off: true, ..GateOptions::default() }),
-        GateCommand::Create(GateSettings { changes: None, signers, .. }) if signers.is_empty() => {
-            return Err(CliError::Usage("nothing to set: give an option such as --severity or --signed-by-key".into()));
-        }
-        GateCommand::Create(GateSettings { scope, changes, signers }) => {
+        GateCommand::Create(settings) | GateCommand::Update(settings) => {
+            let GateSettings { scope, changes, signers } = settings;
+            if changes.is_none() && signers.is_empty() {
+                let why = "nothing to set: give an option such as --severity or --signed-by-key";
+                return Err(CliError::Usage(why.into()));
+            }
             (scope, GateOptions { changes, signers, ..GateOptions::default() })
         }
     };
@@ -140,6 +145,16 @@ pub(crate) async fn run(command: GateCommand, session: &Session) -> Result<Repor
     if options.off {
         let deleted = session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await?;
         return Ok(session.report(&deleted, || format!("deleted the gate of {}\n", scope_in_words(&name))));
+    }
+    if must_be_new {
+        match session.call::<GetScanGate>(&ScanGateInput { repository_name: name.clone() }).await {
+            Ok(_) => {
+                let why = format!("'{name}' already has a gate: `flotilla gate update {name}` changes it");
+                return Err(CliError::Outcome(why));
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
     }
     options.name = Some(name.clone());
     let mut report = run_options(options, session).await?;

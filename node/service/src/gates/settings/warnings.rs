@@ -10,12 +10,16 @@ use flotilla_registry::{
 use flotilla_signature::{describe, validity};
 use flotilla_state::View;
 
-use crate::{blocks::coverage::unmatched, scans::missing_scanner};
+use crate::{
+    blocks::coverage::{repositories_of, unmatched},
+    scans::missing_scanner,
+};
 
 pub(super) fn of(gate: &Gate, view: &View, account_id: &str, now: Timestamp) -> Vec<String> {
     let missing = gate.findings().and_then(|_| missing_scanner(view).ok().flatten());
     let mut warnings = Vec::from_iter(missing.map(|why| format!("Images are not scanned. {why}")));
     warnings.extend(unmatched(view, &gate.scope).ok().flatten());
+    warnings.extend(stray_acceptance(gate, view));
     let rule = name_below(&gate.scope).and_then(|name| view.rules.rule_of(&name));
     warnings.extend(rule.and_then(|own| open_rule(gate, own, view)));
     let Some(SignatureCondition { signers, .. }) = gate.signature() else { return warnings };
@@ -38,6 +42,23 @@ pub(super) fn of(gate: &Gate, view: &View, account_id: &str, now: Timestamp) -> 
         Some(format!("The certificate of the {} expired at {end}, so its signatures do not count.", describe(signer)))
     }));
     warnings
+}
+
+/// Warns of an acceptance for a repository that the gate does not cover. The caller may not be allowed to see its name.
+fn stray_acceptance(gate: &Gate, view: &View) -> Option<String> {
+    let is_covered = |name: &Name| {
+        let mut names = repositories_of(view, name).into_iter().flat_map(|repository| view.names_of(&repository));
+        let is_in_scope = |name: &Name| Gate::scopes_of(name.as_str()).any(|scope| scope == gate.scope);
+        is_in_scope(name) || names.any(|name| is_in_scope(&name))
+    };
+    let mut repositories = gate.findings()?.accepted.iter().filter_map(|acceptance| acceptance.repository.as_ref());
+    (!repositories.all(is_covered)).then(|| {
+        format!(
+            "An acceptance has no effect, because its repository is outside '{}'. Revoke it, and give the \
+             repository's whole name.",
+            gate.scope
+        )
+    })
 }
 
 /// Returns when the last of a signer's certificates expires, if it has any.
