@@ -19,7 +19,7 @@ use crate::{
     error::CliError,
     options::ClientOptions,
     output::{plain, table},
-    session::{Report, Session},
+    session::{Report, Session, WARNING},
     settings::Environment,
 };
 
@@ -48,6 +48,9 @@ pub enum RemoteCommand {
     Compare {
         /// Name of the remote
         name: String,
+        /// Succeed although images from other registries were left out, as after a migration from this remote
+        #[arg(long)]
+        allow_left_out: bool,
     },
     /// Remove a remote and its queue; the images that it has received stay there
     Delete {
@@ -95,7 +98,9 @@ pub(crate) async fn run(
             let text = || if checked.is_valid { signed_in(&checked.remote) } else { String::new() };
             Ok(Report { outcome: outcome(&checked), ..session.report(&checked, text) })
         }
-        RemoteCommand::Compare { name } => compare(&RemoteNameInput { name }, session).await,
+        RemoteCommand::Compare { name, allow_left_out } => {
+            compare(&RemoteNameInput { name }, allow_left_out, session).await
+        }
         RemoteCommand::Delete { name } => {
             let removed = session.call::<DeleteRemote>(&RemoteNameInput { name }).await?;
             let mut report =
@@ -110,6 +115,9 @@ async fn add(options: AddRemote, session: &Session) -> Result<Report, CliError> 
     let AddRemote { name, host, account, region, prefix, login } = options;
     let input = PutRemoteInput { name, host, registry_id: account, region, prefix, ..PutRemoteInput::default() };
     PutRemote::check(&input)?;
+    // A caller may store remotes without being allowed to list them.
+    let listed = session.call::<DescribeRemotes>(&DescribeRemotesInput {}).await.unwrap_or_default();
+    let earlier = listed.remotes.iter().find(|remote| remote.name == input.name);
     let login = login.store(&format!("remote/{}", input.name), &input.host, session).await?;
     let (credential_arn, custom_role_arn) = (login.credential_arn.clone(), login.custom_role_arn.clone());
     let put = session.call::<PutRemote>(&PutRemoteInput { credential_arn, custom_role_arn, ..input }).await;
@@ -127,10 +135,14 @@ async fn add(options: AddRemote, session: &Session) -> Result<Report, CliError> 
         }
     });
     report.notes.extend(login.notes);
+    report.notes.extend(earlier.map(|earlier| match (sign_in_of(earlier), sign_in_of(&checked.remote)) {
+        (Some(lost), None) => format!("{WARNING}the remote no longer signs in with {lost}: give --secret or --role"),
+        _ => "the remote already existed, and its sign-in is replaced".to_owned(),
+    }));
     Ok(Report { outcome: outcome(&checked), ..report })
 }
 
-async fn compare(remote: &RemoteNameInput, session: &Session) -> Result<Report, CliError> {
+async fn compare(remote: &RemoteNameInput, allow_left_out: bool, session: &Session) -> Result<Report, CliError> {
     let (mut state, begun) = (session.call::<StartRemoteComparison>(remote).await?, Instant::now());
     while state.is_pending && begun.elapsed() < MAX_COMPARISON_WAIT {
         sleep((begun.elapsed() / 10).clamp(Duration::from_millis(100), Duration::from_secs(5))).await;
@@ -143,6 +155,11 @@ async fn compare(remote: &RemoteNameInput, session: &Session) -> Result<Report, 
     };
     let outcome = match &found.failure {
         Some(why) => Err(format!("the comparison ended early: {why}")),
+        None if found.left_out_images > 0 && !allow_left_out && found.differences.is_empty() => Err(
+            "the remote may lack the images that were left out. If it replicated them here, its --account is wrong: \
+             see `flotilla remote list`. If they need not go there, add --allow-left-out"
+                .to_owned(),
+        ),
         None if found.images == 0 && found.differences.is_empty() => {
             Err("the rules select no image, so nothing was compared".to_owned())
         }
@@ -169,6 +186,10 @@ fn comparison_text(found: &RemoteComparison) -> String {
             .then(|| "no difference among the compared images".to_owned()),
     );
     lines.iter().map(|line| plain(line) + "\n").collect()
+}
+
+fn sign_in_of(remote: &RemoteDescription) -> Option<&str> {
+    remote.credential_arn.as_deref().map(secret::name_in).or(remote.custom_role_arn.as_deref())
 }
 
 fn signed_in(remote: &RemoteDescription) -> String {
@@ -214,15 +235,36 @@ fn list(remotes: &[RemoteDescription]) -> String {
     table(
         ["NAME", "REGISTRY", "ACCOUNT", "REGION", "SIGN-IN", "RULES"],
         remotes.iter().map(|remote| {
-            let login = remote.credential_arn.as_deref().map(secret::name_in).or(remote.custom_role_arn.as_deref());
             [
                 remote.name.clone(),
                 remote.prefix.iter().fold(remote.host.clone(), |host, prefix| format!("{host}/{prefix}")),
                 remote.registry_id.clone(),
                 remote.region.clone(),
-                login.unwrap_or("-").to_owned(),
+                sign_in_of(remote).unwrap_or("-").to_owned(),
                 remote.rules.to_string(),
             ]
         }),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{fake_node::FakeNode, run::tests::execute_line};
+
+    #[tokio::test]
+    async fn a_comparison_that_left_images_out_fails_unless_that_is_allowed() {
+        let node = FakeNode::start(&[(200, r#"{"comparison": {"images": 1, "leftOutImages": 2}}"#); 2]).await;
+        let line = ["remote", "compare", "main", "--allow-left-out"];
+        assert_eq!(execute_line(&node, &line[..3]).await.unwrap().outcome.unwrap_err().code(), 1);
+        assert!(execute_line(&node, &line).await.unwrap().outcome.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_repeated_create_warns_that_it_drops_the_credential() {
+        let listed = r#"{"remotes": [{"name": "main", "customRoleArn": "pusher"}]}"#;
+        let stored = (200, r#"{"remote": {"name": "main"}}"#);
+        let node = FakeNode::start(&[(200, listed), stored, stored]).await;
+        let notes = execute_line(&node, &["remote", "create", "main", "main.example"]).await.unwrap().notes;
+        assert!(notes.concat().contains("no longer signs in with pusher"), "{notes:?}");
+    }
 }

@@ -101,7 +101,8 @@ impl Site {
         let mut kinds =
             BTreeMap::from_iter(kinds.map(|it| (it["kind"].as_str().unwrap().to_owned(), it["examples"].clone())));
         kinds.extend(found.get("failure").map(|why| ("failure".to_owned(), why.clone())));
-        assert_eq!(output.status.success(), kinds.is_empty() && found["images"] != 0, "{found}");
+        let is_whole = found["images"] != 0 && found["leftOutImages"] == 0;
+        assert_eq!(output.status.success(), kinds.is_empty() && is_whole, "{found}");
         kinds
     }
 
