@@ -11,6 +11,9 @@ use crate::admin::DATA_VARIABLE;
 const BARE_SCHEMES: [&str; 12] =
     ["s3", "gs", "gcs", "b2", "azure", "swift", "sftp", "rclone", "file", "oci", "oci-archive", "docker-archive"];
 
+/// Schemes that mark a mistyped URL if two slashes follow them, as in `s3//bucket`.
+const BUCKET_SCHEMES: [&str; 5] = ["s3", "az", "gs", "http", "https"];
+
 /// The variables that name a path for client commands.
 const VARIABLES: [&str; 3] = [DATA_VARIABLE, "AWS_CA_BUNDLE", "AWS_SHARED_CREDENTIALS_FILE"];
 
@@ -20,9 +23,10 @@ const VARIABLES: [&str; 3] = [DATA_VARIABLE, "AWS_CA_BUNDLE", "AWS_SHARED_CREDEN
 /// Returns the reason. It does not quote the URL, which may contain a password.
 pub fn check_path(path: &Path) -> Result<(), String> {
     let text = path.to_string_lossy();
-    let Some((first, _)) = text.split_once('/') else { return Ok(()) };
+    let Some((first, rest)) = text.split_once('/') else { return Ok(()) };
     let has_bare_scheme = first.split_once(':').is_some_and(|(scheme, _)| BARE_SCHEMES.contains(&scheme));
-    if first.ends_with(':') || has_bare_scheme {
+    let lacks_colon = rest.starts_with('/') && BUCKET_SCHEMES.iter().any(|it| it.eq_ignore_ascii_case(first));
+    if first.ends_with(':') || has_bare_scheme || lacks_colon {
         return Err("must be a path on this machine, not a URL: mount the storage, or copy the files. If a local \
                     name is meant, begin it with ./"
             .to_owned());
@@ -65,6 +69,14 @@ pub fn check_variables() -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_url_without_its_colon_is_refused() {
+        for (path, is_local) in [("s3//x", false), ("GS//x", false), ("s3/x", true), ("./s3//x", true), ("a//x", true)]
+        {
+            assert_eq!(check_path(Path::new(path)).is_ok(), is_local, "{path}");
+        }
+    }
 
     #[test]
     fn urls_are_refused_and_local_names_with_colons_are_not() {
