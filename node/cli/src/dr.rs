@@ -101,7 +101,8 @@ pub struct PromoteOptions {
     /// nodes splits the cluster in two
     #[arg(long)]
     pub force: bool,
-    /// Skip the prompt, and confirm that the lost nodes are switched off
+    /// Skip the prompt, and confirm that the lost nodes are switched off. This also skips a fence's safeguards: the
+    /// agreement of most recovery nodes, and the wait for the lease's end. With `dr update --fence TIME`, leave it out
     #[arg(long)]
     pub yes: bool,
     /// Data folder of the node; default: FLOTILLA_NODE_DATA_DIR, then ./flotilla-data/n1, then /var/lib/flotilla
