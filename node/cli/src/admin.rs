@@ -7,7 +7,7 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser};
 
 use crate::{
     command::ClientCommand,
-    conventions::{usage_code, with_conventions},
+    conventions::with_conventions,
     error::CliError,
     options::ClientOptions,
     settings::{DATA_FOLDER, Environment},
@@ -63,10 +63,7 @@ pub(crate) fn parse_command(
         match matches.and_then(|matches| AdminCommandLine::from_arg_matches(&matches)) {
             Ok(line) => line,
             Err(error) if error.use_stderr() => {
-                return Err(CliError::Reworded {
-                    text: error.to_string().replacen("error: ", "", 1),
-                    code: usage_code(&error),
-                });
+                return Err(CliError::Usage(error.to_string().replacen("error: ", "", 1)));
             }
             Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
         };

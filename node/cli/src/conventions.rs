@@ -1,6 +1,6 @@
 //! The rules that hold for the whole tree of commands, so that no command can forget them.
 
-use std::{any::TypeId, error::Error};
+use std::{any::TypeId, convert::Infallible};
 
 use clap::{Arg, Command};
 use flotilla_base::Timestamp;
@@ -19,21 +19,9 @@ pub const VERBS: [(&str, &[&str]); 5] = [
 /// Each flag, with its earlier spelling.
 pub const FLAGS: [(&str, &str); 3] = [("follow", "watch"), ("wait", "watch"), ("output", "write")];
 
-/// The commands that were released with the exit code 1 for a bad prefix, and whether an empty one counts as such.
-const REFUSING_PREFIXES: [(&str, bool); 5] =
-    [("pulls", false), ("quota list", true), ("quota update", true), ("repository list", true), ("rule update", false)];
-
-#[derive(Debug, thiserror::Error)]
-#[error("{why}")]
-struct BadPrefix {
-    why: String,
-    code: u8,
-}
-
-/// Returns the exit code for a command line that could not be parsed.
-pub fn usage_code(error: &clap::Error) -> u8 {
-    error.source().and_then(|it| it.downcast_ref::<BadPrefix>()).map_or(2, |it| it.code)
-}
+/// The commands that leave a bad prefix for the API to refuse, because their released exit codes follow from that.
+pub const PREFIX_CHECKED_BY_API: [&str; 6] =
+    ["pulls", "quota list", "quota update", "repository list", "rule set-secret", "rule update"];
 
 /// Gives `command` and all below it the hidden spellings of their verbs and flags, and the parsers of their values.
 pub fn with_conventions(command: Command) -> Command {
@@ -63,12 +51,10 @@ fn with_parser(path: &str, argument: Arg) -> Arg {
     if argument.get_value_parser().type_id() != TypeId::of::<String>() {
         return argument;
     }
-    let refusing = REFUSING_PREFIXES.into_iter().find(|(command, _)| *command == path);
     match value_name(&argument) {
-        "PREFIX" => argument.value_parser(move |text: &str| {
-            let is_refusal = refusing.is_some_and(|(_, also_empty)| also_empty || !text.is_empty());
-            names::prefix(text).map_err(|why| BadPrefix { why, code: if is_refusal { 1 } else { 2 } })
-        }),
+        "PREFIX" if PREFIX_CHECKED_BY_API.contains(&path) => argument
+            .value_parser(|text: &str| Ok::<_, Infallible>(names::prefix(text).unwrap_or_else(|_| text.to_owned()))),
+        "PREFIX" => argument.value_parser(names::prefix),
         "TIME" => argument.value_parser(|text: &str| time_arg::span(text).map(|_| text.to_owned())),
         "WHEN" => argument.value_parser(|text: &str| time_arg::parse(text, Timestamp(0)).map(|_| text.to_owned())),
         _ => argument,

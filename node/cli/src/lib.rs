@@ -66,7 +66,7 @@ pub use cluster::{
     upgrade::UpgradeCommand,
 };
 pub use command::ClientCommand;
-pub use conventions::{FLAGS, VERBS, usage_code, with_conventions};
+pub use conventions::{FLAGS, PREFIX_CHECKED_BY_API, VERBS, with_conventions};
 pub use dr::{DrCommand, PromoteOptions, divergence::DivergenceOptions, drill::DrillOptions};
 pub use error::{CliError, EXIT_CONFIG};
 pub use files::{
@@ -85,7 +85,7 @@ pub use output::{
 };
 pub use registry::{
     cache::{Budget, CacheCommand, EvictOptions, JobsOptions, WarmOptions},
-    events::{AddEventRule, EventRuleCommand, EventsCommand, TailOptions},
+    events::{EventRuleCommand, EventRuleOptions, EventsCommand, TailOptions},
     lifecycle::LifecycleCommand,
     quota::QuotaCommand,
     replication::{BackfillCommand, ReplicationCommand},

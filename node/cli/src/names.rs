@@ -77,6 +77,11 @@ pub(crate) async fn repository_for(purpose: Purpose, text: &str, session: &Sessi
     }
 }
 
+/// Returns whether the text is a valid name without a tag or a digest. This needs no node.
+pub(crate) fn is_repository(text: &str) -> bool {
+    matches!(TypedName::parse(text, ""), Ok(TypedName { tag: None, digest: None, short_digest: None, .. }))
+}
+
 /// Prepares an image for an operation that maps names itself, and that explains those which it cannot map.
 pub(crate) async fn pulled(text: &str, session: &Session) -> Result<String, CliError> {
     let is_short = |typed: TypedName<'_>| typed.short_digest.is_some() || !text.contains('/');

@@ -170,7 +170,7 @@ pub(crate) mod tests {
         let line = crate::with_conventions(TestCommandLine::command())
             .try_get_matches_from(["flotilla", "--endpoint", &node.endpoint().to_string()].iter().chain(line))
             .and_then(|matches| TestCommandLine::from_arg_matches(&matches))
-            .map_err(|error| CliError::Reworded { text: error.to_string(), code: crate::usage_code(&error) })?;
+            .map_err(|error| CliError::Usage(error.to_string()))?;
         let variables = [("AWS_ACCESS_KEY_ID", "AKIDTEST"), ("AWS_SECRET_ACCESS_KEY", "secret")];
         let environment = settings::tests::environment(Path::new("/nowhere"), &variables);
         let report = execute(line.command, &line.options, &environment).await;

@@ -173,13 +173,9 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         // The parser's own message would repeat the argument as it is.
         Err(error) if has_controls && error.use_stderr() => {
             print_error(&NodeError::Usage(error.to_string().trim_start_matches("error: ").trim_end().to_owned()));
-            return ExitCode::from(flotilla_cli::usage_code(&error));
+            return ExitCode::from(EXIT_USAGE);
         }
-        Err(error) if error.use_stderr() => {
-            let _ = error.print();
-            return ExitCode::from(flotilla_cli::usage_code(&error));
-        }
-        Err(help) => help.exit(),
+        Err(error) => error.exit(),
     };
     let Arguments { mut client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     client.arguments = ArgumentNames::of(&parser, &matches);

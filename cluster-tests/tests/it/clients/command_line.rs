@@ -30,6 +30,13 @@ fn an_image_is_named_as_it_is_pulled_or_printed() {
             expect(&node, &format!("image unblock {image}"), 0, "lifted");
         }
     }
+    for name in ["app", "docker.io/library/app", "docker-hub/app"] {
+        for tag in ["latest", "absent"] {
+            expect(&node, &format!("image block {APP}:{tag} --reason test"), 0, "blocked");
+            expect(&node, &format!("image unblock {name}:other"), 1, "does not exist");
+            expect(&node, &format!("image unblock {name}:{tag}"), 0, "lifted");
+        }
+    }
     for command in ["explain", "pulls", "in-use list", "cache warm", "rule check", "image show"] {
         expect(&node, &format!("{command} app@{short}"), 0, APP);
     }
@@ -40,6 +47,8 @@ fn an_image_is_named_as_it_is_pulled_or_printed() {
     expect(&node, &format!("image delete prod.example/{APP}:latest"), 1, "does not exist");
     expect(&node, "rule create twin/* registry-1.docker.io", 0, "twin");
     pull(&client, "twin/library/app", "latest", &image);
+    expect(&node, "image block docker.io/library/app:old --reason test", 0, "blocked");
+    expect(&node, "image unblock twin/app:old", 1, "similar blocks: docker.io/library/app:old");
     expect(&node, "image delete app:latest", 2, "ambiguous");
     expect(&node, &format!("image block {APP}@{short} --reason test"), 0, image.digest());
     expect(&node, &format!("image delete {APP}@{short}"), 0, image.digest());
@@ -56,6 +65,8 @@ fn gates_and_robots_have_commands_and_errors_name_flags() {
     for (line, code, text) in [
         ("gate create docker-hub --severity high", 0, "the prefix docker-hub/"),
         ("gate update docker-hub/* --ignore-unfixed", 0, "HIGH or higher that have a fix"),
+        ("gate create docker-hub/ --severity low", 1, "already has a gate"),
+        ("gate update docker-hub/ --accept unsupported --in team/app", 0, "outside 'docker-hub/'"),
         ("gate list", 0, "docker-hub/"),
         ("repository gate list", 0, "docker-hub/"),
         ("gate delete docker-hub/", 0, ""),
@@ -70,6 +81,16 @@ fn gates_and_robots_have_commands_and_errors_name_flags() {
         ("robot show ci", 0, "enabled"),
         ("robot delete ci", 0, "removed"),
         ("robot show ci", 1, "no robot"),
+        ("team create web", 0, "web-read"),
+        ("team create web", 0, "already existed"),
+        ("repository show Bad", 1, "not a repository name"),
+        ("repository show app:v1", 1, "not a repository name"),
+        ("repository list --prefix Bad", 1, "--prefix: "),
+        ("pulls --prefix Bad", 1, "--prefix: "),
+        ("quota list --prefix=", 1, "--prefix: "),
+        ("quota set bytes 1GiB --prefix Bad", 1, "--prefix: "),
+        ("rule set Bad --mirror", 1, "<PREFIX>: "),
+        ("rule set-secret Bad missing", 1, "no secret missing"),
         ("quota update bytes 10Gi", 1, "--prefix: "),
         (&format!("{admin} robot create ci --repositories UP"), 2, "--repositories: must be"),
         (&format!("{admin} image export app -o /dev/null"), 1, "run it without `admin`"),

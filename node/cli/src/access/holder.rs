@@ -76,10 +76,13 @@ macro_rules! policy_commands {
             match command {
                 Command::Create { name: owner, policy: policy_name, file } => {
                     let policy_document = read_document(&file)?;
+                    let named = of::PolicyNamed { owner: owner.clone(), policy_name: policy_name.clone() };
+                    let existed = session.call::<of::$get>(&named).await.is_ok();
                     let input = of::PolicyToPut { owner, policy_name, policy_document };
                     let done = session.call::<of::$put>(&input).await?;
                     let (policy, owner) = (plain(&input.policy_name), plain(&input.owner));
-                    let report = session.report(&done, || format!("{owner} has the policy {policy}\n"));
+                    let mut report = session.report(&done, || format!("{owner} has the policy {policy}\n"));
+                    report.notes.extend(existed.then(|| "the policy already existed, and is replaced".to_owned()));
                     Ok($crate::access::policy::with_warnings(report, &input.policy_document, session).await)
                 }
                 Command::Show { name: owner, policy: policy_name } => {

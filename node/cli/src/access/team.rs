@@ -93,7 +93,12 @@ paged!(ListTeams, teams);
 
 pub(crate) async fn run(command: TeamCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        TeamCommand::Create(options) => put(options, session).await,
+        TeamCommand::Create(options) => {
+            let existed = find(&options.prefix, session).await.is_ok();
+            let mut report = put(options, session).await?;
+            report.notes.extend(existed.then(|| "the team already existed, and keeps its other settings".to_owned()));
+            Ok(report)
+        }
         TeamCommand::Update(options) => {
             find(&options.prefix, session).await?;
             put(options, session).await
@@ -217,14 +222,14 @@ mod tests {
     async fn only_the_named_settings_are_sent_and_the_secret_comes_with_a_login_command() {
         let done = r#"{"team": {"prefix": "shop", "sizeBytes": 0, "limitBytes": 1024},
             "robotKey": {"accessKeyId": "A", "secretAccessKey": "hush"}}"#;
-        let node = FakeNode::start(&[(200, done), (200, "{}")]).await;
+        let node = FakeNode::start(&[(200, "{}"), (200, done), (200, "{}")]).await;
         let line = ["team", "create", "shop", "--writers", "cn=a, ou=b", "--no-readers", "--quota", "1KiB", "--robot"];
         let text = execute_line(&node, &line).await.unwrap().text;
         let body = r#"{"prefix":"shop","readerGroups":[],"writerGroups":["cn=a, ou=b"],"limitBytes":1024,"robot":{}}"#;
-        assert_eq!(calls(&node)[0].1, body);
+        assert_eq!(calls(&node)[1].1, body);
         assert!(text.contains("0 B of 1 KiB") && text.contains("echo hush | docker login --username A"), "{text}");
         // An update does not create a team from a mistyped name.
         assert_eq!(execute_line(&node, &["team", "update", "shpo", "--robot"]).await.unwrap_err().code(), 2);
-        assert_eq!(calls(&node).len(), 2);
+        assert_eq!(calls(&node).len(), 3);
     }
 }

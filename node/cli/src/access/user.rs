@@ -196,10 +196,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("policy.json");
         std::fs::write(&path, "{}").unwrap();
-        let node = FakeNode::start(&[(200, "{}")]).await;
+        let node = FakeNode::start(&[(200, "{}"); 2]).await;
         let line = ["user", "policy", "put", "dev", "pull", path.to_str().unwrap()];
-        execute_line(&node, &line).await.unwrap();
+        assert_eq!(execute_line(&node, &line).await.unwrap().notes, ["the policy already existed, and is replaced"]);
         let body = r#"{"UserName":"dev","PolicyName":"pull","PolicyDocument":"{}"}"#;
-        assert_eq!(calls(&node), [("PutUserPolicy".to_owned(), body.to_owned())]);
+        assert_eq!(calls(&node)[1..], [("PutUserPolicy".to_owned(), body.to_owned())]);
     }
 }

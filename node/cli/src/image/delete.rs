@@ -35,12 +35,12 @@ struct Deletion {
 pub(super) async fn run(images: &[String], session: &Session) -> Result<Report, CliError> {
     let mut by_repository: BTreeMap<String, Vec<ImageIdentifier>> = BTreeMap::new();
     for image in images {
-        let name = names::image_for(Purpose::Change, image, session).await?;
         // A pull would take `latest`, but a deletion must not guess.
-        if name.tag.is_none() && name.digest.is_none() {
-            let how = format!("`flotilla image list {}` shows them", name.repository);
+        if names::is_repository(image) {
+            let how = format!("`flotilla image list {image}` shows them");
             return Err(CliError::Usage(format!("'{image}' has neither a tag nor a digest: {how}")));
         }
+        let name = names::image_for(Purpose::Change, image, session).await?;
         let id = ImageIdentifier { image_digest: name.digest.map(|digest| digest.to_string()), image_tag: name.tag };
         let ids = by_repository.entry(name.repository).or_default();
         if !ids.contains(&id) {

@@ -20,11 +20,15 @@ pub(super) async fn list(repository: String, session: &Session) -> Result<Report
 }
 
 pub(super) async fn restore(image: &str, tag: Option<String>, session: &Session) -> Result<Report, CliError> {
-    let name = names::image_for(Purpose::Restore, image, session).await?;
-    let Some(digest) = name.digest else {
-        let how = format!("`flotilla image list --deleted {}` shows the digests", name.repository);
-        return Err(CliError::Usage(format!("'{image}' is not REPOSITORY@DIGEST: {how}")));
+    let no_digest = || {
+        let how = "`flotilla image list --deleted REPOSITORY` shows the digests";
+        CliError::Usage(format!("'{image}' is not REPOSITORY@DIGEST: {how}"))
     };
+    if !image.contains('@') {
+        return Err(no_digest());
+    }
+    let name = names::image_for(Purpose::Restore, image, session).await?;
+    let digest = name.digest.ok_or_else(no_digest)?;
     let input = RestoreImageInput {
         repository_name: name.repository,
         image_digest: digest.to_string(),

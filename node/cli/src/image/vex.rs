@@ -42,8 +42,11 @@ pub(super) async fn run(command: VexCommand, session: &Session) -> Result<Report
     match command {
         VexCommand::Create { name, file } => {
             let document = input::read(&file, input::DOCUMENT_LIMIT)?;
+            let earlier = session.call::<ListVexDocuments>(&ListVexDocumentsInput {}).await;
+            let existed = earlier.is_ok_and(|listed| listed.documents.iter().any(|it| it.name == name));
             let added = session.call::<PutVexDocument>(&PutVexDocumentInput { name, document }).await?;
             let mut report = session.report(&added, || list(std::slice::from_ref(&added)));
+            report.notes.extend(existed.then(|| "the document already existed, and is replaced".to_owned()));
             report.notes.push("the findings change as the images are matched again, in the background".to_owned());
             Ok(report)
         }

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use flotilla_aws::{
     flotilla::{
-        DeleteEventRule, DeleteEventRuleInput, ListEventRules, ListEventRulesInput, ListEventRulesOutput, PutEventRule,
-        PutEventRuleInput, TestEventRule, TestEventRuleInput,
+        DeleteEventRule, DeleteEventRuleInput, EventRule, ListEventRules, ListEventRulesInput, ListEventRulesOutput,
+        PutEventRule, PutEventRuleInput, TestEventRule, TestEventRuleInput,
     },
     secretsmanager::Sensitive,
 };
-use flotilla_base::Timestamp;
+use flotilla_base::{Timestamp, shell_quote};
 pub use tail::TailOptions;
 pub(crate) use tail::follow;
 
@@ -20,7 +20,7 @@ use crate::{
     access::secret::read_file,
     error::CliError,
     output::{age, facts, plain, table},
-    session::{Report, Session},
+    session::{Report, Session, WARNING},
 };
 
 #[derive(Subcommand, Clone, Debug)]
@@ -35,15 +35,31 @@ pub enum EventsCommand {
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum EventRuleCommand {
-    /// Send events to a webhook from now on, or change which ones it receives
+    /// Send events to a webhook from now on; replaces a rule of that name, and warns of the options that it loses
     #[command(after_long_help = "Examples:\n  \
         flotilla events rule create ops --url https://hooks.example.com/ecr\n  \
         flotilla events rule create prod --url https://ci.example.com/x --type 'ECR Image Action' \
         --repositories prod/\n\n\
         Deliveries are signed with a secret that is shown only once; docs/events.md shows how a receiver verifies \
         them.")]
-    #[command(visible_alias = "update")]
-    Create(AddEventRule),
+    Create {
+        /// Where events are posted to
+        #[arg(long)]
+        url: String,
+        #[command(flatten)]
+        options: EventRuleOptions,
+    },
+    /// Change a rule; whatever the options do not name stays as it is
+    Update {
+        /// Where events are posted to
+        #[arg(long)]
+        url: Option<String>,
+        #[command(flatten)]
+        options: EventRuleOptions,
+        /// Send events again
+        #[arg(long, conflicts_with = "disabled")]
+        enabled: bool,
+    },
     /// List the webhooks, and how many events are waiting for each
     List,
     /// Stop sending events to a webhook
@@ -59,16 +75,13 @@ pub enum EventRuleCommand {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct AddEventRule {
+pub struct EventRuleOptions {
     /// Name of the rule
     name: String,
-    /// Where events are posted to
-    #[arg(long)]
-    url: String,
-    /// Only events of these types, such as 'ECR Image Action'; default: all
+    /// Only events of these types, such as 'ECR Image Action'
     #[arg(long = "type", value_name = "TYPE", num_args = 1..)]
     types: Vec<String>,
-    /// Only events of repositories whose names begin like this, such as shop/ or shop/*; default: all
+    /// Only events of repositories whose names begin like this, such as shop/ or shop/*
     #[arg(long, value_name = "TEXT", num_args = 1..)]
     repositories: Vec<String>,
     /// Only image scan events with findings of these severities, such as HIGH
@@ -77,7 +90,7 @@ pub struct AddEventRule {
     /// File with the secret that signs deliveries; default: keep the rule's secret, or create one for a new rule
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Store the rule but send no events, until you add it again without this option
+    /// Store the rule but send no events, until `flotilla events rule update --enabled`
     #[arg(long)]
     disabled: bool,
 }
@@ -85,7 +98,10 @@ pub struct AddEventRule {
 pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Report, CliError> {
     match command {
         EventsCommand::List(options) => tail::latest(&options, session).await,
-        EventsCommand::Rule(EventRuleCommand::Create(add)) => put(add, session).await,
+        EventsCommand::Rule(EventRuleCommand::Create { url, options }) => create(url, options, session).await,
+        EventsCommand::Rule(EventRuleCommand::Update { url, options, enabled }) => {
+            update(url, options, enabled, session).await
+        }
         EventsCommand::Rule(EventRuleCommand::List) => {
             let listed = session.call::<ListEventRules>(&ListEventRulesInput {}).await?;
             Ok(session.report(&listed, || list(&listed, session.now)))
@@ -110,12 +126,66 @@ pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Rep
     }
 }
 
-async fn put(add: AddEventRule, session: &Session) -> Result<Report, CliError> {
+impl EventRuleOptions {
+    /// Returns each filter's flag, its given values, and those of the `stored` rule.
+    fn filters(&mut self, stored: EventRule) -> [(&'static str, &mut Vec<String>, Vec<String>); 3] {
+        [
+            ("--type", &mut self.types, stored.detail_types),
+            ("--repositories", &mut self.repositories, stored.repository_prefixes),
+            ("--severities", &mut self.severities, stored.severities),
+        ]
+    }
+}
+
+async fn find(name: &str, session: &Session) -> Result<Option<EventRule>, CliError> {
+    let listed = session.call::<ListEventRules>(&ListEventRulesInput {}).await?;
+    Ok(listed.event_rules.into_iter().find(|rule| rule.rule_name == name))
+}
+
+async fn create(url: String, mut options: EventRuleOptions, session: &Session) -> Result<Report, CliError> {
+    // A caller may store rules without being allowed to list them.
+    let Ok(Some(stored)) = find(&options.name, session).await else { return put(url, options, session).await };
+    let mut lost = Vec::from_iter((!stored.enabled && !options.disabled).then(|| "--disabled".to_owned()));
+    for (flag, given, earlier) in options.filters(stored) {
+        if given.is_empty() && !earlier.is_empty() {
+            lost.push(earlier.iter().fold(flag.to_owned(), |text, value| format!("{text} {}", shell_quote(value))));
+        }
+    }
+    let mut report = put(url, options, session).await?;
+    report.notes.push(match lost.join(" ").as_str() {
+        "" => "the rule already existed, and is replaced".to_owned(),
+        lost => {
+            format!("{WARNING}the rule is replaced, and has lost {lost}; `flotilla events rule update` keeps options")
+        }
+    });
+    Ok(report)
+}
+
+async fn update(
+    url: Option<String>,
+    mut options: EventRuleOptions,
+    enabled: bool,
+    session: &Session,
+) -> Result<Report, CliError> {
+    let Some(stored) = find(&options.name, session).await? else {
+        return Err(CliError::Outcome(format!("there is no rule '{}'; see `flotilla events rule list`", options.name)));
+    };
+    let url = url.unwrap_or_else(|| stored.url.clone());
+    options.disabled |= !stored.enabled && !enabled;
+    for (_, given, earlier) in options.filters(stored) {
+        if given.is_empty() {
+            *given = earlier;
+        }
+    }
+    put(url, options, session).await
+}
+
+async fn put(url: String, add: EventRuleOptions, session: &Session) -> Result<Report, CliError> {
     let secret = add.secret_file.as_deref().map(read_file).transpose()?;
     let note = secret.as_deref().and_then(crate::access::secret::note_on_spaces);
     let input = PutEventRuleInput {
         rule_name: add.name,
-        url: add.url,
+        url,
         detail_types: add.types,
         repository_prefixes: add.repositories.iter().map(|text| text.trim_end_matches('*').to_owned()).collect(),
         severities: add.severities,
@@ -165,7 +235,8 @@ mod tests {
     #[tokio::test]
     async fn a_webhook_is_added_with_its_filters_and_its_secret_is_shown_once() {
         let made = r#"{"eventRule": {"ruleName": "ops", "enabled": true}, "signingSecret": "hush"}"#;
-        let node = FakeNode::start(&[(200, made), (200, r#"{"eventRule": {"ruleName": "ops"}}"#)]).await;
+        let (none, again) = ((200, "{}"), (200, r#"{"eventRule": {"ruleName": "ops"}}"#));
+        let node = FakeNode::start(&[none, (200, made), none, again, none]).await;
         let add = ["events", "rule", "add", "ops", "--url", "https://h.example"];
         let filters = ["--type", "ECR Image Action", "--repositories", "a/", "b/"];
         let report = execute_line(&node, &[&add[..], &filters].concat()).await.unwrap();
@@ -176,9 +247,24 @@ mod tests {
         let report = execute_line(&node, &add).await.unwrap();
         assert_eq!(report.text, "rule  ops\n");
         let body = r#"{"ruleName":"ops","url":"https://h.example","detailTypes":["ECR Image Action"],"repositoryPrefixes":["a/","b/"]}"#;
-        assert_eq!(calls(&node)[0], ("PutEventRule".to_owned(), body.to_owned()));
+        assert_eq!(calls(&node)[1], ("PutEventRule".to_owned(), body.to_owned()));
         let wrong = execute_line(&node, &[&add[..], &["--type", "pushes"]].concat()).await.unwrap_err();
         assert!(wrong.code() == 2 && wrong.to_string().contains("ECR Image Action"), "{wrong}");
+    }
+
+    #[tokio::test]
+    async fn an_update_keeps_the_options_that_a_repeated_create_reports_as_lost() {
+        let listed = r#"{"eventRules": [{"ruleName": "ops", "url": "https://h", "repositoryPrefixes": ["a/"]}]}"#;
+        let node = FakeNode::answering(move |_| Some((200, listed.to_owned()))).await;
+        let run = async |line: &str| execute_line(&node, &Vec::from_iter(line.split(' '))).await;
+        let kept = r#"{"ruleName":"ops","url":"https://h","repositoryPrefixes":["a/"]"#;
+        for (flag, rest) in [("--severities=HIGH", r#","severities":["HIGH"],"enabled":false}"#), ("--enabled", "}")] {
+            run(&format!("events rule update ops {flag}")).await.unwrap();
+            assert_eq!(calls(&node).pop().unwrap().1, format!("{kept}{rest}"));
+        }
+        assert_eq!(run("events rule update other").await.unwrap_err().code(), 1);
+        let notes = run("events rule create ops --url https://h").await.unwrap().notes;
+        assert!(notes[0].contains("has lost --disabled --repositories a/;"), "{notes:?}");
     }
 
     #[tokio::test]

@@ -60,9 +60,11 @@ pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result
     match command {
         RepositoryCommand::Create { name, settings } => create(name, settings, session).await,
         RepositoryCommand::List(options) => repository_list::run(options, session).await,
-        RepositoryCommand::Show { name } => {
-            show(names::repository(&name, session).await.map_err(CliError::into_refusal)?, session).await
-        }
+        RepositoryCommand::Show { name } => match names::repository(&name, session).await {
+            // The node refuses a bad name, which gives the released exit code.
+            Err(CliError::Usage(_)) => show(name, session).await,
+            found => show(found?, session).await,
+        },
         RepositoryCommand::Gate(options) => gate::run_options(options, session).await,
         RepositoryCommand::Delete { name, force } => {
             let name = names::repository(&name, session).await?;

@@ -1,7 +1,7 @@
 //! Tests that all commands agree in their verbs, flags and values, and that the released ones still parse.
 
 use clap::{Arg, Command, Subcommand, error::ErrorKind};
-use flotilla_cli::{ClientCommand, FLAGS, VERBS};
+use flotilla_cli::{ClientCommand, FLAGS, PREFIX_CHECKED_BY_API, VERBS};
 
 use super::{program, why_not_under_admin};
 
@@ -52,7 +52,8 @@ fn flags_and_values_have_one_spelling() {
                 _ => continue,
             };
             let alone = Command::new("x").arg(Arg::new("value").value_parser(argument.get_value_parser().clone()));
-            assert!(alone.clone().try_get_matches_from(["x", "Bad!"]).is_err(), "{at}");
+            let is_left_to_api = values[0] == "shop" && PREFIX_CHECKED_BY_API.contains(&&path["flotilla ".len()..]);
+            assert_eq!(alone.clone().try_get_matches_from(["x", "Bad!"]).is_ok(), is_left_to_api, "{at}");
             for value in values {
                 let parsed = alone.clone().try_get_matches_from(["x", value]).unwrap_or_else(|it| panic!("{at}: {it}"));
                 assert!(!value.starts_with("shop") || parsed.get_one::<String>("value").unwrap() == "shop", "{at}");
