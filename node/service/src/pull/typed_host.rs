@@ -2,8 +2,14 @@
 
 use std::net::IpAddr;
 
-use flotilla_oci::Name;
-use flotilla_registry::{Prefix, document::Block, mapping::Namespace, upstream};
+use flotilla_oci::{Name, Reference};
+use flotilla_registry::{
+    Prefix,
+    document::Block,
+    mapping::{MappingError, Namespace},
+    upstream,
+};
+use flotilla_state::View;
 
 use super::Pull;
 use crate::{ServiceError, blocks::coverage};
@@ -49,8 +55,38 @@ impl Pull {
         if upstream::full_name(upstream::DOCKER_HUB, name.as_str()).starts_with("library/") {
             return Ok(view.rules.iter().any(|rule| rule.upstream_host == upstream::DOCKER_HUB));
         }
-        let Ok(cached) = view.rules.map(Namespace::Other(upstream::DOCKER_HUB), name) else { return Ok(false) };
-        Ok(view.tables().repository(&cached.repository)?.is_some())
+        for cache in caches_of(&view, upstream::DOCKER_HUB, name) {
+            if view.tables().repository(&cache)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the repository under which clients can pull an image of `host`, if a rule caches it and none mirrors
+    /// it. Of several, it prefers one that stores `reference`, and then one that exists.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn unmirrored_cache(
+        &self,
+        host: &str,
+        name: &Name,
+        reference: &Reference,
+    ) -> Result<Option<Name>, ServiceError> {
+        let view = self.context.view.load();
+        if !matches!(view.rules.map(Namespace::Other(host), name), Err(MappingError::NoRule { .. })) {
+            return Ok(None);
+        }
+        let mut ranked = Vec::new();
+        for cache in caches_of(&view, host, name) {
+            let repository = view.tables().repository(&cache)?;
+            if repository.as_ref().is_none_or(|it| it.cached_by.is_some()) {
+                let is_stored = self.is_stored(&self.map(Namespace::Own, &cache)?, reference)?;
+                ranked.push(((!is_stored, repository.is_none()), cache));
+            }
+        }
+        Ok(ranked.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, cache)| cache))
     }
 
     /// Describes a way in which the image of a block can still be pulled.
@@ -60,6 +96,11 @@ impl Pull {
     pub fn gap_of(&self, block: &Block) -> Result<Option<String>, ServiceError> {
         Ok(coverage::gap_of(&self.context.view.load(), block)?)
     }
+}
+
+fn caches_of(view: &View, host: &str, name: &Name) -> Vec<Name> {
+    let host = if host == upstream::DOCKER_HUB { "docker.io" } else { host };
+    format!("{host}/{name}").parse::<Name>().map(|name| view.rules.caches_of(&name)).unwrap_or_default()
 }
 
 fn is_loopback(host: &str) -> bool {

@@ -33,15 +33,22 @@ impl Handle for ExplainImage {
         let host = input.namespace.as_deref().map(|host| upstream::canonical_host(host).to_owned());
         let image = ImageName::parse(call, "image", &input.image)?;
         let is_bare = input.image.split([':', '@']).next() == Some(image.name.as_str());
-        let namespace = match &host {
-            Some(host) => Namespace::Other(host),
-            None if input.mirror => Namespace::Other(&call.app.mirror_upstream),
-            None if is_bare && call.services().pull.is_of_docker_hub(&image.name)? => {
-                Namespace::Other(upstream::DOCKER_HUB)
-            }
-            None => image.namespace(),
+        let (pull, reference) = (&call.services().pull, reference(&input.image)?);
+        let (namespace, is_assumed) = match &host {
+            Some(host) => (Namespace::Other(host), false),
+            None if input.mirror => (Namespace::Other(&call.app.mirror_upstream), false),
+            None if is_bare && pull.is_of_docker_hub(&image.name)? => (Namespace::Other(upstream::DOCKER_HUB), true),
+            None => (image.namespace(), false),
         };
-        let reference = reference(&input.image)?;
+        let cache = match namespace {
+            Namespace::Other(host) => pull.unmirrored_cache(host, &image.name, &reference)?,
+            Namespace::Own => None,
+        };
+        // A name without a host means the cached image, as it does in other commands.
+        let (namespace, name) = match &cache {
+            Some(cache) if is_assumed => (Namespace::Own, cache.clone()),
+            _ => (namespace, image.name.clone()),
+        };
         let puller = Caller {
             principal: resolve_principal(call, input.principal.as_deref()),
             access_key: None,
@@ -50,11 +57,16 @@ impl Handle for ExplainImage {
             source_ip: Some(parse_source_ip(input.source_ip.as_deref())?),
             ..caller.clone()
         };
-        let name = image.name.clone();
         let question = ExplainRequest { namespace, name, reference: reference.clone(), puller, live: input.live };
         let explained = call.services().explain.explain(call.permit, &question).await?;
         let mut steps = vec![listener_step(&call, namespace, input.mirror)];
         steps.extend(explained.steps.into_iter().map(|step| step_shape(call, step)));
+        if let Some((cache, mapping)) = cache.zip(steps.iter_mut().find(|step| step.step == PullStep::Mapping)) {
+            mapping.text += &match is_assumed {
+                true => format!("; its rule is no mirror, so clients must pull this name instead of '{}'", image.name),
+                false => format!("; without a mirror, clients must pull '{cache}' from this registry"),
+            };
+        }
         let failed = steps.iter().find(|step| step.outcome == StepOutcome::Failed).map(|step| step.step);
         let signatures: Vec<_> = explained.signatures.signatures.into_iter().map(signature_shape).collect();
         Ok(ExplainImageOutput {
