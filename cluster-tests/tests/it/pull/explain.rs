@@ -1,7 +1,12 @@
 //! Tests `flotilla explain`, which reports each step of a pull without performing it. Its exit code identifies the
 //! first step that fails.
 
-use cluster_tests::{Flotilla, Image, aws::Aws, wait_for};
+use cluster_tests::{
+    Flotilla, Image,
+    aws::Aws,
+    upstream::{Fault, On, Times},
+    wait_for,
+};
 use serde_json::{Value, json};
 
 use crate::support::common::{APP, WAIT_TIMEOUT, client, pull, with_image};
@@ -73,6 +78,41 @@ fn the_exit_code_names_the_first_step_that_fails() {
     assert_eq!(failing(&["nginx", "--mirror"]), (10, "LISTENER".to_owned()));
     let failed_output = flotilla.command(&["explain", "mine:v1"]).output().unwrap();
     assert!(String::from_utf8_lossy(&failed_output.stderr).contains("'tag'"), "{failed_output:?}");
+}
+
+#[test]
+fn a_live_explanation_tries_the_missing_layers() {
+    let image = Image::oci(113, &[1000, 2000]);
+    let (hub, flotilla) = with_image(&image);
+    hub.put("library/app", "index", &Image::index(vec![image.clone()]));
+    let (layer, index) = (image.blobs[2].digest(), format!("{APP}:index"));
+    hub.fault(On::blobs(), Times::Always, Fault::NoRange);
+    let (code, explained) = explain(&flotilla, &[&index, "--live"]);
+    assert!(code == 0 && explained.to_string().contains("3 missing blobs for linux/amd64"), "{explained:#}");
+    hub.heal();
+    hub.fault(On::blob(layer), Times::Always, Fault::status(403));
+    let assert_refused = |name: &str| {
+        let (code, explained) = explain(&flotilla, &[name, "--live"]);
+        assert!(code == 17 && step(&explained, "BLOBS")["text"].as_str().unwrap().contains(layer), "{explained:#}");
+    };
+    assert_refused(&index);
+    assert_refused(APP);
+    assert_eq!(client(&flotilla).get(&format!("/v2/{APP}/manifests/latest")).status, 200);
+    assert_refused(APP);
+}
+
+#[test]
+fn without_a_mirror_a_short_name_means_the_cached_repository() {
+    let image = Image::oci(114, &[1000]);
+    let (_hub, flotilla) = with_image(&image);
+    flotilla.run(&["rule", "update", "docker-hub", "--mirror=false"]);
+    pull(&client(&flotilla), APP, "latest", &image);
+    flotilla.run(&["image", "block", &format!("{APP}:latest"), "--reason", "a test"]);
+    for (name, wanted) in [("app:latest", 14), ("docker.io/app:latest", 11)] {
+        let (code, explained) = explain(&flotilla, &[name]);
+        let mapping = step(&explained, "MAPPING")["text"].as_str().unwrap();
+        assert!(code == wanted && mapping.contains(APP) && mapping.contains("clients must pull"), "{explained:#}");
+    }
 }
 
 /// When root asks, `explain --as` reports the access decision that the OCI API would make for a principal, and the

@@ -1,15 +1,17 @@
 //! Evaluates the individual steps of a pull for `explain`, without side effects.
 
+mod layers;
+
 use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_base::causes;
-use flotilla_oci::{Manifest, Reference};
+use flotilla_oci::{Digest, Manifest, Reference};
 use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
 use flotilla_state::View;
 use flotilla_transfer::Presence;
 use flotilla_upstream::{Priority, UpstreamError};
 
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
-use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, ServiceError, Step};
+use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, ServiceError, Step, StepResult};
 
 /// The cache state of a reference.
 enum CacheState {
@@ -51,16 +53,26 @@ impl Pull {
             examine_tag(target, reference, &cached, exists),
         ];
         drop(view);
-        steps.push(of_rule(self.examine_upstream(target, reference, &cached, live).await));
+        let (upstream, named) = self.examine_upstream(target, reference, &cached, live).await;
         let mut blobs = Vec::new();
-        steps.push(match cached.manifest() {
+        let mut of_blobs = match cached.manifest() {
             Some(manifest) => {
                 blobs = self.blobs_of(target, manifest).await?;
                 examine_blobs(&blobs)
             }
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
-        });
+        };
         let digest = cached.manifest().map(|manifest| manifest.digest);
+        if let Some(origin) = target.origin.as_ref().filter(|_| live && upstream.finding != StepResult::Failed) {
+            let served = if matches!(cached, CacheState::Fresh(_)) { digest } else { named.or(digest) };
+            let served = served.map_or_else(|| reference.clone(), Reference::Digest);
+            let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served)).await?);
+            if digest.is_some() {
+                tried.text = format!("{}; {}", of_blobs.text, tried.text);
+            }
+            of_blobs = tried;
+        }
+        steps.extend([of_rule(upstream), of_blobs]);
         Ok(Explanation { steps, blobs, digest, ..Explanation::default() })
     }
 
@@ -133,22 +145,23 @@ impl Pull {
         }
     }
 
+    /// Returns the step, and the digest that the upstream has named.
     async fn examine_upstream(
         &self,
         target: &Target,
         reference: &Reference,
         cached: &CacheState,
         live: bool,
-    ) -> ExplainedStep {
+    ) -> (ExplainedStep, Option<Digest>) {
         let Some(origin) = &target.origin else {
-            return ExplainedStep::skipped(Step::Upstream, "the repository has no upstream");
+            return (ExplainedStep::skipped(Step::Upstream, "the repository has no upstream"), None);
         };
         if !live {
-            return ExplainedStep::skipped(Step::Upstream, "not checked; use --live to contact it");
+            return (ExplainedStep::skipped(Step::Upstream, "not checked; use --live to contact it"), None);
         }
         let resolved = match self.context.origins.resolve(origin) {
             Ok(resolved) => resolved,
-            Err(error) => return ExplainedStep::skipped(Step::Upstream, causes(&error)),
+            Err(error) => return (ExplainedStep::skipped(Step::Upstream, causes(&error)), None),
         };
         let upstream = resolved.upstream.with_priority(Priority::Authenticated);
         let named = match upstream.head(&resolved.name, reference).await {
@@ -157,10 +170,11 @@ impl Pull {
             }
             head => head.map(|head| head.digest),
         };
-        match named {
+        let digest = named.as_ref().ok().copied().flatten();
+        let step = match named {
             Ok(digest) => {
                 let digest = digest.map_or_else(|| "an unknown digest".to_owned(), |d| d.to_string());
-                ExplainedStep::ok(Step::Upstream, format!("{} has it, {digest}; no layer was requested", resolved.host))
+                ExplainedStep::ok(Step::Upstream, format!("{} has the manifest, {digest}", resolved.host))
             }
             Err(error) => {
                 let text = causes(&error);
@@ -169,7 +183,8 @@ impl Pull {
                     None => ExplainedStep::failed(Step::Upstream, text, hint(&error, &origin.rule)),
                 }
             }
-        }
+        };
+        (step, digest)
     }
 
     async fn blobs_of(&self, target: &Target, manifest: &ServedManifest) -> Result<Vec<ExplainedBlob>, ServiceError> {
