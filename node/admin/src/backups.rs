@@ -6,6 +6,7 @@
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
 //! few exist at a time. A client may fail without a word, so a new export takes the place of the stalest one.
 
+pub(crate) mod agreement;
 mod bucket_faults;
 mod history;
 pub(crate) mod scheduled;
@@ -33,7 +34,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use self::{bucket_faults::BucketFaults, scheduled::BackupLister};
+use self::{agreement::SettingsReader, bucket_faults::BucketFaults, scheduled::BackupLister};
 
 /// Maximum payload of one response. It is small because building the response holds three copies of the payload in
 /// memory.
@@ -56,6 +57,7 @@ pub struct Backups {
     audit: Arc<Audit>,
     peers: Peers,
     lister: OnceLock<BackupLister>,
+    settings: OnceLock<SettingsReader>,
     /// The last verdict on the destination, by the time of the backup that it should hold.
     verdict: TtlCache<Timestamp, Option<String>>,
     /// Tells which cached blobs have no upstream any more.
@@ -112,6 +114,7 @@ impl Backups {
             audit: audit.clone(),
             peers: parts.peers.clone(),
             lister: OnceLock::new(),
+            settings: OnceLock::new(),
             verdict: TtlCache::new(1),
             eviction: EvictionPolicy::new(parts.view.clone()),
             bucket_faults: BucketFaults::new(),

@@ -75,6 +75,7 @@ impl Admin {
             .mount::<GetCacheReport>(&self.caches)
             .mount::<Evict>(&self.caches)
             .mount::<crate::backups::scheduled::GetBackupList>(&self.backups)
+            .mount::<crate::backups::agreement::GetBackupSettings>(&self.backups)
             .mount::<ChangeKeys>(&self.rotation)
             .mount::<GetKeys>(&self.rotation)
     }

@@ -3,6 +3,7 @@
 use std::fs;
 
 use cluster_tests::{Image, cluster::Builder, wait_for};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::opened::{Opened, page, session, words};
@@ -46,6 +47,20 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
             "{output:?}"
         );
     }
+
+    let reload = |node: usize, old: &str, new: &str| {
+        let file = cluster.config_file(node);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace(old, new)).unwrap();
+        cluster.node(node).signal(Signal::HUP);
+    };
+    let warns = |text: &str| cluster.node(0).run(&["status"]).contains(text);
+    assert!(!warns("differs from"));
+    reload(1, "[backup]", "[backup]\nkeep = 2");
+    wait_for("a warning about the difference", WAIT_TIMEOUT, || warns("differs from") && warns("`backup.keep`"));
+    for node in [0, 1] {
+        reload(node, &format!("to = {to:?}"), "");
+    }
+    wait_for("a warning about the schedule's end", WAIT_TIMEOUT, || warns("the scheduled backups have ended"));
 }
 
 #[test]
@@ -62,7 +77,11 @@ fn a_prefix_gets_a_lifecycle_policy_after_its_preview() {
     run("lifecycle update shop/own --keep 9");
     let open = || Opened::new(&session, "/repositories/lifecycle/edit?prefix=shop%2F*");
     let (outdated, one, keeps_own) = (open(), ("keptImages", "1"), ("ownPolicies", "--keep-own"));
-    let shown = words(&open().submit(&[one, ("intent", "preview")]).text());
+    let mut shown = String::new();
+    wait_for("the end of the preview", WAIT_TIMEOUT, || {
+        shown = words(&open().submit(&[one, ("intent", "preview"), ("previewId", "1")]).text());
+        !shown.contains("not finished")
+    });
     assert!(shown.contains("Would free 1") && shown.contains("MiB Would expire 1 image"), "{shown}");
     open().refused(&[("keptImages", "many")], 400, "whole number");
     open().refused(&[one], 400, "their own lifecycle policy: shop/own");

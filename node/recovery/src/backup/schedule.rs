@@ -7,7 +7,7 @@
 mod listing;
 mod plan;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_admin::Backups;
 use flotilla_base::{NodeId, Timestamp, causes};
@@ -67,6 +67,20 @@ impl BackupSettings {
         let to = Location::parse(self.config.to.as_ref()?.as_ref()).ok()?;
         Some(Setting { to, interval: Duration::from_secs(self.config.every_seconds) })
     }
+
+    /// Returns the values on which all nodes should agree. Their files and their way to a bucket may differ.
+    fn shared_values(&self) -> BTreeMap<String, String> {
+        let (Some(setting), config) = (self.setting(), &self.config) else { return BTreeMap::new() };
+        let values = [
+            ("to", setting.to.to_string().trim_end_matches('/').to_owned()),
+            ("every_seconds", config.every_seconds.to_string()),
+            ("keep", config.keep.to_string()),
+            ("passphrase_file", config.passphrase_file.is_some().to_string()),
+            ("sse", config.sse.clone().unwrap_or_default()),
+            ("sse_kms_key_id", config.sse_kms_key_id.clone().unwrap_or_default()),
+        ];
+        values.map(|(key, value)| (key.to_owned(), value)).into()
+    }
 }
 
 /// This node's part in the cluster's schedule. It ends when this is stopped or dropped.
@@ -77,6 +91,8 @@ impl Schedule {
     pub fn start(parts: ScheduleParts) -> Self {
         let (stop, stopped) = watch::channel(());
         parts.backups.set_lister(listing::lister(&parts));
+        let settings = parts.settings.clone();
+        parts.backups.set_settings_reader(Box::new(move || settings.load().shared_values()));
         let tasks = parts.host.tasks.clone();
         tasks.spawn_job("backup schedule", (Arc::new(parts), stopped), |(parts, stopped)| follow(parts, stopped));
         Self(stop)
@@ -102,13 +118,6 @@ async fn follow_settings(
     let setting = settings.setting();
     if setting.is_some() && !parts.consensus.view().load().meta.knows_buckets() {
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
-    }
-    let recorded = parts.consensus.view().load().documents.only::<BackupHistory>().and_then(|it| it.schedule.clone());
-    if let Some((own, other)) = setting.as_ref().zip(recorded.filter(|it| it.node != parts.node))
-        && (own.to.to_string() != other.destination || own.interval != other.interval)
-    {
-        let (node, to) = (parts.backups.node_name(other.node), other.destination);
-        tracing::warn!(node, to, "another node makes the backups, with other settings: change [backup] there too");
     }
     let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
     let mut job = None;

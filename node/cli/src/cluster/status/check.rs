@@ -9,8 +9,8 @@ use crate::error::CliError;
 /// The topics that an operator can accept. The cluster's own faults are not among them.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// The registry has repositories and no backup, or the schedule's destination shows none; without a schedule, a
-    /// backup counts for eight days
+    /// Backups are missing, their schedule has ended, or the nodes' settings for them differ; a backup made with
+    /// `backup --to` counts for eight days
     Backups,
     /// A node's blobs take 95 % of its limit, or of what its disk can hold
     Disks,

@@ -13,7 +13,7 @@ use crate::aws::{Call, Failure, flotilla::replication::describe_replication};
 
 /// An upstream needs attention if its rate limit allows fewer pulls than this.
 const FEW_PULLS: u64 = 20;
-/// The age above which a backup without a schedule is too old. A weekly one stays below it.
+/// The age above which a backup that a command has made is too old. A weekly one stays below it.
 const MAX_BACKUP_DAYS: u64 = 8;
 /// The use above which a disk is nearly full. By default, eviction keeps it below 90 percent.
 const FULL_PERCENT: u64 = 95;
@@ -37,6 +37,9 @@ pub(super) async fn concerns(
     let findings = if status.cluster.level >= FINDINGS_LEVEL { critical_findings(call).await? } else { None };
     let mut concerns = of_status(status, now);
     concerns.extend(about(ConcernTopic::Backups, call.admin().backups.missing(call.permit, is_fresh).await));
+    let reachable =
+        Vec::from_iter(status.nodes.iter().filter(|it| it.report.is_some()).map(|it| it.node_name.as_str()));
+    concerns.extend(about(ConcernTopic::Backups, call.admin().backups.disagreements(call.permit, &reachable).await));
     concerns.extend(about(ConcernTopic::Upstreams, upstreams.iter().flat_map(upstream)));
     concerns.extend(about(ConcernTopic::Replication, regions.iter().flat_map(|region| replication(region, now))));
     let failing = call.services().migrations.failing(call.permit)?.into_iter();
@@ -97,12 +100,20 @@ fn missing_backup(backups: &BackupStatus, now: f64) -> Option<String> {
     let days = backups.last_good_at.map(|at| ((now - at) / 86_400.0) as u64);
     match (backups.every_seconds, days) {
         (None, None) => Some("no backup is recorded, and none is scheduled: set `backup.to`".to_owned()),
+        (None, Some(_)) if backups.last_good_to.as_deref().is_some_and(is_of_a_schedule) => Some(
+            "the scheduled backups have ended, and no node checks that they still exist: set `backup.to`".to_owned(),
+        ),
         (None, Some(days)) if days >= MAX_BACKUP_DAYS => {
             Some(format!("the last backup is {days} days old, and none is scheduled: set `backup.to`"))
         }
         (Some(_), None) if !backups.overdue => Some("no scheduled backup has succeeded yet".to_owned()),
         _ => None,
     }
+}
+
+/// Returns whether a backup went into the subfolder `cluster-ID`, as those of a schedule do.
+fn is_of_a_schedule(destination: &str) -> bool {
+    destination.rsplit_once("/cluster-").is_some_and(|(_, id)| id.len() == 16 && u64::from_str_radix(id, 16).is_ok())
 }
 
 fn upstream(upstream: &UpstreamStatus) -> Vec<String> {
@@ -176,6 +187,8 @@ mod tests {
             ("/backups", json!({}), Some(Backups)),
             ("/backups", json!({"everySeconds": 60}), Some(Backups)),
             ("/backups/lastGoodAt", json!(DAY), Some(Backups)),
+            ("/backups", json!({"lastGoodAt": 9.0 * DAY, "lastGoodTo": "/b/cluster-f64b9d39aa497771"}), Some(Backups)),
+            ("/backups", json!({"lastGoodAt": 9.0 * DAY, "lastGoodTo": "/b/cluster-1"}), None),
         ] {
             let mut status = well.clone();
             *status.pointer_mut(member).unwrap() = value.clone();
