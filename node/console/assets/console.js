@@ -4,6 +4,7 @@
 const UPDATE_INTERVAL_MS = 4000;
 /** The shorter interval of the page of rollouts, many of which take only seconds. */
 const ROLLOUT_INTERVAL_MS = 1500;
+const PREVIEW_INTERVAL_MS = 500;
 const REQUEST_TIMEOUT_MS = 30000;
 /** The time after a form's submission in which another click counts as part of a double click. */
 const DOUBLE_CLICK_MS = 3000;
@@ -78,6 +79,42 @@ async function keepUpdating(toggle) {
 }
 
 /**
+ * @param {HTMLFormElement} form
+ * @returns {URLSearchParams}
+ */
+function inputOf(form) {
+  return new URLSearchParams([...new FormData(form)].map(([name, value]) => [name, String(value)]));
+}
+
+/**
+ * Follows a form's running preview to its end. After a failure, the form's own button continues it.
+ * @param {HTMLFormElement} form
+ * @returns {Promise<void>}
+ */
+async function followPreview(form) {
+  const [shown, id] = [document.querySelector(".preview"), form.elements.namedItem("previewId")];
+  if (!shown || !(id instanceof HTMLInputElement)) return;
+  const input = inputOf(form);
+  input.set("intent", "preview");
+  shown.setAttribute("aria-busy", "true");
+  const submitted = new AbortController();
+  // A late question about the old policy would replace the preview of the new one.
+  form.addEventListener("submit", () => submitted.abort());
+  while (id.value) {
+    await new Promise((resolve) => setTimeout(resolve, PREVIEW_INTERVAL_MS));
+    const page = submitted.signal.aborted ? null : await fetchPage(form.action, input).catch(() => null);
+    const fresh = page?.querySelector(".preview");
+    if (!page || !fresh) {
+      shown.prepend(...(page?.querySelectorAll("#content .notice.bad") ?? []));
+      break;
+    }
+    shown.replaceChildren(...fresh.children);
+    id.value = page.querySelector("[name=previewId]")?.getAttribute("value") ?? "";
+  }
+  shown.removeAttribute("aria-busy");
+}
+
+/**
  * Keeps the equivalent command in step with a form's input.
  * @param {HTMLFormElement} form
  * @returns {void}
@@ -91,7 +128,7 @@ function followInput(form) {
     output.setAttribute("aria-busy", "true");
     await new Promise((resolve) => setTimeout(resolve, TYPING_PAUSE_MS));
     if (current !== latest || !details.open) return;
-    const input = new URLSearchParams([...new FormData(form)].map(([name, value]) => [name, String(value)]));
+    const input = inputOf(form);
     // A command never contains a password, so none is sent.
     form.querySelectorAll("[type=password]").forEach((field) => input.delete(field.getAttribute("name") ?? ""));
     input.set("intent", "command");
@@ -161,6 +198,7 @@ for (const form of document.forms) {
   if (form.matches("[data-submit]")) form.submit();
   if (form.matches(".editor")) submitOnce(form);
   followInput(form);
+  followPreview(form);
 }
 
 const live = document.getElementById("live");

@@ -153,6 +153,13 @@ impl<'a> Form<'a> {
         self.fields.iter().find(|field| field.name == name).map_or("", |field| &field.value)
     }
 
+    /// Replaces the value with which a field is shown again.
+    pub(crate) fn set(&mut self, name: &str, value: String) {
+        if let Some(field) = self.fields.iter_mut().find(|field| field.name == name) {
+            field.value = value;
+        }
+    }
+
     /// Returns the value that a field had when the user opened the form.
     pub(crate) fn initial(&self, name: &str) -> &str {
         self.fields.iter().find(|field| field.name == name).map_or("", |field| &field.initial)

@@ -52,7 +52,9 @@ pub use content::{
     layers::StoredLayer,
     lifecycle::{
         AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy,
-        prefix::{PrefixEffect, PrefixPlan},
+        prefix::PrefixPlan,
+        prefix_effect::PrefixEffect,
+        prefix_preview::{PrefixProgress, PrefixQuestion},
     },
     replicas::Spared,
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},

@@ -18,12 +18,7 @@ fn keep(count: u32) -> Option<String> {
 }
 
 fn shop(count: u32, own_policies: Option<OwnPolicies>) -> PrefixLifecycleInput {
-    PrefixLifecycleInput {
-        prefix: "shop".into(),
-        lifecycle_policy_text: keep(count),
-        own_policies,
-        preview_after: None,
-    }
+    PrefixLifecycleInput { prefix: "shop".into(), lifecycle_policy_text: keep(count), own_policies }
 }
 
 async fn call<O: Operation>(world: &World, input: Value) -> O::Output {
@@ -133,13 +128,9 @@ async fn a_preview_counts_the_bytes_that_the_runs_then_free() {
         }
         assert_eq!(world.push_manifest(name, tag, &manifest(&blobs, json!({}))).await.status, 201);
     }
-    let preview = world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
+    let preview = world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None).into()).await.unwrap();
     assert_eq!((preview.expired, preview.freed_bytes, preview.shared_bytes), (2, 210, 43_000));
     assert_eq!(policies(&world, &["shop/a"]).await, [None], "a preview must store nothing");
-    let after = |name: &str| PrefixLifecycleInput { preview_after: Some(name.into()), ..shop(1, None) };
-    let rest = world.call::<PreviewPrefixLifecyclePolicy>(&after("shop/a")).await.unwrap();
-    assert_eq!((rest.expired, rest.affected[0].repository_name.as_str(), rest.continue_after), (1, "shop/b", None));
-    world.call::<PreviewPrefixLifecyclePolicy>(&after("other/c")).await.unwrap_err();
 
     world.call::<PutPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
     assert_eq!(call::<PreviewPrefixLifecyclePolicy>(&world, json!({"prefix": "shop"})).await.freed_bytes, 210);
@@ -152,6 +143,32 @@ async fn a_preview_counts_the_bytes_that_the_runs_then_free() {
 }
 
 #[tokio::test]
+async fn a_preview_that_is_followed_frees_the_blobs_that_distant_repositories_share() {
+    let (world, shared) = (World::for_pushes().await, &[1; 500][..]);
+    let names = Vec::from_iter((0..70).map(|number| format!("shop/m{number}")));
+    join_all(names.iter().map(|name| call::<CreateRepository>(&world, json!({"repositoryName": name})))).await;
+    for (tag, blob) in [("old", shared), ("new", &[2; 30][..])] {
+        for name in ["shop/a", "shop/z"] {
+            world.push_blob(name, blob).await;
+            assert_eq!(world.push_manifest(name, tag, &manifest(&[blob], json!({}))).await.status, 201);
+        }
+    }
+    let follow = async |id: &str, count| loop {
+        let input = json!({"prefix": "shop", "lifecyclePolicyText": keep(count), "previewId": id, "maxWaitMillis": 0});
+        let found = call::<PreviewPrefixLifecyclePolicy>(&world, input).await;
+        if found.preview_id.is_none() {
+            break (found.examined_repositories, found.freed_bytes, found.shared_bytes);
+        }
+    };
+    assert_eq!(follow("first", 2).await, (72, 0, 0));
+    assert_eq!(follow("first", 1).await, (72, 500, 0), "another policy must replace the preview");
+    world.push_blob("other/c", shared).await;
+    assert_eq!(world.push_manifest("other/c", "old", &manifest(&[shared], json!({}))).await.status, 201);
+    assert_eq!(follow("first", 1).await, (72, 500, 0), "following a preview must not begin it again");
+    assert_eq!(follow("second", 1).await, (72, 0, 500));
+}
+
+#[tokio::test]
 async fn one_missing_permission_refuses_the_whole_prefix() {
     let world = World::new(true).await;
     for name in ["shop/app", "shop/secret"] {
@@ -160,7 +177,7 @@ async fn one_missing_permission_refuses_the_whole_prefix() {
     let policy = |statement: Value| json!({"Version": "2012-10-17", "Statement": [statement]}).to_string();
     let allow = |action: &str| policy_set(&policy(json!({"Effect": "Allow", "Action": action, "Resource": "*"})), &[]);
     let (writer, input) = (user(&world, "writer", allow("ecr:*Lifecycle*")).await, shop(1, None));
-    world.call_as::<PreviewPrefixLifecyclePolicy>(writer.pair(), &input).await.unwrap();
+    world.call_as::<PreviewPrefixLifecyclePolicy>(writer.pair(), &shop(1, None).into()).await.unwrap();
     let refused = world.call_as::<PutPrefixLifecyclePolicy>(writer.pair(), &input).await.unwrap_err();
     assert!(refused.message.contains("ecr:CreateRepositoryCreationTemplate"), "{refused:?}");
 
@@ -169,7 +186,7 @@ async fn one_missing_permission_refuses_the_whole_prefix() {
     let admin = user(&world, "admin", allow("ecr:*")).await;
     for refused in [
         world.call_as::<PutPrefixLifecyclePolicy>(admin.pair(), &input).await.unwrap_err(),
-        world.call_as::<PreviewPrefixLifecyclePolicy>(admin.pair(), &input).await.unwrap_err(),
+        world.call_as::<PreviewPrefixLifecyclePolicy>(admin.pair(), &shop(1, None).into()).await.unwrap_err(),
     ] {
         assert!(refused.code == "AccessDeniedException" && !refused.message.contains("secret"), "{refused:?}");
     }
@@ -206,7 +223,7 @@ async fn a_copy_that_is_put_back_is_an_own_policy() {
 #[tokio::test]
 async fn below_level_22_a_prefixs_policy_can_only_be_previewed() {
     let world = World::at_level(21, Host::system(), Default::default(), |listeners| listeners).await;
-    world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap();
+    world.call::<PreviewPrefixLifecyclePolicy>(&shop(1, None).into()).await.unwrap();
     let refused = world.call::<PutPrefixLifecyclePolicy>(&shop(1, None)).await.unwrap_err();
     assert!(refused.message.contains("level 22"), "{refused:?}");
 }

@@ -13,7 +13,7 @@ operation!(
     /// Gives a lifecycle policy to the repositories below a prefix, and through its template to later ones.
     Flotilla::PutPrefixLifecyclePolicy(PrefixLifecycleInput) -> PrefixLifecycleOutput, check = |input| {
         validate::required("lifecyclePolicyText", input.lifecycle_policy_text.as_deref().unwrap_or_default())?;
-        check(input)
+        check(&input.prefix, input.lifecycle_policy_text.as_deref())
     }
 );
 operation!(
@@ -23,7 +23,10 @@ operation!(
 );
 operation!(
     /// Says what `PutPrefixLifecyclePolicy` would lead to. Without a policy, it evaluates the present ones.
-    Flotilla::PreviewPrefixLifecyclePolicy(PrefixLifecycleInput) -> PrefixLifecyclePreview, check = check
+    Flotilla::PreviewPrefixLifecyclePolicy(PreviewPrefixLifecycleInput) -> PrefixLifecyclePreview, check = |input| {
+        input.preview_id.as_deref().map_or(Ok(()), |id| validate::length("previewId", id, 1, 64))?;
+        check(&input.prefix, input.lifecycle_policy_text.as_deref())
+    }
 );
 
 /// The choice between keeping and replacing the own policies of repositories and longer prefixes.
@@ -42,16 +45,29 @@ pub const OWN_POLICIES_EXIST: &str = "OwnLifecyclePolicyExistsException";
 
 shapes! {
     PrefixLifecycleInput {
+        /// A prefix such as `team/`, or `ROOT` for all repositories.
         prefix: String,
-        + /// The policy. It is required, except in a preview.
+        + /// The policy. It is required.
         lifecycle_policy_text: String,
-        + /// Without it, a change is refused if there is an own policy, and a preview keeps them.
+        + /// Without it, the change is refused if there is an own policy.
         own_policies: OwnPolicies,
-        + /// Makes a preview begin after this repository. A change ignores it.
-        preview_after: String,
+    }
+
+    PreviewPrefixLifecycleInput {
+        /// A prefix such as `team/`, or `ROOT` for all repositories.
+        prefix: String,
+        + /// The policy. Without it, the present policies are evaluated.
+        lifecycle_policy_text: String,
+        + /// The default is to keep them.
+        own_policies: OwnPolicies,
+        + /// The running preview to follow. It stops two minutes after the last call.
+        preview_id: String,
+        + /// How long the call waits for the preview's end. The default and the maximum are 45 seconds.
+        max_wait_millis: u64,
     }
 
     DeletePrefixLifecycleInput {
+        /// A prefix such as `team/`, or `ROOT` for all repositories.
         prefix: String,
     }
 
@@ -64,6 +80,7 @@ shapes! {
         own_policy_count: u64,
         /// The first 100 of them. A prefix ends with a slash.
         own_policy_names: Vec<String>,
+        /// Human-readable hints.
         notes: Vec<String>,
         /// The cases in which a later repository does not get the policy.
         warnings: Vec<String>,
@@ -71,7 +88,9 @@ shapes! {
 
     PrefixLifecyclePreview {
         change: PrefixLifecycleOutput,
+        /// The number of images that would be deleted.
         expired: u64,
+        /// The number of images that would be archived.
         archived: u64,
         /// The size of the blobs that only expiring images name. Each blob counts once, whatever its number of copies.
         freed_bytes: u64,
@@ -83,32 +102,26 @@ shapes! {
         affected_count: u64,
         /// The 100 of them with the most such images.
         affected: Vec<AffectedRepository>,
-        /// The number of repositories that the figures leave out, because the preview has reached a limit.
-        unexamined_repositories: u64,
-        + /// The `previewAfter` for those repositories. A blob that several parts release is shared in each of them.
-        continue_after: String,
+        /// The number of repositories that the figures cover.
+        examined_repositories: u64,
+        /// Whether `freedBytes` is only a minimum, because over two million blobs were shared.
+        may_free_more: bool,
+        + /// Present while the figures are partial. Repeat the call with it until it is absent.
+        preview_id: String,
     }
 
     AffectedRepository {
         repository_name: String,
+        /// The number of images that would be deleted.
         expired: u64,
+        /// The number of images that would be archived.
         archived: u64,
     }
 }
 
-impl PrefixLifecyclePreview {
-    /// Adds the part that continues this one.
-    pub fn append(&mut self, part: Self) {
-        self.expired += part.expired;
-        self.archived += part.archived;
-        self.freed_bytes += part.freed_bytes;
-        self.cached_bytes += part.cached_bytes;
-        self.shared_bytes += part.shared_bytes;
-        self.affected_count += part.affected_count;
-        self.affected.extend(part.affected);
-        self.affected.sort_by_key(|it| std::cmp::Reverse(it.expired + it.archived));
-        self.affected.truncate(100);
-        (self.unexamined_repositories, self.continue_after) = (part.unexamined_repositories, part.continue_after);
+impl From<PrefixLifecycleInput> for PreviewPrefixLifecycleInput {
+    fn from(PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies }: PrefixLifecycleInput) -> Self {
+        Self { prefix, lifecycle_policy_text, own_policies, preview_id: None, max_wait_millis: None }
     }
 }
 
@@ -139,8 +152,7 @@ pub fn simple_lifecycle_policy(untagged_days: Option<u32>, kept_images: Option<u
     (!rules.is_empty()).then(|| json!({"rules": rules}))
 }
 
-fn check(input: &PrefixLifecycleInput) -> Checked {
-    validate::template_prefix("prefix", &input.prefix)?;
-    let text = input.lifecycle_policy_text.as_deref();
+fn check(prefix: &str, text: Option<&str>) -> Checked {
+    validate::template_prefix("prefix", prefix)?;
     text.map_or(Ok(()), |text| validate::length("lifecyclePolicyText", text, 1, 30_720))
 }

@@ -292,11 +292,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_parts_of_a_prefixs_preview_are_added_up() {
-        let first = r#"{"expired": 2, "unexaminedRepositories": 1, "continueAfter": "ab/c"}"#;
-        let node = FakeNode::start(&[(200, first), (200, r#"{"expired": 3}"#)]).await;
+    async fn a_prefixs_preview_is_followed_to_its_end() {
+        let first = r#"{"expired": 2, "previewId": "p"}"#;
+        let node = FakeNode::start(&[(200, first), (200, r#"{"expired": 5}"#)]).await;
         let report = execute_line(&node, &["lifecycle", "preview", "ab/"]).await.unwrap();
         assert!(report.text.contains("5 images") && report.outcome.is_ok(), "{}", report.text);
-        assert_eq!(calls(&node)[1].1, r#"{"prefix":"ab","previewAfter":"ab/c"}"#);
+        assert_eq!(calls(&node)[1].1, r#"{"prefix":"ab","previewId":"p","maxWaitMillis":2000}"#);
     }
 }

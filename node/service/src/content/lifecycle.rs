@@ -6,6 +6,8 @@
 mod order;
 
 pub(crate) mod prefix;
+pub(crate) mod prefix_effect;
+pub(crate) mod prefix_preview;
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +25,7 @@ use flotilla_state::{
 };
 use tokio::sync::Semaphore;
 
-use self::order::Order;
+use self::{order::Order, prefix_preview::PrefixPreviews};
 use crate::{Configuration, Parts, Permit, Proposer, ServiceError};
 
 /// Number of rows read from the state at a time.
@@ -51,8 +53,7 @@ pub struct Lifecycle {
     previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
     large_previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
     turns: Arc<Semaphore>,
-    /// Limits the previews of prefixes, each of which holds its shared blobs in memory.
-    prefix_turns: Semaphore,
+    prefix_previews: PrefixPreviews,
     #[cfg(any(test, feature = "test-support"))]
     pub evaluations: std::sync::atomic::AtomicU64,
 }
@@ -100,7 +101,7 @@ impl Lifecycle {
             previews: TtlCache::new(KEPT_PREVIEWS),
             large_previews: TtlCache::new(KEPT_LARGE_PREVIEWS),
             turns: Arc::new(Semaphore::new(MAX_EVALUATIONS)),
-            prefix_turns: Semaphore::new(MAX_EVALUATIONS),
+            prefix_previews: PrefixPreviews::new(),
             #[cfg(any(test, feature = "test-support"))]
             evaluations: 0.into(),
         }

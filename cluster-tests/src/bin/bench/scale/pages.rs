@@ -1,8 +1,8 @@
 //! The questions that an operator asks: `dr status`, the search for a vulnerability, and the console's pages.
 
-use std::{thread, time::Instant};
+use std::{cell::Cell, thread, time::Instant};
 
-use cluster_tests::{clients::Trivy, scanning::images};
+use cluster_tests::{Client, clients::Trivy, scanning::images};
 use serde_json::json;
 
 use super::{
@@ -95,4 +95,27 @@ pub fn console(registry: &mut Registry, table: &mut Table) {
         let ask = |_: &Registry| _ = milliseconds(&client, &path, "</html>");
         attempt(&title, table, |table| measure(registry, table, &title, ask));
     }
+    attempt("the lifecycle preview", table, |table| lifecycle_preview(registry, table, &client));
+}
+
+/// Measures the preview of a policy for the whole registry: its page, and the time until its figures are final.
+fn lifecycle_preview(registry: &mut Registry, table: &mut Table, client: &Client) {
+    let path = "/console/repositories/lifecycle/edit?prefix=ROOT";
+    let form = client.get(path).text();
+    let csrf = form.split("name=\"csrf\" value=\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a form");
+    let id = Cell::new(0);
+    // Each request follows the running preview, or else begins the next one.
+    let is_finished = || {
+        let form = format!("csrf={csrf}&intent=preview&keptImages=10&previewId={}", id.get());
+        let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+        let page = client.request("POST", path, &headers, form.as_bytes()).text();
+        let is_finished = !page.contains("The preview is not finished");
+        assert!(!is_finished || page.contains("Would free"), "the page lacks the preview: {page}");
+        id.set(id.get() + u32::from(is_finished));
+        is_finished
+    };
+    let finish = |registry: &Registry| registry.wait("the end of the preview", is_finished);
+    measure(registry, table, "page /repositories/lifecycle/edit, a preview of ROOT", |_| _ = is_finished());
+    finish(registry);
+    measure(registry, table, "the whole lifecycle preview of ROOT", finish);
 }

@@ -1,6 +1,8 @@
 //! Sets, deletes and previews the lifecycle policy of a whole prefix. The caller needs ECR's permissions for each
 //! repository and template that is involved, and changes nothing if one is missing.
 
+use std::time::Duration;
+
 use flotilla_aws::{
     ErrorCode,
     ecr::{
@@ -9,8 +11,8 @@ use flotilla_aws::{
     },
     flotilla::{
         AffectedRepository, DeletePrefixLifecycleInput, DeletePrefixLifecyclePolicy, OWN_POLICIES_EXIST, OwnPolicies,
-        PrefixLifecycleInput, PrefixLifecycleOutput, PrefixLifecyclePreview, PreviewPrefixLifecyclePolicy,
-        PutPrefixLifecyclePolicy,
+        PrefixLifecycleInput, PrefixLifecycleOutput, PrefixLifecyclePreview, PreviewPrefixLifecycleInput,
+        PreviewPrefixLifecyclePolicy, PutPrefixLifecyclePolicy,
     },
     validate::InvalidParameter,
 };
@@ -21,7 +23,7 @@ use flotilla_registry::{
     template::{Scenario, TemplateChange},
 };
 use flotilla_server::ListenerKind;
-use flotilla_service::{Demand, Need, PrefixPlan, ServiceError};
+use flotilla_service::{Demand, Need, PrefixPlan, PrefixProgress, PrefixQuestion, ServiceError};
 
 use super::usage::read_prefix;
 use crate::aws::{AwsError, Call, Failure, Handle, OpenTo};
@@ -80,40 +82,47 @@ impl Handle for PreviewPrefixLifecyclePolicy {
     const ACTION: Action = Action("flotilla:PreviewPrefixLifecyclePolicy");
     const OPEN_TO: OpenTo = OpenTo::HoldersOf(GetLifecyclePolicyPreview::ACTION);
 
-    fn resource(input: &PrefixLifecycleInput) -> Result<Resource, InvalidParameter> {
+    fn resource(input: &PreviewPrefixLifecycleInput) -> Result<Resource, InvalidParameter> {
         all_below(&input.prefix)
     }
 
-    fn demand(_: &PrefixLifecycleInput, demand: &mut Demand) {
+    fn demand(_: &PreviewPrefixLifecycleInput, demand: &mut Demand) {
         demand.also(Need::Allowed, StartLifecyclePolicyPreview::ACTION.0);
     }
 
-    async fn handle(call: Call<'_>, input: PrefixLifecycleInput) -> Result<PrefixLifecyclePreview, Failure> {
+    async fn handle(call: Call<'_>, input: PreviewPrefixLifecycleInput) -> Result<PrefixLifecyclePreview, Failure> {
         let actions = vec![StartLifecyclePolicyPreview::ACTION, GetLifecyclePolicyPreview::ACTION];
         let check = checker(call, actions, all_below(&input.prefix)?);
-        let plan = plan(call, &input, &check).await?;
-        let after = input.preview_after.map(|text| {
-            let name = text.parse::<Name>().ok().filter(|name| plan.policy.prefix.rest(name).is_some());
-            name.ok_or_else(|| InvalidParameter::new("previewAfter", "must be a repository below the prefix"))
-        });
-        let effect = call.services().lifecycle.preview_prefix(call.permit, &plan, after.transpose()?, &check).await?;
+        let question = PrefixQuestion {
+            prefix: read_prefix(Some(&input.prefix))?,
+            text: input.lifecycle_policy_text,
+            replaces_own: input.own_policies == Some(OwnPolicies::Replace),
+        };
+        let id = input.preview_id.unwrap_or_else(|| format!("{:016x}", call.app.host.entropy.u64()));
+        let wait = input.max_wait_millis.map_or(Duration::MAX, Duration::from_millis);
+        let PrefixProgress { plan, effect, examined, is_complete } =
+            call.services().lifecycle.preview_prefix(call.permit, id.clone(), question, wait, Box::new(check)).await?;
         let affected = effect.affected.iter().map(|(name, counts)| AffectedRepository {
             repository_name: name.to_string(),
             expired: counts.expired,
             archived: counts.archived,
         });
-        let changed_repositories = if plan.policy.text.is_some() { plan.changed } else { 0 };
+        let change = plan.map(|plan| {
+            let changed_repositories = if plan.policy.text.is_some() { plan.changed } else { 0 };
+            PrefixLifecycleOutput { changed_repositories, ..shape(&plan) }
+        });
         Ok(PrefixLifecyclePreview {
-            change: PrefixLifecycleOutput { changed_repositories, ..shape(&plan) },
+            change: change.unwrap_or_default(),
             expired: effect.counts.expired,
             archived: effect.counts.archived,
             freed_bytes: effect.freed_bytes,
             cached_bytes: effect.cached_bytes,
-            shared_bytes: effect.shared_bytes(),
+            shared_bytes: effect.shared_bytes,
             affected_count: effect.affected_count,
             affected: affected.collect(),
-            unexamined_repositories: effect.unexamined,
-            continue_after: effect.last.as_ref().filter(|_| effect.unexamined > 0).map(Name::to_string),
+            examined_repositories: examined,
+            may_free_more: effect.may_free_more,
+            preview_id: (!is_complete).then_some(id),
         })
     }
 }
@@ -124,11 +133,12 @@ fn all_below(prefix: &str) -> Result<Resource, InvalidParameter> {
 
 /// Returns the check of one repository, whose own policy or tags may deny `actions`. Its error names `all` instead,
 /// because the caller may not see the repository either.
-fn checker(call: Call<'_>, actions: Vec<Action>, all: Resource) -> impl Fn(&Name) -> Result<(), ServiceError> + Sync {
+fn checker(call: Call<'_>, actions: Vec<Action>, all: Resource) -> impl Fn(&Name) -> Result<(), ServiceError> + use<> {
+    let (access, caller) = (call.services().access.clone(), call.permit.caller().clone());
+    let is_local = call.context.listener_kind == ListenerKind::Socket;
     move |name: &Name| {
-        let (access, on) = (&call.services().access, Resource::Repository(name.clone()));
-        let is_local = call.context.listener_kind == ListenerKind::Socket;
-        let lacking = actions.iter().find(|it| !is_local && !access.would_allow(call.permit.caller(), **it, &on));
+        let on = Resource::Repository(name.clone());
+        let lacking = actions.iter().find(|it| !is_local && !access.would_allow(&caller, **it, &on));
         lacking.map_or(Ok(()), |action| Err(ServiceError::Denied { action: *action, resource: all.clone() }))
     }
 }

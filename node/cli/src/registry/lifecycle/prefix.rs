@@ -6,7 +6,8 @@ use flotilla_aws::{
     flotilla::{
         DeletePrefixLifecycleInput, DeletePrefixLifecyclePolicy, ListRepositorySummaries, ListRepositorySummariesInput,
         OWN_POLICIES_EXIST, OwnPolicies, PrefixLifecycleInput, PrefixLifecycleOutput, PrefixLifecyclePreview,
-        PreviewPrefixLifecyclePolicy, PutPrefixLifecyclePolicy, RunLifecycle, RunLifecycleInput, RunLifecycleOutput,
+        PreviewPrefixLifecycleInput, PreviewPrefixLifecyclePolicy, PutPrefixLifecyclePolicy, RunLifecycle,
+        RunLifecycleInput, RunLifecycleOutput,
     },
 };
 use flotilla_base::{ByteLen, count};
@@ -14,11 +15,15 @@ use serde_json::json;
 
 use super::{LifecycleCommand, indented};
 use crate::{
+    Progress, ProgressUpdate,
     error::CliError,
     output::{facts, table},
     session::{Report, Session, WARNING},
     settings::Environment,
 };
+
+/// The time between two reports of a preview's progress.
+const PROGRESS_MILLIS: u64 = 2_000;
 
 pub(super) async fn run(
     command: LifecycleCommand,
@@ -30,7 +35,7 @@ pub(super) async fn run(
     match command {
         LifecycleCommand::Update { policy, own, .. } => {
             let (lifecycle_policy_text, own_policies) = (policy.text(environment)?, own.choice());
-            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies, preview_after: None };
+            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies };
             let output = session.call_patiently::<PutPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
             let text = format!(
                 "{label} has a new lifecycle policy, which the cluster applies within an hour\n{}",
@@ -40,8 +45,8 @@ pub(super) async fn run(
         }
         LifecycleCommand::Preview { policy, own, .. } => {
             let (lifecycle_policy_text, own_policies) = (policy.text(environment)?, own.choice());
-            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies, preview_after: None };
-            preview_all(input, session).await
+            let input = PrefixLifecycleInput { prefix, lifecycle_policy_text, own_policies };
+            follow_preview(input.into(), session).await
         }
         LifecycleCommand::Show { .. } => {
             let input = DescribeRepositoryCreationTemplatesInput { prefixes: Some(vec![prefix]), ..Default::default() };
@@ -60,21 +65,18 @@ pub(super) async fn run(
     }
 }
 
-/// Follows a preview through all its parts.
-async fn preview_all(mut input: PrefixLifecycleInput, session: &Session) -> Result<Report, CliError> {
-    let mut all = session.call_patiently::<PreviewPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
-    while all.continue_after > input.preview_after {
-        input.preview_after.clone_from(&all.continue_after);
-        all.append(session.call_patiently::<PreviewPrefixLifecyclePolicy>(&input).await?);
+async fn follow_preview(mut input: PreviewPrefixLifecycleInput, session: &Session) -> Result<Report, CliError> {
+    let mut progress = Progress::new();
+    input.max_wait_millis = Some(PROGRESS_MILLIS);
+    loop {
+        let found = session.call::<PreviewPrefixLifecyclePolicy>(&input).await.map_err(explain)?;
+        if found.preview_id.is_none() {
+            return Ok(with_notes(session.report(&found, || preview(&found, input.own_policies)), &found.change));
+        }
+        let fraction = Some((found.examined_repositories, found.change.repositories)).filter(|(_, all)| *all > 0);
+        progress.show(&ProgressUpdate { text: "examining the repositories".to_owned(), fraction, seconds_left: None });
+        input.preview_id = found.preview_id;
     }
-    let mut report = with_notes(session.report(&all, || preview(&all, input.own_policies)), &all.change);
-    let in_parts = "the preview was made in parts, so layers that several parts share may be freed as well";
-    report.notes.extend(input.preview_after.map(|_| in_parts.to_owned()));
-    if all.unexamined_repositories > 0 {
-        let left = count(all.unexamined_repositories, "repository");
-        report.outcome = Err(CliError::Outcome(format!("these figures leave out {left}: preview longer prefixes")));
-    }
-    Ok(report)
 }
 
 /// Runs the policy of each repository that the caller sees. After a failure, it still reports what has been done.
@@ -132,9 +134,12 @@ fn preview(found: &PrefixLifecyclePreview, own: Option<OwnPolicies>) -> String {
     let totals = facts(change_facts(&found.change, own).into_iter().chain([
         ("would expire", Some(count(found.expired, "image"))),
         ("would archive", (found.archived > 0).then(|| count(found.archived, "image"))),
-        ("would free", Some(ByteLen(found.freed_bytes).to_string())),
+        (
+            if found.may_free_more { "would free at least" } else { "would free" },
+            Some(ByteLen(found.freed_bytes).to_string()),
+        ),
         ("of which cached", size(found.cached_bytes, "which may have been evicted already")),
-        ("would not free", size(found.shared_bytes, "which other images need")),
+        ("would not free", size(found.shared_bytes, "which other images need").filter(|_| !found.may_free_more)),
         ("listed", is_cut.then(|| format!("{} of {} repositories", found.affected.len(), found.affected_count))),
     ]));
     let rows =

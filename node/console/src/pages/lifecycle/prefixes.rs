@@ -8,7 +8,10 @@ use crate::pages::{prelude::*, repositories::list_page};
 const PATH: &str = "/repositories/lifecycle";
 const DAYS: &str = "untaggedDays";
 const KEPT: &str = "keptImages";
-const AFTER: &str = "previewAfter";
+/// The hidden field that names a running preview. The script follows it.
+const PREVIEW_ID: &str = "previewId";
+/// How long a page waits for the end of a preview.
+const PREVIEW_WAIT_MILLIS: u64 = 40;
 const OWN: &str = "ownPolicies";
 /// Number of templates in which one page looks for policies.
 const TEMPLATES_PER_PAGE: i64 = 200;
@@ -81,20 +84,21 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         "--replace-own" => Some(OwnPolicies::Replace),
         _ => None,
     };
-    let input = PrefixLifecycleInput {
-        prefix: prefix.to_owned(),
-        lifecycle_policy_text: typed(&mut form),
-        own_policies,
-        preview_after: None,
-    };
+    let input =
+        PrefixLifecycleInput { prefix: prefix.to_owned(), lifecycle_policy_text: typed(&mut form), own_policies };
     let title = format!("Lifecycle policy of {}", label(prefix));
     let mut page = page_below(&title).intro("It applies to each repository below the prefix, also to later ones.");
+    let running = form.optional(PREVIEW_ID);
+    form.set(PREVIEW_ID, String::new());
     if form.intent() == "preview" && input.lifecycle_policy_text.is_some() {
-        let input = PrefixLifecycleInput { preview_after: form.optional(AFTER), ..input.clone() };
-        let skipped = input.preview_after.as_ref().map(|name| format!("This preview begins after `{name}`."));
-        page = page.add(skipped.map(|text| notice(Tone::Warning, text)));
+        let mut input = PreviewPrefixLifecycleInput::from(input.clone());
+        (input.preview_id, input.max_wait_millis) = (running, Some(PREVIEW_WAIT_MILLIS));
         match cx.call::<PreviewPrefixLifecyclePolicy>(&input).await {
-            Ok(found) => page = with_notes(page, &found.change).add(preview(&found, own_policies)),
+            Ok(found) => {
+                page =
+                    page.add(group("preview", notes(&found.change).chain([preview(&found, own_policies)]).collect()));
+                form.set(PREVIEW_ID, found.preview_id.unwrap_or_default());
+            }
             Err(error) => form.report(&error, ""),
         }
     }
@@ -107,7 +111,7 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         let change = outputs.of::<PutPrefixLifecyclePolicy>().unwrap_or_default();
         let page =
             page_below(title).add(notice(Tone::Good, "The policy is saved. The cluster applies it within an hour."));
-        with_notes(page, &change).add(card("", None, facts(change_facts(&change, own_policies))))
+        notes(&change).fold(page, Page::add).add(card("", None, facts(change_facts(&change, own_policies))))
     })
     .await
 }
@@ -135,7 +139,7 @@ fn fields(stored: &str) -> Vec<Field> {
         Field::json(FIELD, "Or any policy (JSON)", 6, if is_simple { "" } else { stored }),
         Field::new(OWN, "Repositories with their own policy", Control::Radios(choices))
             .blamed_for(&[OWN_POLICIES_EXIST]),
-        Field::text(AFTER, "Preview after").help("A repository, to continue the preview of a very large prefix."),
+        Field::new(PREVIEW_ID, "", Control::Hidden),
     ]
 }
 
@@ -157,10 +161,9 @@ fn typed(form: &mut Form<'_>) -> Option<String> {
     None
 }
 
-fn with_notes(mut page: Page, change: &PrefixLifecycleOutput) -> Page {
-    page.parts.extend(change.warnings.iter().map(|warning| notice(Tone::Warning, sentence(warning))));
-    page.parts.extend(change.notes.iter().map(|note| notice(Tone::Accent, sentence(note))));
-    page
+fn notes(change: &PrefixLifecycleOutput) -> impl Iterator<Item = Html> {
+    let warnings = change.warnings.iter().map(|warning| notice(Tone::Warning, sentence(warning)));
+    warnings.chain(change.notes.iter().map(|note| notice(Tone::Accent, sentence(note))))
 }
 
 fn change_facts(change: &PrefixLifecycleOutput, own: Option<OwnPolicies>) -> Vec<(&'static str, Html)> {
@@ -170,26 +173,37 @@ fn change_facts(change: &PrefixLifecycleOutput, own: Option<OwnPolicies>) -> Vec
 }
 
 fn preview(found: &PrefixLifecyclePreview, own: Option<OwnPolicies>) -> Html {
+    let (is_running, all) = (found.preview_id.is_some(), found.change.repositories);
+    let unfinished = |state: &str| {
+        notice(Tone::Warning, format!("The preview is not finished: {state}."))
+            + group("by-hand", vec![muted("Choose Preview again to update it.")])
+    };
+    if is_running && all == 0 {
+        return unfinished("it has yet to count the repositories");
+    }
+    let figure =
+        |is_minimum: bool, figure: String| text(if is_minimum { format!("At least {figure}") } else { figure });
+    let images = |images: u64| figure(is_running, count(images, "image"));
     let part = |size: u64, about: &str| (size > 0).then(|| detail(format!("{} {about}", bytes(size))));
-    let freed = text(bytes(found.freed_bytes))
+    let may_free_more = is_running || found.may_free_more;
+    let freed = figure(may_free_more, bytes(found.freed_bytes))
         + part(found.cached_bytes, "of it is cached, and may have been evicted already.")
-        + part(found.shared_bytes, "more stays, because other images need it.");
-    let mut totals = vec![("Would free", freed), ("Would expire", text(count(found.expired, "image")))];
-    totals.extend((found.archived > 0).then(|| ("Would archive", text(count(found.archived, "image")))));
+        + part(found.shared_bytes, "more stays, because other images need it.").filter(|_| !may_free_more);
+    let mut totals = vec![("Would free", freed), ("Would expire", images(found.expired))];
+    totals.extend((found.archived > 0).then(|| ("Would archive", images(found.archived))));
     totals.extend(change_facts(&found.change, own));
     let rows = found.affected.iter().map(|it| {
         let name = &it.repository_name;
         [link(name, &repository_url("", name)), text(number(it.expired)), text(number(it.archived))]
     });
-    let partial = (found.unexamined_repositories > 0).then(|| {
-        let left = count(found.unexamined_repositories, "repository");
-        let next = found.continue_after.as_ref().map(|name| format!(" To continue, preview after `{name}`."));
-        notice(Tone::Warning, format!("These figures leave out {left}.{}", next.unwrap_or_default()))
+    let partial = is_running.then(|| {
+        let examined = number(found.examined_repositories.min(all));
+        unfinished(&format!("these figures cover {examined} of {}", count(all, "repository")))
     });
     let cut = (found.affected_count > found.affected.len() as u64)
         .then(|| paragraph(format!("These are the most affected of {}.", count(found.affected_count, "repository"))));
     let table = (!found.affected.is_empty()).then(|| table(["Repository", "Expire", "Archive"], rows, ""));
-    card("Preview", muted("Nothing is saved yet"), partial.unwrap_or_default() + facts(totals) + table + cut)
+    partial.unwrap_or_default() + card("Preview", muted("Nothing is saved yet"), facts(totals) + table + cut)
 }
 
 pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
