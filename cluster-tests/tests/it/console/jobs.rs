@@ -54,6 +54,8 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
         cluster.node(node).signal(Signal::HUP);
     };
     let warns = |text: &str| cluster.node(0).run(&["status"]).contains(text);
+    // A registry without repositories needs no backup.
+    cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": "app"}));
     assert!(!warns("differs from"));
     reload(1, "[backup]", "[backup]\nkeep = 2");
     wait_for("a warning about the difference", WAIT_TIMEOUT, || warns("differs from") && warns("`backup.keep`"));
