@@ -406,6 +406,11 @@ fn a_second_release_with_its_own_certificate_joins_as_another_region() {
     let in_europe = || site.nodes().iter().filter(|node| node["region"] == "eu-west-1").count();
     assert_eq!(in_europe(), 2);
     let europe = "flotilla.eu.svc.cluster.local:5000";
+    // Helm waits for the pods, but kube-proxy refuses connections until it has learned of them.
+    wait_for("the Service to reach a pod", DEADLINE, || {
+        let mut curl = site.kubernetes.command(&format!("curl --fail --cacert ca.crt https://{europe}/readyz"));
+        curl.output().unwrap().status.success()
+    });
     site.sign_in(europe);
     site.pull(&format!("{europe}/team/app:v1"), "--authfile root.json", &image);
 
