@@ -1,6 +1,6 @@
 //! Runs the manual's procedures for a running release, on one that chart 0.2.0 has installed.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use cluster_tests::{Image, wait_for};
 
@@ -9,7 +9,7 @@ use super::{DEADLINE, SERVICE, Site, procedure};
 /// The commit of release 0.2.0, the first with a chart.
 const RELEASED: &str = "5c32839e";
 
-/// Installs the released templates under the present version, which names the only image and labels the pods.
+/// Installs the released templates under the present version, which names the only image.
 fn upgrade_from_the_released_chart(site: &Site) {
     site.sh(&format!(
         r#"git -c safe.directory='*' -C "$CHART/../../.." archive {RELEASED} deploy | tar -x
@@ -18,12 +18,26 @@ fn upgrade_from_the_released_chart(site: &Site) {
             --set 'templates.team.AppliedFor={{CREATE_ON_PUSH}}'"#
     ));
     site.connect();
-    let kept = || site.sh("kubectl get secret flotilla-keys flotilla-ca -o jsonpath='{.items[*].data}'");
-    let before = (kept(), site.pod_ids());
+    let kept = || {
+        site.sh("kubectl rollout status statefulset/flotilla");
+        site.wait_for_nodes(3);
+        let secrets = site.sh("kubectl get secret flotilla-keys flotilla-ca -o jsonpath='{.items[*].data}'");
+        let pod = site.sh("kubectl get statefulset flotilla -o jsonpath='{.spec.template.spec}'");
+        (secrets, pod, BTreeSet::from_iter(site.nodes().iter().map(|node| node["nodeId"].to_string())))
+    };
+    let before = kept();
+    // The two charts hash different keys of the configuration. Each step therefore replaces the pods, as the new image
+    // of a real upgrade does.
     site.upgrade("");
+    assert_eq!(kept(), before);
     site.sh("helm rollback flotilla");
+    assert_eq!(kept(), before);
     site.upgrade("");
-    assert_eq!((kept(), site.pod_ids()), before);
+    assert_eq!(kept(), before);
+
+    let pods = site.pod_ids();
+    site.upgrade("");
+    assert_eq!((kept(), site.pod_ids()), (before, pods), "an upgrade without a change must replace no pod");
 }
 
 fn open_the_console(site: &Site) {
