@@ -10,6 +10,7 @@ pub struct ErrorCode(pub &'static str);
 impl ErrorCode {
     pub const ACCESS_DENIED: Self = Self("AccessDeniedException");
     pub const DECRYPTION_FAILURE: Self = Self("DecryptionFailure");
+    pub const OUTDATED_VERSION: Self = Self("OutdatedVersionException");
     pub const DELETE_CONFLICT: Self = Self("DeleteConflictException");
     pub const ENTITY_ALREADY_EXISTS: Self = Self("EntityAlreadyExistsException");
     /// An expired web identity token. Clients distinguish this from an expired session ([`Self::EXPIRED_TOKEN`]).

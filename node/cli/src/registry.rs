@@ -2,6 +2,7 @@
 //! and events.
 
 pub(crate) mod cache;
+mod conflicts;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod gate;

@@ -42,6 +42,8 @@ pub struct EventRuleOptions {
     /// The webhook's signing secret. `None` keeps the existing secret, or generates one for a new rule.
     pub secret: Option<Secret>,
     pub enabled: bool,
+    /// The revision that the stored rule must have. Any other gives `Refused(Moved)`.
+    pub expect_revision: Option<u64>,
 }
 
 /// An event rule and the number of events that it has not processed yet.
@@ -88,6 +90,9 @@ impl Events {
         options: EventRuleOptions,
     ) -> Result<(EventRuleView, Option<Secret>), ServiceError> {
         self.check_url("url", &options.url)?;
+        if options.expect_revision.is_some() {
+            self.proposer.barrier().await?;
+        }
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.record(&options.name);
             let stored_secret = stored.as_ref().and_then(|(_, rule)| rule.secret.clone());
@@ -109,6 +114,9 @@ impl Events {
                 enabled: options.enabled,
             };
             let expect_revision = stored.map_or(0, |(record, _)| record.revision);
+            if options.expect_revision.is_some_and(|expected| expected != expect_revision) {
+                break;
+            }
             let op = Op::PutDocument { expect_revision, document: Box::new(rule.into()) };
             match self.proposer.propose_without_key(permit, op).await {
                 Ok(_) => return Ok((self.rule_view(&options.name)?, generated)),

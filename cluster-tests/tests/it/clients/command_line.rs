@@ -113,3 +113,26 @@ fn dev_prints_no_routine_log_line_before_its_banner() {
     dev.kill().and_then(|()| dev.wait()).unwrap();
     assert!(output().split_once("keeps up to").is_some_and(|(before, _)| !before.contains(" INFO ")), "{}", output());
 }
+
+#[test]
+fn concurrent_changes_of_a_gate_or_a_webhook_all_take_effect() {
+    let (_hub, node) = with_image(&Image::oci(1, &[10]));
+    let count_successes = |command: &str, flags: &[&str]| {
+        let start = |flag| node.command(&Vec::from_iter(command.split(' '))).arg(flag).spawn().unwrap();
+        Vec::from_iter(flags.iter().map(start))
+            .into_iter()
+            .map(|mut it| u8::from(it.wait().unwrap().success()))
+            .sum::<u8>()
+    };
+    assert_eq!(count_successes("gate create team/ --severity", &["low", "medium", "high", "critical"]), 1);
+    let ids = ["CVE-2024-1001", "CVE-2024-1002", "CVE-2024-1003", "CVE-2024-1004"];
+    assert_eq!(count_successes("gate update team/ --accept", &ids), 4);
+    let gate = node.run(&["gate", "show", "team/"]);
+    assert!(ids.iter().all(|id| gate.contains(id)), "{gate}");
+
+    expect(&node, "events rule create ops --url https://hooks.example", 0, "ops");
+    let flags = ["--disabled", "--severities=HIGH", "--repositories=shop/"];
+    assert_eq!(count_successes("events rule update ops", &flags), 3);
+    let rules = node.run(&["events", "rule", "list", "--json"]);
+    assert!(["false", "HIGH", "shop/"].iter().all(|it| rules.contains(it)), "{rules}");
+}

@@ -74,6 +74,14 @@ pub(super) enum Failure {
     Aws(AwsError),
 }
 
+impl Failure {
+    /// Refuses a change whose `expectedVersion` is outdated.
+    pub(super) fn outdated(noun: &str) -> Self {
+        let why = format!("The {noun} has changed since it was read, so nothing was stored. Try again.");
+        AwsError::new(ErrorCode::OUTDATED_VERSION, why).into()
+    }
+}
+
 impl From<ServiceError> for Failure {
     fn from(error: ServiceError) -> Self {
         Self::Service(error)

@@ -31,6 +31,8 @@ async fn an_event_rule_is_created_updated_tested_and_deleted() {
         (None, false),
         "an update must not return the signing secret again"
     );
+    let outdated = PutEventRuleInput { expected_version: made.event_rule.version, ..rule("https://127.0.0.1:9/") };
+    assert!(world.call::<PutEventRule>(&outdated).await.unwrap_err().message.contains("has changed"));
     let listed = world.call::<ListEventRules>(&ListEventRulesInput {}).await.unwrap().event_rules;
     assert_eq!((listed.len(), listed[0].waiting), (1, 1));
 

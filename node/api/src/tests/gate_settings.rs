@@ -112,3 +112,14 @@ async fn a_gate_warns_of_signers_that_let_no_new_image_pass() {
     assert!(warnings(json!({ "profileName": "old" })).await.contains("'old' is canceled"));
     assert!(warnings(authority).await.contains("expired at 2021-01-02"));
 }
+
+#[tokio::test]
+async fn a_gate_changes_only_from_its_expected_version() {
+    let world = World::for_pushes().await;
+    let from = |version: &str, severity: &str| put(&world, json!({ "severity": severity, "expectedVersion": version }));
+    let first = from("", "LOW").await.unwrap().version.unwrap();
+    from(&first, "HIGH").await.unwrap();
+    for outdated in ["", &first] {
+        assert!(from(outdated, "CRITICAL").await.unwrap_err().contains("has changed"));
+    }
+}

@@ -71,6 +71,8 @@ shapes! {
         signing_secret: Sensitive,
         + /// Whether events are sent; true by default.
         enabled: bool,
+        + /// The `version` that the stored rule must have. Otherwise the call fails with `OutdatedVersionException`.
+        expected_version: u64,
     }
 
     PutEventRuleOutput {
@@ -94,6 +96,8 @@ shapes! {
         /// The number of events that still have to be processed for this rule. It includes events that may turn out not
         /// to match its filters.
         waiting: u64,
+        + /// A value that changes with the settings.
+        version: u64,
     }
 
     DeleteEventRuleInput {

@@ -86,6 +86,11 @@ shapes! {
         signatures: GateSignatures,
         + /// Only in replies: why the gate may not have the expected effect.
         warnings: Vec<String>,
+        + /// Only in replies: a value that changes with the settings.
+        version: String,
+        + /// Only in requests: the `version` that the stored gate must have, or an empty text if there must be no gate.
+        /// Otherwise the call fails with `OutdatedVersionException`.
+        expected_version: String,
     }
 
     GateAcceptance {

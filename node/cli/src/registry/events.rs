@@ -16,6 +16,7 @@ use flotilla_base::{Timestamp, shell_quote};
 pub use tail::TailOptions;
 pub(crate) use tail::follow;
 
+use super::conflicts::repeat_on_conflict;
 use crate::{
     access::secret::read_file,
     error::CliError,
@@ -100,7 +101,7 @@ pub(crate) async fn run(command: EventsCommand, session: &Session) -> Result<Rep
         EventsCommand::List(options) => tail::latest(&options, session).await,
         EventsCommand::Rule(EventRuleCommand::Create { url, options }) => create(url, options, session).await,
         EventsCommand::Rule(EventRuleCommand::Update { url, options, enabled }) => {
-            update(url, options, enabled, session).await
+            repeat_on_conflict(|| update(url.clone(), options.clone(), enabled, session)).await
         }
         EventsCommand::Rule(EventRuleCommand::List) => {
             let listed = session.call::<ListEventRules>(&ListEventRulesInput {}).await?;
@@ -144,14 +145,14 @@ async fn find(name: &str, session: &Session) -> Result<Option<EventRule>, CliErr
 
 async fn create(url: String, mut options: EventRuleOptions, session: &Session) -> Result<Report, CliError> {
     // A caller may store rules without being allowed to list them.
-    let Ok(Some(stored)) = find(&options.name, session).await else { return put(url, options, session).await };
+    let Ok(Some(stored)) = find(&options.name, session).await else { return put(url, options, None, session).await };
     let mut lost = Vec::from_iter((!stored.enabled && !options.disabled).then(|| "--disabled".to_owned()));
     for (flag, given, earlier) in options.filters(stored) {
         if given.is_empty() && !earlier.is_empty() {
             lost.push(earlier.iter().fold(flag.to_owned(), |text, value| format!("{text} {}", shell_quote(value))));
         }
     }
-    let mut report = put(url, options, session).await?;
+    let mut report = put(url, options, None, session).await?;
     report.notes.push(match lost.join(" ").as_str() {
         "" => "the rule already existed, and is replaced".to_owned(),
         lost => {
@@ -170,17 +171,22 @@ async fn update(
     let Some(stored) = find(&options.name, session).await? else {
         return Err(CliError::Outcome(format!("there is no rule '{}'; see `flotilla events rule list`", options.name)));
     };
-    let url = url.unwrap_or_else(|| stored.url.clone());
+    let (url, version) = (url.unwrap_or_else(|| stored.url.clone()), stored.version);
     options.disabled |= !stored.enabled && !enabled;
     for (_, given, earlier) in options.filters(stored) {
         if given.is_empty() {
             *given = earlier;
         }
     }
-    put(url, options, session).await
+    put(url, options, version, session).await
 }
 
-async fn put(url: String, add: EventRuleOptions, session: &Session) -> Result<Report, CliError> {
+async fn put(
+    url: String,
+    add: EventRuleOptions,
+    expected_version: Option<u64>,
+    session: &Session,
+) -> Result<Report, CliError> {
     let secret = add.secret_file.as_deref().map(read_file).transpose()?;
     let note = secret.as_deref().and_then(crate::access::secret::note_on_spaces);
     let input = PutEventRuleInput {
@@ -189,6 +195,7 @@ async fn put(url: String, add: EventRuleOptions, session: &Session) -> Result<Re
         detail_types: add.types,
         repository_prefixes: add.repositories.iter().map(|text| text.trim_end_matches('*').to_owned()).collect(),
         severities: add.severities,
+        expected_version,
         signing_secret: secret.map(Sensitive),
         enabled: add.disabled.then_some(false),
     };

@@ -13,6 +13,7 @@ use flotilla_aws::{
 use flotilla_base::Timestamp;
 
 use self::signers::SignerChanges;
+use super::conflicts::repeat_on_conflict;
 use crate::{
     error::CliError,
     names::{self, Purpose},
@@ -146,18 +147,8 @@ pub(crate) async fn run(command: GateCommand, session: &Session) -> Result<Repor
         let deleted = session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await?;
         return Ok(session.report(&deleted, || format!("deleted the gate of {}\n", scope_in_words(&name))));
     }
-    if must_be_new {
-        match session.call::<GetScanGate>(&ScanGateInput { repository_name: name.clone() }).await {
-            Ok(_) => {
-                let why = format!("'{name}' already has a gate: `flotilla gate update {name}` changes it");
-                return Err(CliError::Outcome(why));
-            }
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
-        }
-    }
     options.name = Some(name.clone());
-    let mut report = run_options(options, session).await?;
+    let mut report = repeat_on_conflict(|| run_once(options.clone(), must_be_new, session)).await?;
     if !session.json {
         report.text = format!("gate of {}:\n{}", scope_in_words(&name), report.text);
     }
@@ -185,12 +176,20 @@ fn scope_in_words(name: &str) -> String {
 
 /// Lists, shows, changes or deletes gates, depending on which options are given.
 pub(super) async fn run_options(options: GateOptions, session: &Session) -> Result<Report, CliError> {
+    repeat_on_conflict(|| run_once(options.clone(), false, session)).await
+}
+
+async fn run_once(options: GateOptions, must_be_new: bool, session: &Session) -> Result<Report, CliError> {
     let GateOptions { name: Some(name), changes, off, signers } = options else { return list(session).await };
     let stored = match off {
         true => session.call::<DeleteScanGate>(&DeleteScanGateInput::whole(&name)).await,
         false => session.call::<GetScanGate>(&ScanGateInput { repository_name: name.clone() }).await,
     };
     let mut gate = match stored {
+        Ok(_) if must_be_new => {
+            let why = format!("'{name}' already has a gate: `flotilla gate update {name}` changes it");
+            return Err(CliError::Outcome(why));
+        }
         Ok(gate) => Some(gate).filter(|_| !off),
         Err(error) if error.service_code() == Some(ErrorCode::RESOURCE_NOT_FOUND.0) => None,
         Err(error) if error.is_not_found() && name == "list" && !off && changes.is_none() && signers.is_empty() => {
@@ -261,6 +260,7 @@ impl GateChanges {
                 }
             }));
         }
+        let expected_version = stored.as_ref().map_or(Some(String::new()), |gate| gate.version.clone());
         let stored = stored.filter(|_| severity != ScanGate::NO_SEVERITY);
         let mut accepted = stored.as_ref().map(acceptances).unwrap_or_default();
         for id in accept {
@@ -281,7 +281,8 @@ impl GateChanges {
             ignore_unfixed,
             report_only,
             signatures,
-            warnings: None,
+            expected_version,
+            ..ScanGate::default()
         })
     }
 }

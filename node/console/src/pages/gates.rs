@@ -135,7 +135,13 @@ fn report_unsigned_field(is_on: bool) -> Field {
 /// Returns the step that stores `gate`, shown as `flotilla gate update` with these `options`.
 fn put(cx: &Context<'_>, gate: ScanGate, options: &[String]) -> Step {
     // The ids follow from `acceptances` if they are absent.
-    let gate = ScanGate { accepted_vulnerabilities: None, warnings: None, ..gate };
+    let gate = ScanGate {
+        accepted_vulnerabilities: None,
+        warnings: None,
+        version: None,
+        expected_version: gate.version,
+        ..gate
+    };
     let scope = Some(gate.repository_name.as_str()).filter(|scope| !scope.starts_with('-') && !scope.is_empty());
     let words = ["gate", "update", scope.unwrap_or("SCOPE")].into_iter().chain(options.iter().map(String::as_str));
     Step::new::<PutScanGate>(&gate).shown_as_flotilla(cx, &words.collect::<Vec<_>>())

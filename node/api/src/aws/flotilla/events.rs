@@ -8,7 +8,10 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_base::Secret;
-use flotilla_registry::access::{Action, Resource};
+use flotilla_registry::{
+    Refusal,
+    access::{Action, Resource},
+};
 use flotilla_service::{EventPage, EventRuleOptions, EventRuleView, ServiceError};
 
 use crate::aws::{Call, Failure, Handle};
@@ -31,8 +34,14 @@ impl Handle for PutEventRule {
             url: input.url,
             secret: input.signing_secret.map(|secret| Secret::from(secret.0.clone())),
             enabled: input.enabled.unwrap_or(true),
+            expect_revision: input.expected_version,
         };
-        let (rule, generated_secret) = call.services().events.put_rule(call.permit, options).await?;
+        let (rule, generated_secret) = match call.services().events.put_rule(call.permit, options).await {
+            Err(ServiceError::Refused(Refusal::Moved)) if input.expected_version.is_some() => {
+                return Err(Failure::outdated("rule"));
+            }
+            stored => stored?,
+        };
         let signing_secret = generated_secret.and_then(|secret| Some(Sensitive(secret.expose_str()?.to_owned())));
         Ok(PutEventRuleOutput { event_rule: shape(rule), signing_secret })
     }
@@ -108,5 +117,6 @@ fn shape(EventRuleView { record, rule, waiting }: EventRuleView) -> EventRule {
         enabled: rule.enabled,
         created_at: record.created_at.seconds(),
         waiting,
+        version: Some(record.revision),
     }
 }

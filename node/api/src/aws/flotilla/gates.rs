@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use flotilla_aws::{
     ecr::{DescribeImageScanFindings, ImageIdentifier, ImageInput},
     flotilla::*,
+    json,
     validate::InvalidParameter,
 };
 use flotilla_base::Timestamp;
@@ -50,6 +51,12 @@ impl Handle for PutScanGate {
 
 /// Returns the gate that a request makes of the `stored` one.
 fn changed_gate(call: Call<'_>, input: &ScanGate, stored: Option<Gate>) -> Result<Gate, Failure> {
+    if let Some(expected) = &input.expected_version {
+        let shown = stored.clone().map(|gate| split_hidden(call, gate)).transpose()?;
+        if shown.and_then(|(gate, _)| gate.version).unwrap_or_default() != *expected {
+            return Err(Failure::outdated("gate"));
+        }
+    }
     let was_report_only = stored.as_ref().is_some_and(|gate| gate.is_report_only);
     let is_report_only = input.report_only.unwrap_or(was_report_only);
     let demand = stored.as_ref().and_then(Gate::signature);
@@ -213,7 +220,7 @@ pub(super) fn gate_shape(gate: &Gate) -> ScanGate {
         expires_at: acceptance.expires_at.map(Timestamp::to_rfc3339),
         repository_name: acceptance.repository.map(|name| name.to_string()),
     });
-    ScanGate {
+    let shape = ScanGate {
         repository_name: gate.scope.clone(),
         severity: gate.findings().map_or(ScanGate::NO_SEVERITY, |it| it.severity.name(ScanType::Basic)).to_owned(),
         accepted_vulnerabilities: Some(ids),
@@ -222,8 +229,9 @@ pub(super) fn gate_shape(gate: &Gate) -> ScanGate {
         ignore_unfixed: Some(condition.ignores_unfixed),
         report_only: Some(gate.is_report_only),
         signatures: gate.signature().map(signatures::shape),
-        warnings: None,
-    }
+        ..ScanGate::default()
+    };
+    ScanGate { version: Some(hex::encode(&blake3::hash(&json::encode(&shape)).as_bytes()[..16])), ..shape }
 }
 
 async fn put_vex(call: Call<'_>, input: PutVexDocumentInput) -> Result<VexDocument, Failure> {
