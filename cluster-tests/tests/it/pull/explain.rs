@@ -4,7 +4,7 @@
 use cluster_tests::{
     Flotilla, Image,
     aws::Aws,
-    upstream::{Fault, On, Times},
+    upstream::{Cut, Fault, On, Times},
     wait_for,
 };
 use serde_json::{Value, json};
@@ -99,6 +99,9 @@ fn a_live_explanation_tries_the_missing_layers() {
     assert_refused(APP);
     assert_eq!(client(&flotilla).get(&format!("/v2/{APP}/manifests/latest")).status, 200);
     assert_refused(APP);
+    hub.heal();
+    hub.fault(On::blob(layer), Times::Always, Fault::CutBody { after_bytes: 0, how: Cut::Fin });
+    assert_eq!(explain(&flotilla, &[APP, "--live"]).0, 17);
 }
 
 #[test]

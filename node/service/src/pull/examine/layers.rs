@@ -133,12 +133,21 @@ impl Trial<'_> {
 
     async fn request(&self, digest: Digest, size: ByteLen) -> Result<(), Stop> {
         let (upstream, name) = self.upstream()?;
-        let mut opened = upstream.blob_range(&name, &digest, ByteRange { start: 0, end: 1 }, size).await.map(drop);
-        // The upstream may merely lack ranges, so the request of a real pull decides.
-        if !matches!(opened, Ok(()) | Err(UpstreamError::Throttled { .. })) {
-            opened = Box::pin(upstream.blob(&name, &digest, 0)).await.map(drop);
+        let failed = |why: String| Stop::Undelivered(format!("blob {digest} cannot be fetched: {why}"));
+        let has_byte = match upstream.blob_range(&name, &digest, ByteRange { start: 0, end: 1 }, size).await {
+            Ok(mut body) => matches!(body.chunk().await, Some(Ok(_))),
+            Err(error @ UpstreamError::Throttled { .. }) => return Err(failed(causes(&error))),
+            Err(_) => false,
+        };
+        if has_byte {
+            return Ok(());
         }
-        opened.map_err(|error| Stop::Undelivered(format!("blob {digest} cannot be fetched: {}", causes(&error))))
+        // The upstream may merely lack ranges, so the request of a real pull decides.
+        let mut download = Box::pin(upstream.blob(&name, &digest, 0)).await.map_err(|error| failed(causes(&error)))?;
+        if download.len != size {
+            return Err(failed(format!("its length is {}, but the manifest says {}", download.len.0, size.0)));
+        }
+        download.body.chunk().await.transpose().map(drop).map_err(|error| failed(causes(&error)))
     }
 
     fn upstream(&self) -> Result<(Upstream, Name), Stop> {
