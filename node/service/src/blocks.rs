@@ -89,6 +89,23 @@ impl Blocks {
         block.map_or(Ok(()), |block| Err(blocked_error(block)))
     }
 
+    /// Returns the name of a block that stops pulls of an image, in any repository that `name` stands for.
+    pub(crate) fn covering(&self, name: &Name, reference: Option<&Reference>) -> Result<Option<String>, ServiceError> {
+        let view = self.view.load();
+        for repository in coverage::repositories_of(&view, name) {
+            let (tag, digest) = match reference {
+                Some(Reference::Tag(tag)) => (Some(tag), view.tables().tag(&repository, tag)?.map(|it| it.digest)),
+                Some(Reference::Digest(digest)) => (None, Some(*digest)),
+                None => (None, None),
+            };
+            match self.check(&repository, tag, digest.as_ref()) {
+                Err(ServiceError::Blocked { what, .. }) => return Ok(Some(what)),
+                checked => checked?,
+            }
+        }
+        Ok(None)
+    }
+
     /// Checks that the blob may be served from this repository.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ mod lost;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, store::StoreError};
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Clock, Published, TtlCache};
@@ -60,6 +60,10 @@ impl Servable {
     /// Returns the repository's name, followed by its other spelling if it has one.
     pub(crate) fn spellings(&self, repository: &Name) -> Vec<Name> {
         self.view.load().rules.spellings(repository)
+    }
+
+    pub(crate) fn block_of(&self, name: &Name, reference: Option<&Reference>) -> Result<Option<String>, ServiceError> {
+        self.blocks.covering(name, reference)
     }
 
     /// Checks that a manifest may be read or stored under this tag and digest, as far as they are known. A client's

@@ -37,6 +37,13 @@ fn an_image_is_named_as_it_is_pulled_or_printed() {
             expect(&node, &format!("image unblock {name}:{tag}"), 0, "lifted");
         }
     }
+    for other in [APP, "docker.io/library/app:latest", &format!("{APP}@{}", image.digest())] {
+        for name in [other, &format!("{APP}:latest")] {
+            expect(&node, &format!("image block {name} --reason test"), 0, "blocked");
+        }
+        expect(&node, &format!("image unblock {APP}:latest"), 0, &format!("because of the block of {other}"));
+        assert_eq!(node.run(&["image", "unblock", other, "--json"]).trim(), "{}");
+    }
     for command in ["explain", "pulls", "in-use list", "cache warm", "rule check", "image show"] {
         expect(&node, &format!("{command} app@{short}"), 0, APP);
     }

@@ -53,14 +53,17 @@ shapes! {
         blocked_at: f64,
     }
 
-    /// The block to lift, identified by the same name that was blocked.
+    /// The block to lift, identified by the name that was blocked or by another for the same repositories.
     UnblockImageInput {
         repository_name: String,
         + image_tag: String,
         + image_digest: String,
     }
 
-    UnblockImageOutput {}
+    UnblockImageOutput {
+        + /// Another block that still stops pulls of the image.
+        still_blocked_by: String,
+    }
 
     ListBlockedImagesInput {
         + next_token: String,

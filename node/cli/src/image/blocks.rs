@@ -36,7 +36,10 @@ pub(super) async fn unblock(image: &str, session: &Session) -> Result<Report, Cl
         Some(lifted) => lifted?,
         None => lift_resolved(image, session).await?,
     };
-    Ok(session.report(&output, || "the block is lifted\n".to_owned()))
+    let mut report = session.report(&output, || "the block is lifted\n".to_owned());
+    let warning = |other: String| format!("{WARNING}pulls still fail, because of the block of {}", plain(&other));
+    report.notes.extend(output.still_blocked_by.map(warning));
+    Ok(report)
 }
 
 /// Lifts the block of the image that a name stands for. If there is none, the error names the similar blocks.

@@ -58,7 +58,12 @@ pub(crate) async fn unblock(cx: &Context<'_>) -> Reply {
     };
     let input = UnblockImageInput { repository_name: name.to_owned(), image_tag, image_digest };
     let step = Step::new::<UnblockImage>(&input).shown_as_flotilla(cx, &["image", "unblock", image]);
-    let form = Form::confirm(cx, "Unblock", &format!("Clients will be able to pull `{image}` again."), Vec::new());
+    let form = Form::confirm(
+        cx,
+        "Unblock",
+        &format!("Clients will be able to pull `{image}` again, unless another block covers it."),
+        Vec::new(),
+    );
     let list = url("/repositories/blocks", &[]);
     form.finish(Page::new("Unblock image").below("Blocked images", list.clone()), vec![step], &list, "unblocked").await
 }

@@ -89,6 +89,14 @@ impl Pull {
         Ok(ranked.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, cache)| cache))
     }
 
+    /// Returns the name of a block that stops pulls of an image or a repository.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn block_of(&self, name: &Name, reference: Option<&Reference>) -> Result<Option<String>, ServiceError> {
+        self.context.servable.block_of(name, reference)
+    }
+
     /// Describes a way in which the image of a block can still be pulled.
     ///
     /// # Errors

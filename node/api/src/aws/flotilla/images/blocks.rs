@@ -36,7 +36,10 @@ async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImag
 async fn unblock_image(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
     let (repository, reference) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
     call.services().configuration.unblock(call.permit, &repository, reference.as_ref()).await?;
-    Ok(UnblockImageOutput {})
+    let visibility = call.services().access.visibility(call.permit)?;
+    let other = call.services().pull.block_of(&repository, reference.as_ref())?;
+    let shown = |name: String| if visibility.shows_image(&name) { name } else { "a denied repository".to_owned() };
+    Ok(UnblockImageOutput { still_blocked_by: other.map(shown) })
 }
 
 async fn list_blocked_images(
