@@ -98,6 +98,12 @@ fn warming_a_platform_adds_the_attestation_that_its_index_lacks() {
     pull(&client(&flotilla), APP, index.children[0].digest(), &index.children[0]);
     wait_until_complete(&flotilla, &index.children[0]);
     assert_eq!(is_complete(&flotilla, &index), Some(false));
+    for part in [On::manifests(), On::blobs()] {
+        hub.fault(part, Times::Always, Fault::status(500));
+        let report = flotilla.run(&["cache", "warm", APP, "--platform", "linux/amd64"]);
+        assert!(report.contains("held without an attestation"), "{report}");
+        hub.heal();
+    }
     for (mode, result) in
         [("--offline", "held without an attestation: the cache rule is offline"), ("--offline=false", "held")]
     {

@@ -264,7 +264,12 @@ impl Warmer {
         walk.check_limits(0).map_err(|why| ServiceError::Invalid { member: "image", why: why.to_string() })?;
         let mut skipped = None;
         for attestation in walk {
-            skipped = self.collect_attestation(permit, target, attestation, contents).await?.or(skipped);
+            match self.fetch_attestation(permit, target, attestation).await {
+                Ok(blobs) => contents.extend(blobs),
+                Err(error) if is_delay(&error) => return Err(error),
+                // Most clients pull the image without it.
+                Err(error) => skipped = Some(reason_to_skip(&error)),
+            }
         }
         // A layer with `urls` belongs to the image if the repository or its upstream has it.
         let lookups =
@@ -286,27 +291,21 @@ impl Warmer {
         Ok(skipped)
     }
 
-    /// Imports an attestation and adds its blobs to `contents`. One that no retry could supply is left out, because
-    /// most clients pull the image without it. The result is then the reason.
-    async fn collect_attestation(
+    /// Imports an attestation, fetches its blobs, and returns them.
+    async fn fetch_attestation(
         &self,
         permit: Permit<'_>,
         target: &Target,
         digest: Digest,
-        contents: &mut Contents,
-    ) -> Result<Option<&'static str>, ServiceError> {
-        let reference = Reference::Digest(digest);
-        let served = match self.pull.manifest_within(permit, target, &reference, Duration::ZERO).await {
-            Err(ServiceError::NoManifest { .. }) => return Ok(Some("the attestation was not found")),
-            Err(ServiceError::Offline { .. }) => return Ok(Some("the cache rule is offline")),
-            Err(ServiceError::Filtered { .. }) => return Ok(Some("the cache rule's filters exclude the repository")),
-            Err(ServiceError::ImportDenied { .. }) => return Ok(Some("the caller may not import from the upstream")),
-            served => served?,
-        };
+    ) -> Result<Contents, ServiceError> {
+        let served = self.pull.manifest_within(permit, target, &Reference::Digest(digest), Duration::ZERO).await?;
         let manifest = Manifest::parse(Some(&served.media_type.0), &served.bytes)
             .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
-        contents.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
-        Ok(None)
+        for blob in &manifest.blobs {
+            let served = self.pull.blob(permit, target, &blob.digest).await?;
+            wait_until_stored(&self.transfer, served.blob, &blob.digest).await?;
+        }
+        Ok(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)).collect())
     }
 
     /// Makes sure that all blobs of `contents` are stored on this node. Each is requested as in a client's pull, but
@@ -418,8 +417,27 @@ fn check_platforms(wanted: &[Platform], offered: &[Platform]) -> Result<(), Serv
 fn none_if_delayed<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, ServiceError> {
     match outcome {
         Ok(value) => Ok(Some(value)),
-        Err(ServiceError::Gated(objection)) if objection.kind == crate::ObjectionKind::Pending => Ok(None),
-        Err(ServiceError::Busy { .. } | ServiceError::Limited { .. } | ServiceError::Unavailable { .. }) => Ok(None),
+        Err(error) if is_delay(&error) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+fn is_delay(error: &ServiceError) -> bool {
+    match error {
+        ServiceError::Gated(objection) => objection.kind == crate::ObjectionKind::Pending,
+        _ => {
+            matches!(error, ServiceError::Busy { .. } | ServiceError::Limited { .. } | ServiceError::Unavailable { .. })
+        }
+    }
+}
+
+fn reason_to_skip(error: &ServiceError) -> &'static str {
+    match error {
+        ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. } => "the attestation was not found",
+        ServiceError::Offline { .. } => "the cache rule is offline",
+        ServiceError::Filtered { .. } => "the cache rule's filters exclude the repository",
+        ServiceError::ImportDenied { .. } => "the caller may not import from the upstream",
+        ServiceError::Upstream(_) => "the upstream did not deliver it",
+        _ => "it could not be pulled",
     }
 }
