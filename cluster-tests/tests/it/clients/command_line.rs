@@ -143,3 +143,13 @@ fn concurrent_changes_of_a_gate_or_a_webhook_all_take_effect() {
     let rules = node.run(&["events", "rule", "list", "--json"]);
     assert!(["false", "HIGH", "shop/"].iter().all(|it| rules.contains(it)), "{rules}");
 }
+
+#[test]
+fn a_default_rule_is_replaced_only_until_it_is_edited() {
+    let (_hub, node) = with_image(&Image::oci(1, &[10]));
+    expect(&node, "rule create k8s", 0, "added");
+    for (rule, change) in [("quay", "--deny=other/*"), ("ghcr", "--prefetch=none"), ("docker-hub", "--allow-push")] {
+        node.run(&["rule", "update", rule, change]);
+        expect(&node, &format!("rule create {rule}"), 1, "AlreadyExists");
+    }
+}

@@ -16,6 +16,7 @@ use flotilla_registry::{
     Glob, Prefix, Refusal,
     access::{Action, Resource},
     cache_rule::{CacheRule, CacheRuleOptions, Origin},
+    document::{CacheRuleContent, CacheRulePrefetch},
     mapping::Namespace,
     secret::Secret,
     template::Scenario,
@@ -127,6 +128,7 @@ impl Rules {
         let rule = self.build_rule(new)?;
         self.check_secret(permit, rule.credential_arn.as_deref()).await?;
         self.check_role(permit.caller(), rule.role()).await?;
+        self.spare_edited_default(&rule.prefix).await?;
         let options = options.apply_to(&self.inherited_options(&rule));
         let op = match options == CacheRuleOptions::default() {
             true => Op::CreateCacheRule(Box::new(rule)),
@@ -135,6 +137,22 @@ impl Rules {
         match self.proposer.propose(permit, op).await? {
             Outcome::Rule(rule) => Ok(*rule),
             _ => Err(ServiceError::Unexpected("CreateCacheRule")),
+        }
+    }
+
+    /// Refuses to replace a default rule that a user has changed, because its filters or credential would be lost.
+    async fn spare_edited_default(&self, prefix: &Prefix) -> Result<(), ServiceError> {
+        if self.view.load().rules.get(prefix).is_some_and(|rule| rule.is_default) {
+            self.proposer.barrier().await?;
+        }
+        let view = self.view.load();
+        let has_documents = view.documents.get::<CacheRulePrefetch>(prefix.as_str()).is_some()
+            || view.documents.get::<CacheRuleContent>(prefix.as_str()).is_some();
+        match view.rules.get(prefix) {
+            Some(rule) if rule.is_default && (has_documents || rule.updated_at != rule.created_at) => {
+                Err(Refusal::RuleExists(prefix.clone()).into())
+            }
+            _ => Ok(()),
         }
     }
 
