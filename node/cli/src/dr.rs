@@ -267,8 +267,9 @@ fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
     };
     let rest = if status.complete { "" } else { "; further blobs were not checked" };
     let fence = if by_lease {
-        "Nodes that do not answer count as lost. The node waits until their lease has expired and they can \
-         no longer acknowledge changes."
+        "Nodes that do not answer count as lost. The node waits until their lease has expired. It cannot tell whether \
+         `dr update --force` has released them since it last heard them. If so, switch them off: what they acknowledge \
+         from now on is void."
     } else {
         "Nodes that do not answer count as lost. Make sure that they are off, or that no client reaches them: what they \
          acknowledge from now on is void."

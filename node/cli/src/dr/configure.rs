@@ -6,7 +6,7 @@ use flotilla_aws::flotilla::{PutRecoverySettings, PutRecoverySettingsInput, Reco
 use crate::{
     error::CliError,
     output::{facts, yes_no},
-    session::{Report, Session},
+    session::{Report, Session, WARNING},
     time_arg,
 };
 
@@ -35,9 +35,16 @@ pub(super) async fn run(options: &ConfigureOptions, session: &Session) -> Result
     };
     let input = PutRecoverySettingsInput { fence, lease_seconds, sync: options.sync, force: options.force };
     let done = session.call::<PutRecoverySettings>(&input).await?;
-    Ok(session.report(&done, || {
+    let mut report = session.report(&done, || {
         facts([("fence", Some(fence_text(&done.settings))), ("sync", Some(yes_no(done.settings.sync)))])
-    }))
+    });
+    if options.force {
+        report.notes.push(format!(
+            "{WARNING}recovery nodes that are cut off still rely on the earlier settings. Before you promote one, \
+             switch off the nodes on this side"
+        ));
+    }
+    Ok(report)
 }
 
 pub(super) fn fence_text(settings: &RecoverySettings) -> String {
@@ -57,8 +64,9 @@ mod tests {
         let node = FakeNode::start(&[(200, lease), (200, r#"{"settings": {"fence": "OPERATOR"}}"#)]).await;
         let said = execute_line(&node, &["dr", "configure", "--fence", "30s", "--sync"]).await.unwrap().text;
         assert_eq!(said, "fence  lease of 30s\nsync   yes\n");
-        let said = execute_line(&node, &["dr", "configure", "--fence", "operator", "--force"]).await.unwrap().text;
-        assert_eq!(said, "fence  operator\nsync   no\n");
+        let said = execute_line(&node, &["dr", "configure", "--fence", "operator", "--force"]).await.unwrap();
+        assert!(said.notes[0].contains("Before you promote"), "{:?}", said.notes);
+        assert_eq!(said.text, "fence  operator\nsync   no\n");
         let bodies: Vec<String> = calls(&node).into_iter().map(|(_, body)| body).collect();
         let first = r#"{"fence":"LEASE","leaseSeconds":30,"sync":true,"force":false}"#;
         assert_eq!(bodies, [first, r#"{"fence":"OPERATOR","force":true}"#]);
