@@ -268,9 +268,7 @@ fn hint(error: &UpstreamError, rule: &Prefix) -> String {
         _ if error.credential_failure().is_some() => {
             format!("replace the credential of rule '{rule}', in its form or with `flotilla secret create`")
         }
-        UpstreamError::NotFound { .. } => {
-            "check the name and the tag; Docker Hub's official images are library/NAME".to_owned()
-        }
+        UpstreamError::NotFound { .. } => "check the name and the tag".to_owned(),
         UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } => {
             format!(
                 "it does not exist there, or rule '{rule}' needs a credential that may read it: \
