@@ -287,9 +287,9 @@ async fn build_outboards(
     let (store, keyring) = (copy::open(host, data).await?, Keyring::open_or_create(host, &data.join("keyring"))?);
     DataKeys::start(host, consensus.view(), Arc::new(keyring), &store, None);
     for byte in 0..=u8::MAX {
-        let (text, fraction) = ("checking the encrypted blobs".into(), Some((u64::from(byte), 256)));
-        progress.show(&ProgressUpdate { text, fraction, ..ProgressUpdate::default() });
         for digest in store.list_complete(byte).await? {
+            let (text, fraction) = ("checking the encrypted blobs".into(), Some((u64::from(byte), 256)));
+            progress.show(&ProgressUpdate { text, fraction, ..ProgressUpdate::default() });
             store.ensure_outboard(&digest).await?;
             if store.take_damaged().digests.contains(&digest)
                 && let Ok(Some(record)) = view.tables().blob(&digest)
