@@ -69,9 +69,9 @@ shapes! {
     Team {
         /// The prefix of the team's repositories, which is also its name.
         prefix: String,
-        /// Those who may pull and browse. Change them with `reader_groups`.
+        /// The members who may pull and browse. Change them with `reader_groups`.
         readers: TeamMembers,
-        /// Those who may also push and delete images. Change them with `writer_groups`.
+        /// The members who may also push and delete images. Change them with `writer_groups`.
         writers: TeamMembers,
         /// The robots that push below the prefix and nowhere else.
         robots: Vec<Robot>,
