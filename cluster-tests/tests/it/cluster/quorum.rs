@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cluster_tests::{Image, aws::AwsError, wait_for};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::{
     cluster::{wait_until_all_recorded, wait_until_recorded, with_image},
@@ -25,8 +25,15 @@ fn one_node_of_three_serves_and_refuses_to_write() {
     pull(&cluster.client(0), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
     let latest = json!({"repositoryName": APP, "imageId": {"imageTag": "latest"}});
-    let content = cluster.aws(2).flotilla("DescribeImageContent", &latest);
-    assert!(content["platform"] == "linux/amd64" && content["blobs"][1]["copies"].as_u64() >= Some(2), "{content}");
+    // A client has the last byte before its node has synced and published the file.
+    wait_for("both nodes to store what was pulled through them", WAIT_TIMEOUT, || {
+        let content = cluster.aws(2).flotilla("DescribeImageContent", &latest);
+        let is_stored = |blob: &Value| {
+            let names = blob["nodeNames"].as_array().unwrap();
+            blob["copies"] == names.len() && [0, 1].iter().all(|node| names.contains(&json!(cluster.name(*node))))
+        };
+        content["platform"] == "linux/amd64" && is_stored(&content["blobs"][0]) && is_stored(&content["blobs"][1])
+    });
     cluster.kill(1);
     cluster.kill(2);
 
