@@ -6,8 +6,10 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use flotilla_base::{NodeId, Timestamp};
+use flotilla_base::Timestamp;
 use flotilla_peer::{Answer, FaultKind, Health, Peers, Protocol};
+use flotilla_registry::NodeRecord;
+use flotilla_state::Cluster;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -36,24 +38,34 @@ pub enum Unanswered {
     Failed,
 }
 
-/// Sends `request` to all of `nodes` at once. Returns each node's name with its answer. A node that the failure
-/// detector suspects is not waited for.
+/// Returns the nodes whose lines a search must have, or else report as missing. A lost node counts until an operator
+/// has removed or replaced it.
+pub fn searched_nodes(cluster: &Cluster) -> Vec<NodeRecord> {
+    cluster.present().chain(cluster.missing()).map(|node| node.record.clone()).collect()
+}
+
+/// Sends `request` to all of `nodes` at once. Returns each node's name with its answer. A lost or suspect node is not
+/// waited for.
 pub async fn ask_nodes<P: Protocol>(
     peers: &Peers,
     health: &Health,
-    nodes: Vec<(NodeId, String)>,
+    nodes: Vec<NodeRecord>,
     request: &P::Request,
 ) -> Vec<(String, Answered<P::Response>)> {
-    let (asked, names): (Vec<_>, Vec<_>) =
-        nodes.into_iter().map(|(id, name)| (ask::<P>(peers, health, id, request), name)).unzip();
-    names.into_iter().zip(join_all(asked).await).collect()
+    let answers = join_all(Vec::from_iter(nodes.iter().map(|node| ask::<P>(peers, health, node, request)))).await;
+    nodes.into_iter().map(|node| node.name).zip(answers).collect()
 }
 
-async fn ask<P: Protocol>(peers: &Peers, health: &Health, id: NodeId, request: &P::Request) -> Answered<P::Response> {
-    if health.is_suspect(id) {
+async fn ask<P: Protocol>(
+    peers: &Peers,
+    health: &Health,
+    node: &NodeRecord,
+    request: &P::Request,
+) -> Answered<P::Response> {
+    if node.state.is_gone() || health.is_suspect(node.id) {
         return Err(Unanswered::Failed);
     }
-    match peers.call::<P>(id, request).await {
+    match peers.call::<P>(node.id, request).await {
         Ok(answer) => timeout(BODY_TIMEOUT, collect(answer)).await.ok().flatten().ok_or(Unanswered::Failed),
         Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => Err(Unanswered::OlderRelease),
         Err(_) => Err(Unanswered::Failed),

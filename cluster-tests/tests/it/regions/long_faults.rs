@@ -80,8 +80,14 @@ fn a_lost_region_is_reported_serves_throughout_and_resumes_with_what_it_has_cach
 
     cluster.kill(1);
     wait_until_lost(&cluster, 0, 1);
+    let unsearched = || {
+        let [pulls, audit] = ["ListPulls", "ListAuditRecords"].map(|it| cluster.aws(0).flotilla(it, &json!({})));
+        [pulls["gaps"][0]["nodeNames"][0].clone(), audit["nodesNotHeard"][0].clone()]
+    };
+    assert_eq!(unsearched(), ["n2", "n2"], "both logs must say that they lack the lost node's lines");
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n2"}));
     assert!(!warnings(&cluster).contains("n2") && is_recovery_safe(&cluster, 0).is_none());
+    assert_eq!(unsearched(), [Value::Null, Value::Null]);
 }
 
 #[test]

@@ -3,13 +3,14 @@
 use std::{cell::RefCell, collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_base::{NodeId, Timestamp};
+use flotilla_base::Timestamp;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_registry::NodeRecord;
 use flotilla_runtime::{ByteStream, RotatingLogSnapshot};
 use serde::{Deserialize, Serialize};
 
 use super::{Audit, AuditOutcome, AuditRecord};
-use crate::{LogPosition, Permit, ServiceError, log_search::ask_nodes};
+use crate::{LogPosition, Permit, ServiceError, ask_nodes, searched_nodes};
 
 /// Prevents a search from skipping a log file by mistake. A search skips files that are too old, judging by their
 /// modification time. But the lines get their timestamps from a different clock, so they may be slightly newer than
@@ -75,7 +76,7 @@ impl Audit {
     /// # Errors
     /// `NoNode` if `node` is not a member of the cluster. `Unexpected` if this node's own log cannot be read.
     pub async fn list(&self, _: Permit<'_>, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
-        let (own, others): (Vec<_>, _) = self.nodes_to_query(node)?.into_iter().partition(|(id, _)| *id == self.node);
+        let (own, others): (Vec<_>, _) = self.nodes_to_query(node)?.into_iter().partition(|it| it.id == self.node);
         let own = async { if own.is_empty() { Ok(Matches::new()) } else { self.search(query.clone()).await } };
         let health = self.health.load();
         let (own, answers) = tokio::join!(own, ask_nodes::<SearchAuditLog>(&self.peers, &health, others, &query));
@@ -96,13 +97,9 @@ impl Audit {
         Ok(page)
     }
 
-    fn nodes_to_query(&self, node: Option<&str>) -> Result<Vec<(NodeId, String)>, ServiceError> {
-        let view = self.view.load();
-        let nodes = view.cluster.present().map(|node| (node.id(), node.record.name.clone()));
-        let selected: Vec<_> = match node {
-            None => nodes.collect(),
-            Some(wanted) => nodes.filter(|(id, name)| name == wanted || id.to_string() == wanted).collect(),
-        };
+    fn nodes_to_query(&self, node: Option<&str>) -> Result<Vec<NodeRecord>, ServiceError> {
+        let mut selected = searched_nodes(&self.view.load().cluster);
+        selected.retain(|it| node.is_none_or(|wanted| it.name == wanted || it.id.to_string() == wanted));
         match node {
             Some(wanted) if selected.is_empty() => Err(ServiceError::NoNode(wanted.to_owned())),
             _ => Ok(selected),

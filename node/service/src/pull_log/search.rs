@@ -18,7 +18,7 @@ use super::{
     line::Line,
     scan::{Coverage, scan},
 };
-use crate::{Answered, LogPosition, Permit, Unanswered, ask_nodes};
+use crate::{Answered, LogPosition, Permit, Unanswered, ask_nodes, searched_nodes};
 
 /// A node returns what it has found when it has searched for this long.
 const TIME_PER_CALL: Duration = Duration::from_secs(2);
@@ -84,11 +84,8 @@ impl PullLog {
     /// caller may not list.
     pub async fn list(&self, permit: Permit<'_>, outcome: PullOutcome, query: PullQuery) -> PullPage {
         let search = Search { query, reader: Reader::of(permit.caller()) };
-        let others: Vec<_> = {
-            let view = self.view.load();
-            let others = view.cluster.present().filter(|node| node.id() != self.node);
-            others.map(|node| (node.id(), node.record.name.clone())).collect()
-        };
+        let mut others = searched_nodes(&self.view.load().cluster);
+        others.retain(|node| node.id != self.node);
         let health = self.health.load();
         let asked = async {
             match outcome {
