@@ -70,6 +70,8 @@ fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
         // few seconds after the other nodes die.
         let try_promote = || SURVIVORS.into_iter().find(|node| run_on_node(&cluster, *node, &promote).is_ok());
         let first = wait_for_some("one of them to go on", WAIT_TIMEOUT, try_promote);
+        let warnings = cluster.aws(first).flotilla("GetStatus", &json!({}))["warnings"].to_string();
+        assert!(warnings.contains("still rejoining") && !warnings.contains("node delete"), "{warnings}");
         let root = push::root(&cluster, first);
         assert_served(&root, APP, "early", &early);
         push(&root, "late", &late);

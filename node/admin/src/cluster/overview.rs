@@ -21,6 +21,9 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// time in the replicated state (invariant 19 in `docs/invariants.md`).
 const CLOCK_WARNING_MS: u64 = 5_000;
 
+/// How long a running node may need to rejoin. A promotion counts all other nodes as lost, including the survivors.
+const REJOIN_TIME: Duration = Duration::from_secs(120);
+
 /// The status of the entire cluster, as seen by this node.
 #[derive(Clone, Debug)]
 pub struct Overview {
@@ -106,7 +109,9 @@ impl Reports {
             warnings.extend(fence::warnings(&self.view.load(), &self.consensus, nodes));
         }
         let cluster = self.view.load().cluster.clone();
-        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&cluster, &node.record)));
+        let promotion = self.view.load().tables().promotion().ok().flatten();
+        let may_rejoin = promotion.is_some_and(|promotion| self.host.clock.now().since(promotion.at) < REJOIN_TIME);
+        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
         warnings.extend(unmarked_warnings(&cluster));
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
@@ -183,8 +188,13 @@ impl Reports {
     }
 }
 
-fn missing_warning(cluster: &Cluster, lost: &NodeRecord) -> String {
+fn missing_warning(cluster: &Cluster, lost: &NodeRecord, may_rejoin: bool) -> String {
     let NodeRecord { id, name, region, .. } = lost;
+    if may_rejoin {
+        return format!(
+            "node '{name}' in '{region}' is lost, or still rejoining after the promotion: wait two minutes"
+        );
+    }
     let mut namesakes = cluster.nodes.values().map(|node| &node.record).filter(|it| it.name == *name && it.id != *id);
     // The name stands for the node that has it now, or had it last.
     let is_taken = namesakes.any(|other| !other.state.is_gone() || other.joined_at >= lost.joined_at);
