@@ -38,6 +38,8 @@ const FULL_LAG: f64 = 6.0;
 const LATE_FACTOR: f64 = 8.0;
 /// Each partner that offers a block makes it count as this many blocks later.
 const HOLDER_COST: u32 = 96;
+/// An agent's own order moves a block by up to this many. With a mere window, a large crowd has too little to trade.
+const MAX_NOISE: u32 = 2 * WINDOW;
 /// A block comes before all others once this many later ones have arrived.
 const URGENT_AFTER: u32 = 160;
 /// The least silence after which a partner is stuck.
@@ -356,7 +358,7 @@ impl Plan {
         };
         let mut free = exchange.offered.without(&self.taken, self.window()).filter(is_free).peekable();
         let is_alone = self.exchanges.iter().all(|exchange| exchange.progress.is_none());
-        let noise = (self.span.len() as u32).clamp(16, WINDOW);
+        let noise = (self.span.len() as u32).clamp(16, MAX_NOISE);
         let cost = |block: &u32| {
             block + HOLDER_COST * holders(*block).min(4) + (self.own.draw((*block).into()) as u32 % noise)
         };

@@ -50,6 +50,5 @@ fn a_crowd_that_sends_slowly_turns_to_the_nodes() {
 fn thousands() {
     assert_within(Scene { machines: 1_000, mbit: 10_000.0, ..FAST }, 2.0, 2.0);
     assert_within(Scene { machines: 10_000, ..FAST }, 2.0, 2.0);
-    // This target is missed, so it comes last.
     assert_within(Scene { machines: 1_000, ..FAST }, 1.3, 1.3);
 }
