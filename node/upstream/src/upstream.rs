@@ -188,8 +188,28 @@ impl Upstream {
     /// # Errors
     /// Fails if the request waits too long under the upstream's concurrency limit, or if the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
-        let open =
-            || async { download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from).await };
+        self.download(name, digest, from, true).await
+    }
+
+    /// Like [`Upstream::blob`], for a job that outlasts faults and resumes by itself. Its first stream is closed once
+    /// ranges take over. On standby, that stream would fill the network's buffers with bytes that arrive twice.
+    ///
+    /// # Errors
+    /// Fails like [`Upstream::blob`].
+    pub async fn blob_for_job(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
+        self.download(name, digest, from, false).await
+    }
+
+    async fn download(
+        &self,
+        name: &Name,
+        digest: &Digest,
+        from: u64,
+        keeps_standby: bool,
+    ) -> Result<Download, UpstreamError> {
+        let open = || async {
+            download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from, keeps_standby).await
+        };
         self.session.site.ranges.outwait_limit(open).await
     }
 

@@ -123,7 +123,7 @@ impl Visit<'_> {
                 len => len?.0,
             },
         };
-        let download = self.run.source.client()?.blob(self.name, digest, from).await?;
+        let download = self.run.source.client()?.blob_for_job(self.name, digest, from).await?;
         let id = match begun {
             Some(id) => id,
             None => push.begin(permit, here).await?,

@@ -81,6 +81,7 @@ struct ResumingDownload {
     response: Option<BlobResponse>,
     read_ahead: Option<ReadAhead>,
     standby: Option<Standby>,
+    keeps_standby: bool,
     has_used_ranges: bool,
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
     /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
@@ -108,6 +109,7 @@ pub(crate) async fn open(
     name: &Name,
     digest: &Digest,
     from: u64,
+    keeps_standby: bool,
 ) -> Result<Download, UpstreamError> {
     let host = &session.site.name;
     let get = ask(Method::GET, name, digest, from);
@@ -146,6 +148,7 @@ pub(crate) async fn open(
         response,
         read_ahead: address.map(|address| ReadAhead::new(session.clone(), get, address, total)),
         standby: None,
+        keeps_standby,
         has_used_ranges: false,
         gzipped,
         scanned,
@@ -308,7 +311,8 @@ impl ResumingDownload {
             if let Some(standby) = self.standby.take_if(|standby| standby.is_near()) {
                 self.return_to(standby);
             }
-        } else if self.standby.is_none()
+        } else if self.keeps_standby
+            && self.standby.is_none()
             && let Some(read_ahead) = self.read_ahead.as_ref().filter(|read_ahead| read_ahead.covers(self.position))
             && let Some(response) = self.response.take_if(|response| response.end.is_none_or(|end| end == self.total))
         {

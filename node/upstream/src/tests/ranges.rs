@@ -52,7 +52,11 @@ fn wrong_bytes(request: &Request) -> Reply {
 
 /// Returns whether the right bytes arrive before any request can time out.
 async fn is_pulled(node: &Node) -> bool {
-    let Ok(mut download) = node.anonymous().blob(&name(), &digest(b"x"), 0).await else { return false };
+    let Ok(download) = node.anonymous().blob(&name(), &digest(b"x"), 0).await else { return false };
+    arrives(download).await
+}
+
+async fn arrives(mut download: crate::Download) -> bool {
     let (mut position, mut is_right) = (0, true);
     let read = async {
         while let Some(Ok(chunk)) = download.body.chunk().await {
@@ -166,4 +170,12 @@ async fn a_download_waits_for_a_limit_that_ranges_have_spent() {
     let node = Node::new(&server);
     assert!(is_pulled(&node).await && server.log().len() > 1);
     assert!(node.anonymous().blob(&name(), &other, 0).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_jobs_download_outlasts_a_refused_range_without_its_first_stream() {
+    let server = Server::start(|request| if request.nth == 2 { Reply::new(503) } else { serve(request, LEN) }).await;
+    let node = Node::new(&server);
+    assert!(arrives(node.anonymous().blob_for_job(&name(), &digest(b"x"), 0).await.unwrap()).await);
+    assert!(server.log().len() > 3, "a further request must replace the range");
 }
