@@ -288,3 +288,23 @@ fn encryption_quotas_and_blocks_apply_as_to_a_push() {
     pull(&root, "secret/app", "v1", &secret);
     assert_eq!(files_with(MARKER, node.folder()), [""; 0], "these files have plaintext");
 }
+
+#[test]
+fn a_dry_run_meets_the_same_quotas_as_the_copy() {
+    let (source, images) = (Upstream::start(), [1, 2, 3].map(|seed| Image::oci(seed, &[100_000])));
+    for (tag, image) in ["v1", "v2", "v3"].into_iter().zip(&images) {
+        source.put("images", tag, image);
+        source.put("tags", tag, &images[0]);
+        source.put(&format!("bytes/{tag}"), tag, image);
+        source.put(&format!("shared/{tag}"), tag, &images[0]);
+    }
+    let (node, aws, _) = node_for(&source);
+    ["bytes/", "shared/"].iter().for_each(|it| drop(node.run(&["quota", "set", "--prefix", it, "bytes", "250KiB"])));
+    ["images-per-repository", "tags-per-image"].iter().for_each(|quota| drop(node.run(&["quota", "set", quota, "2"])));
+    let names = ["images", "tags", "bytes/v1", "bytes/v2", "bytes/v3", "shared/v1", "shared/v2", "shared/v3"];
+    for mode in ["DRY_RUN", "COPY"] {
+        let ended = run(&aws, &json!({"host": SOURCE, "repositories": names, "mode": mode}));
+        assert_outcome(&aws, &ended, "INCOMPLETE", &["FAILURE bytes/v", "FAILURE images:v", "FAILURE tags:v"]);
+        assert_eq!(copied(&ended)[0], 8, "{ended}");
+    }
+}

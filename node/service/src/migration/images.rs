@@ -365,9 +365,25 @@ impl Visit<'_> {
             for tag in self.run.source.patiently(Content::Manifest, push).await?.skipped_tags {
                 self.note(RunNoteKind::NotBrought, &Reference::Tag(tag), PUSHED_HERE.to_owned());
             }
+        } else {
+            self.plan_manifest(digest, tag, part)?;
         }
         if !part.is_here && self.copied.insert(&digest) {
             self.count(|counts| counts.copied_images += 1);
+        }
+        Ok(())
+    }
+
+    /// Fails if the push that a dry run leaves out would exceed a quota.
+    fn plan_manifest(&self, digest: Digest, tag: Option<&Tag>, part: &Part) -> Result<(), Trouble> {
+        let (view, mut planned) = (self.run.migrations.view.load(), self.planned.lock());
+        if !part.is_here && !self.copied.contains(&digest) {
+            planned.add_image(&view, &self.run.planned, self.here, &part.manifest.blobs)?;
+        }
+        if let Some(tag) = tag
+            && view.tables().tag(self.here, tag)?.is_none_or(|stored| stored.digest != digest)
+        {
+            planned.add_tag(&view, self.here, digest)?;
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use tokio::sync::OnceCell;
 
 use super::{
     listing::Listing,
+    planned::PlannedImages,
     run::{MAX_IMAGES, Run, Scope, Settings},
     source::Content,
     target::PUT_IMAGE,
@@ -40,6 +41,7 @@ pub(super) struct Visit<'a> {
     /// The manifests that are counted, and whose attachments are followed.
     pub(super) seen: DigestSet,
     pub(super) copied: DigestSet,
+    pub(super) planned: Mutex<PlannedImages>,
     /// The deleted or archived manifests that this run brings back.
     pub(super) revived: DigestSet,
     pub(super) image_locks: DigestLocks,
@@ -86,6 +88,7 @@ impl<'a> Visit<'a> {
             lacks_referrers_route: OnceCell::new(),
             seen: DigestSet::default(),
             copied: DigestSet::default(),
+            planned: Mutex::default(),
             revived: DigestSet::default(),
             image_locks: DigestLocks::default(),
             preparing: tokio::sync::Mutex::default(),
