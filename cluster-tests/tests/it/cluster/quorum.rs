@@ -7,7 +7,7 @@ use cluster_tests::{Image, aws::AwsError, wait_for};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{wait_until_all_recorded, wait_until_recorded, with_image},
+    cluster::{holders, wait_until_all_recorded, wait_until_recorded, with_image},
     common::{APP, WAIT_TIMEOUT, manifest_path, pull},
 };
 
@@ -84,6 +84,9 @@ fn cached_images_are_served_after_all_nodes_are_killed_and_restarted() {
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(1), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
+    wait_for("the node to publish the files that it has served", WAIT_TIMEOUT, || {
+        image.blobs.iter().all(|blob| holders(&cluster, blob).contains(&1))
+    });
     hub.off();
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| cluster.restart(node));
