@@ -134,6 +134,9 @@ impl Visit<'_> {
                 }
             }
             self.store(digest, tag, &parts, is_wanted).await?;
+            if mode == RunMode::DryRun && sets_tag {
+                self.planned.lock().add_tag(&self.run.migrations.view.load(), self.here, digest)?;
+            }
             let kept = match state {
                 Some(TagState::PushedHere) => Some(PUSHED_HERE),
                 Some(TagState::Frozen) => Some("the tag has moved at the source, and is immutable here"),
@@ -365,25 +368,12 @@ impl Visit<'_> {
             for tag in self.run.source.patiently(Content::Manifest, push).await?.skipped_tags {
                 self.note(RunNoteKind::NotBrought, &Reference::Tag(tag), PUSHED_HERE.to_owned());
             }
-        } else {
-            self.plan_manifest(digest, tag, part)?;
+        } else if !part.is_here && !self.copied.contains(&digest) {
+            let view = self.run.migrations.view.load();
+            self.planned.lock().add_image(&view, &self.run.planned, self.here, &part.manifest.blobs)?;
         }
         if !part.is_here && self.copied.insert(&digest) {
             self.count(|counts| counts.copied_images += 1);
-        }
-        Ok(())
-    }
-
-    /// Fails if the push that a dry run leaves out would exceed a quota.
-    fn plan_manifest(&self, digest: Digest, tag: Option<&Tag>, part: &Part) -> Result<(), Trouble> {
-        let (view, mut planned) = (self.run.migrations.view.load(), self.planned.lock());
-        if !part.is_here && !self.copied.contains(&digest) {
-            planned.add_image(&view, &self.run.planned, self.here, &part.manifest.blobs)?;
-        }
-        if let Some(tag) = tag
-            && view.tables().tag(self.here, tag)?.is_none_or(|stored| stored.digest != digest)
-        {
-            planned.add_tag(&view, self.here, digest)?;
         }
         Ok(())
     }
