@@ -39,6 +39,7 @@ const LATE_FACTOR: f64 = 8.0;
 /// Each partner that offers a block makes it count as this many blocks later.
 const HOLDER_COST: u32 = 96;
 /// An agent's own order moves a block by up to this many. With a mere window, a large crowd has too little to trade.
+/// A blob with fewer blocks keeps to the window, because an image of small layers would arrive later.
 const MAX_NOISE: u32 = 2 * WINDOW;
 /// A block comes before all others once this many later ones have arrived.
 const URGENT_AFTER: u32 = 160;
@@ -358,7 +359,8 @@ impl Plan {
         };
         let mut free = exchange.offered.without(&self.taken, self.window()).filter(is_free).peekable();
         let is_alone = self.exchanges.iter().all(|exchange| exchange.progress.is_none());
-        let noise = (self.span.len() as u32).clamp(16, MAX_NOISE);
+        let blocks = self.span.len() as u32;
+        let noise = if blocks >= MAX_NOISE { MAX_NOISE } else { blocks.clamp(16, WINDOW) };
         let cost = |block: &u32| {
             block + HOLDER_COST * holders(*block).min(4) + (self.own.draw((*block).into()) as u32 % noise)
         };
