@@ -39,6 +39,7 @@ fn one_node_of_three_serves_and_refuses_to_write() {
 
     let content = root.flotilla("DescribeImageContent", &latest);
     assert_eq!(content["blobs"][1]["nodeNames"], json!([cluster.name(0)]));
+    assert!(content["omissions"].to_string().contains("their copies are not counted"), "{content}");
     assert_ne!(contact("DescribeUpstreams"), json!(null));
     pull(&cluster.client(0), APP, "latest", &image);
     let refused = cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "own/one"}));

@@ -43,6 +43,7 @@ const NOT_STORED: &str =
 const NOT_READABLE: &str = "The configuration is not shown, because it is no JSON or exceeds 1 MiB.";
 const BLOCKED: &str = "The image is blocked, so its commands, environment, history and manifest need the permission \
                        flotilla:UnblockImage.";
+const UNCOUNTED: &str = "Some nodes did not answer, so their copies are not counted.";
 const EMBEDS_LAYER: &str = "The manifest is not shown, because it embeds a layer that a gate refuses.";
 
 pub struct Inspector {
@@ -70,7 +71,7 @@ pub struct InspectedImage {
     pub gate_report: Option<String>,
     pub configuration: Option<ImageConfiguration>,
     pub manifest: Option<String>,
-    /// Why the manifest, the configuration or parts of it are absent.
+    /// Why the manifest, the configuration, parts of it or copies are absent.
     pub omissions: Vec<&'static str>,
 }
 
@@ -162,7 +163,8 @@ impl Inspector {
         for blob in &blobs {
             linked.extend(self.servable.link(repository, &blob.digest)?.map(|len| (blob.digest, len)));
         }
-        let holders = self.holders(&view, &linked).await;
+        let (holders, is_complete) = self.holders(&view, &linked).await;
+        image.omissions.extend((!is_complete && !linked.is_empty()).then_some(UNCOUNTED));
         image.in_bucket = linked.keys().copied().filter(|digest| view.is_in_bucket(digest)).collect();
         if let Some(Descriptor { digest, media_type, .. }) = blobs.first() {
             let len = linked.get(digest).filter(|_| holders.contains_key(digest) || image.in_bucket.contains(digest));
@@ -207,23 +209,31 @@ impl Inspector {
         Ok(indexes)
     }
 
-    /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores.
-    async fn holders(&self, view: &View, blobs: &BTreeMap<Digest, ByteLen>) -> BTreeMap<Digest, BTreeSet<String>> {
+    /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores. Also
+    /// returns whether every node answered.
+    async fn holders(
+        &self,
+        view: &View,
+        blobs: &BTreeMap<Digest, ByteLen>,
+    ) -> (BTreeMap<Digest, BTreeSet<String>>, bool) {
         let blobs: Vec<_> = blobs.iter().map(|(digest, len)| (*digest, Some(*len))).collect();
         // Each node has its own timeout, so that a slow one does not hide the answers of the others.
         let ask = async |node: &ClusterNode| {
-            let found = timeout(NODE_TIMEOUT, self.transfer.census(&mut BTreeSet::from([node.id()]), &blobs)).await;
-            (node.record.name.clone(), found.unwrap_or_default())
+            let mut answering = BTreeSet::from([node.id()]);
+            let found = timeout(NODE_TIMEOUT, self.transfer.census(&mut answering, &blobs)).await.ok()?;
+            (!answering.is_empty()).then(|| (node.record.name.clone(), found))
         };
         let health = self.health.load();
         let asks: Vec<_> = view.cluster.present().filter(|node| !health.is_suspect(node.id())).map(ask).collect();
         let mut holders = BTreeMap::<Digest, BTreeSet<String>>::new();
-        for (name, found) in join_all(asks).await {
+        let answers = Vec::from_iter(join_all(asks).await.into_iter().flatten());
+        let is_complete = answers.len() == view.cluster.present().count();
+        for (name, found) in answers {
             for ((digest, _), _) in blobs.iter().zip(found).filter(|(_, nodes)| !nodes.is_empty()) {
                 holders.entry(*digest).or_default().insert(name.clone());
             }
         }
-        holders
+        (holders, is_complete)
     }
 
     /// Reads a configuration blob, which has a `len` if the repository stores it. The error is a sentence for users.
