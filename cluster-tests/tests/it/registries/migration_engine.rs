@@ -295,7 +295,11 @@ fn a_dry_run_meets_the_same_quotas_as_the_copy() {
     for (tag, image) in ["v1", "v2", "v3"].into_iter().zip(&images) {
         source.put("images", tag, image);
         source.put("tags", tag, &images[0]);
-        source.put(&format!("bytes/{tag}"), tag, image);
+        source.put(
+            &format!("bytes/{tag}"),
+            tag,
+            &if tag == "v1" { image.clone().with_layer_urls() } else { image.clone() },
+        );
         source.put(&format!("shared/{tag}"), tag, &images[0]);
     }
     let (node, aws, _) = node_for(&source);

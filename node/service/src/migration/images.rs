@@ -332,8 +332,8 @@ impl Visit<'_> {
             self.run.migrations.services.servable.check_manifest(self.here, tag_of(*digest), Some(digest)).await?;
         }
         let mut window = Window::new(MAX_PARTS);
-        for blob in blobs {
-            window.add(self.bring_blob(blob)).await?;
+        for blob in &blobs {
+            window.add(self.bring_blob(blob.clone())).await?;
         }
         window.finish().await?;
         let mut walk = Walk::default();
@@ -341,14 +341,20 @@ impl Visit<'_> {
         for round in walk.children_first() {
             let mut window = Window::new(MAX_PARTS);
             for digest in round {
-                window.add(self.store_manifest(digest, tag_of(digest), &parts[&digest])).await?;
+                window.add(self.store_manifest(digest, tag_of(digest), &parts[&digest], &blobs)).await?;
             }
             window.finish().await?;
         }
         Ok(())
     }
 
-    async fn store_manifest(&self, digest: Digest, tag: Option<&Tag>, part: &Part) -> Result<(), Trouble> {
+    async fn store_manifest(
+        &self,
+        digest: Digest,
+        tag: Option<&Tag>,
+        part: &Part,
+        brought: &[Descriptor],
+    ) -> Result<(), Trouble> {
         let push = || async move {
             let (permit, _) = self.open().await?;
             let new = NewManifest {
@@ -370,7 +376,10 @@ impl Visit<'_> {
             }
         } else if !part.is_here && !self.copied.contains(&digest) {
             let view = self.run.migrations.view.load();
-            self.planned.lock().add_image(&view, &self.run.planned, self.here, &part.manifest.blobs)?;
+            let is_brought = |layer: &&Descriptor| brought.iter().any(|blob| blob.digest == layer.digest);
+            let mut blobs = view.tables().blobs_of(self.here, &part.manifest)?;
+            blobs.extend(part.manifest.foreign_layers.iter().filter(is_brought).cloned());
+            self.planned.lock().add_image(&view, &self.run.planned, self.here, &blobs)?;
         }
         if !part.is_here && self.copied.insert(&digest) {
             self.count(|counts| counts.copied_images += 1);
