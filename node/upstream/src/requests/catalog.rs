@@ -43,7 +43,9 @@ impl Upstream {
             let page: CatalogPage = serde_json::from_slice(&bytes)
                 .map_err(|_| pages.malformed("its catalogue is not a list of repositories"))?;
             let page = page.repositories.unwrap_or_default();
-            let (known, len, last) = (names.len(), page.len(), page.last().cloned());
+            let (len, last) = (page.len(), page.last().cloned());
+            // A registry without pages repeats its list, which may have grown in the middle.
+            let has_advanced = last.as_ref().is_some_and(|last| !names.contains(last));
             names.extend(page);
             if names.len() > MAX_REPOSITORIES {
                 return Err(pages.malformed("its catalogue has more than 200,000 repositories"));
@@ -53,7 +55,7 @@ impl Upstream {
                 continue;
             }
             // Without links, only a request for the names after the last one shows whether the registry cut the list.
-            if names.len() > known {
+            if has_advanced {
                 pages.continue_at(query(page_size, last.as_deref()));
             } else if was_full && len > 1 {
                 return Err(pages.malformed("its catalogue has full pages, but no way to ask for the next one"));

@@ -43,10 +43,10 @@ impl Upstream {
         Ok(tags)
     }
 
-    /// Returns whether a list of `len` tags is worth a request for more. Copies ask more readily than waiting clients.
+    /// Returns whether a list of `len` tags is worth a request for more. A copy assumes no page size.
     fn may_be_page_size(&self, len: usize) -> bool {
         let is_round = len >= 10 && (len.is_multiple_of(10) || len.is_multiple_of(25) || len.is_power_of_two());
-        is_round || (len >= 50 && self.session().site.purpose != Purpose::Cache)
+        is_round || (len > 1 && self.session().site.purpose != Purpose::Cache)
     }
 }
 
@@ -61,6 +61,7 @@ async fn read_rest(
     // A smaller page shows whether a registry that ignores `last` has pages at all.
     let size = (first.len() - 1).min(MAX_PAGE_SIZE);
     let (start, mut last) = (format!("/v2/{name}/tags/list?n={size}"), first.last().cloned());
+    let mut ends = BTreeSet::from([last.clone()]);
     loop {
         let after = last.as_ref().map(|last| format!("&last={}", byte_serialize(last.as_bytes()).collect::<String>()));
         pages.continue_at(format!("{start}{}", after.unwrap_or_default()));
@@ -85,7 +86,8 @@ async fn read_rest(
                 Ok(())
             };
         }
-        if pages.has_next() || tags.len() == known {
+        // A registry without pages repeats its list, which may have grown in the middle.
+        if pages.has_next() || tags.len() == known || !ends.insert(page.last().cloned()) {
             return Ok(());
         }
         last = page.pop();

@@ -3,10 +3,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use super::{
-    Node, digest, name,
+    HOST, Node, digest, name,
     server::{Reply, Server},
 };
-use crate::UpstreamError;
+use crate::{Account, UpstreamError};
 
 fn tag_page(tags: &[&str]) -> Reply {
     Reply::ok(json!({ "tags": tags }).to_string())
@@ -142,4 +142,33 @@ async fn a_list_without_links_is_read_to_its_end_or_is_an_error() {
         let tags = Node::new(&server).anonymous().tags(&name(), || {}).await;
         assert_eq!((tags.ok().map(|tags| tags.len()), server.log().len()), (listed, requests), "{count} {known}");
     }
+}
+
+#[tokio::test]
+async fn a_copy_reads_a_list_without_links_whatever_its_page_size() {
+    for size in [2, 7, 15, 49] {
+        let server = Server::start(move |request| {
+            let last = request.parameters("last").pop().unwrap_or_default();
+            let tags = (0..60).map(|number| format!("v{number:02}")).filter(|tag| *tag > last);
+            Reply::ok(json!({ "tags": tags.take(size).collect::<Vec<_>>() }).to_string())
+        })
+        .await;
+        let source = Node::new(&server).upstreams.source(&Account { host: HOST.to_owned(), credential: None });
+        assert_eq!(source.tags(&name(), || {}).await.unwrap().len(), 60, "pages of {size}");
+    }
+}
+
+#[tokio::test]
+async fn a_list_without_pages_may_grow_while_it_is_read() {
+    let requests = AtomicUsize::new(0);
+    let server = Server::start(move |_| {
+        let newest = 10 + requests.fetch_add(1, Ordering::Relaxed);
+        let names = Vec::from_iter((0..newest).rev().map(|number| format!("v{number}")));
+        Reply::ok(json!({ "tags": names, "repositories": names }).to_string())
+    })
+    .await;
+    let source = Node::new(&server).upstreams.source(&Account { host: HOST.to_owned(), credential: None });
+    let lengths =
+        (source.tags(&name(), || {}).await.map(|it| it.len()), source.repositories().await.map(|it| it.len()));
+    assert!(matches!(lengths, (Ok(11), Ok(13..))), "{lengths:?}");
 }
