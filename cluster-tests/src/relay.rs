@@ -33,6 +33,8 @@ struct Shared {
     target: Mutex<Option<String>>,
     /// The method and the path of each request that was passed on.
     requests: Mutex<Vec<String>>,
+    hidden_headers: Mutex<Option<&'static str>>,
+    cut_method: Mutex<Option<&'static str>>,
 }
 
 impl Relay {
@@ -48,8 +50,9 @@ impl Relay {
     pub fn slow(round_trip: Duration, bits_per_second: Option<u64>) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port for the relay");
         let address = listener.local_addr().expect("the relay's address");
-        let (is_dropped, target, requests) = Default::default();
-        let shared = Arc::new(Shared { round_trip, bits_per_second, is_dropped, target, requests });
+        let (is_dropped, target, requests, hidden_headers, cut_method) = Default::default();
+        let shared =
+            Arc::new(Shared { round_trip, bits_per_second, is_dropped, target, requests, hidden_headers, cut_method });
         let relay = Self { address, shared: shared.clone() };
         thread::spawn(move || {
             let links = [(); 2].map(|()| Arc::new(Mutex::new(Instant::now())));
@@ -80,6 +83,16 @@ impl Relay {
     /// Closes every connection when it next carries a byte.
     pub fn close(&self) {
         *self.shared.target.lock() = None;
+    }
+
+    /// Renames the request headers that begin with `prefix`, so that the target acts as if it did not know them.
+    pub fn hide_headers(&self, prefix: &'static str) {
+        *self.shared.hidden_headers.lock() = Some(prefix);
+    }
+
+    /// Closes every connection on which a request with this method begins.
+    pub fn cut_method(&self, method: Option<&'static str>) {
+        *self.shared.cut_method.lock() = method;
     }
 
     /// Returns the requests so far, each as `METHOD PATH`.
@@ -115,7 +128,14 @@ fn forward(
             && shared.target.lock().is_some()
         {
             if has_requests {
+                if shared.cut_method.lock().is_some_and(|method| buffer[..len].starts_with(method.as_bytes())) {
+                    return;
+                }
                 shared.requests.lock().extend(request_line(&buffer[..len]));
+                if let Some(prefix) = *shared.hidden_headers.lock() {
+                    let lines = buffer[..len].split_mut(|byte| *byte == b'\n');
+                    lines.filter(|line| line.starts_with(prefix.as_bytes())).for_each(|line| line[0] = b'x');
+                }
             }
             if let Some(rate) = shared.bits_per_second {
                 let mut link = free_at.lock();

@@ -377,6 +377,7 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
                     add_change(resource_name(repository, image.tag.as_ref()), image.digest.as_ref(), None);
                 }
             }
+            op @ Op::FollowImageDeletion { digest, .. } => add_change(subject_of(op), Some(digest), None),
             op => add_change(subject_of(op), None, None),
         }
     }

@@ -28,12 +28,15 @@ pub struct History {
     pub tag_returns: bool,
 }
 
-/// The circumstances of a deletion that follows to another cluster.
+/// The circumstances of a deletion that follows to another cluster. The Raft log stores them, so they cannot change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     pub deleted_at: Timestamp,
-    /// Whether a lifecycle rule made the deletion.
+    /// Whether a rule made the deletion, rather than a client.
     pub is_expiry: bool,
+    /// Whether a client deleted just a tag, which was the image's last one at the sender.
+    #[serde(default)]
+    pub is_by_last_tag: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

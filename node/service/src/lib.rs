@@ -56,7 +56,6 @@ pub use content::{
         prefix_effect::PrefixEffect,
         prefix_preview::{PrefixProgress, PrefixQuestion},
     },
-    replicas::Spared,
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
     repositories::{
         Largest, ListPosition, ListedRepository, NewRepository, PrefixUsage, Repositories, RepositoryQuery,

@@ -42,6 +42,7 @@ use flotilla_base::{
     codec::CodecError,
     store::{StoreError, Table},
 };
+use flotilla_oci::Reference;
 use flotilla_registry::{Refusal, access::PrincipalArn};
 pub use membership::ring::MAX_UNSETTLED_EPOCHS;
 use serde::Serialize;
@@ -224,6 +225,12 @@ impl Applier<'_, '_> {
             Op::LinkBlob(link) => self.link_blob(link),
             Op::DeleteImages { repository, images } => self.delete_images(repository, images),
             Op::DeleteTag { repository, tag } => self.delete_tag(repository, tag),
+            Op::FollowImageDeletion { repository, digest, account, removal } => {
+                self.follow_deletion(repository, Reference::Digest(digest), &account, removal)
+            }
+            Op::FollowTagDeletion { repository, tag, account, removal } => {
+                self.follow_deletion(repository, Reference::Tag(tag), &account, removal)
+            }
             Op::RecordUse(uses) => self.record_use(uses),
             Op::PutCacheRuleOptions { prefix, expect_version, options, revalidate_after } => {
                 self.put_rule_options(prefix, expect_version, *options, revalidate_after)

@@ -75,9 +75,9 @@ pub use payloads::{
     promotion::Promotion,
     referrers::{RecordReferrers, ReferrerList},
     replication::{
-        Backfill, BackfillPage, BackfillStatus, DeletionCounts, DeletionTerms, ListedImages, MAX_REMOTE_DELETIONS,
-        MAX_REPLICATIONS, RemoteDeletion, ReplicationOutcome, ReplicationRecord, ReplicationReport, ReplicationState,
-        WaitingImage,
+        Backfill, BackfillPage, BackfillStatus, DeletionCause, DeletionCounts, DeletionTerms, ListedImages,
+        MAX_REMOTE_DELETIONS, MAX_REPLICATIONS, RemoteDeletion, ReplicationOutcome, ReplicationRecord,
+        ReplicationReport, ReplicationState, WaitingImage,
     },
     scans::{
         FinishScan, ImageScan, MAX_SCANNED_IMAGES, PendingScan, ScanBlob, ScanDetails, ScanFailure, ScanFiles,
@@ -100,6 +100,7 @@ pub use tables::{
     Tables,
     listing::ImageRows,
     remotes::Route,
+    spared::Spared,
     wanted::{WantedImage, WantedTag},
 };
 pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 23;
+pub const MAX_LEVEL: u16 = 24;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -183,6 +183,12 @@ impl Meta {
     /// Whether [`crate::Op::PutReplication`] may be proposed.
     pub fn puts_replication_with_author(&self) -> bool {
         self.level >= 23
+    }
+
+    /// Whether [`crate::DeletionCause::LastTag`] is recorded, and [`crate::Op::FollowImageDeletion`] and
+    /// [`crate::Op::FollowTagDeletion`] may be proposed.
+    pub fn guards_following_deletions(&self) -> bool {
+        self.level >= 24
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

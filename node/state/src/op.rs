@@ -20,6 +20,7 @@ use flotilla_registry::{
     document::{Document, DocumentId, Replication, ReplicationAuthor},
     event::EventKind,
     image::ImageId,
+    replica::Removal,
     repository::{Mutability, RepositorySettings},
     secret::Secret,
     template::Template,
@@ -494,5 +495,23 @@ pub enum Op {
     PutReplication {
         rules: Replication,
         author: Box<ReplicationAuthor>,
+    },
+
+    // The following operations need level 24, and likewise keep the earlier names.
+    /// Deletes an image for the cluster of `account`. Refused with `Moved` if [`crate::Tables::spares`] the image.
+    #[strum(serialize = "DeleteImages")]
+    FollowImageDeletion {
+        repository: Name,
+        digest: Digest,
+        account: String,
+        removal: Removal,
+    },
+    /// Like [`Op::FollowImageDeletion`], for a tag.
+    #[strum(serialize = "DeleteTag")]
+    FollowTagDeletion {
+        repository: Name,
+        tag: Tag,
+        account: String,
+        removal: Removal,
     },
 }

@@ -9,6 +9,7 @@ pub(crate) mod listing;
 pub(crate) mod remotes;
 mod replication;
 mod scans;
+pub(crate) mod spared;
 pub(crate) mod wanted;
 
 use bytes::Bytes;

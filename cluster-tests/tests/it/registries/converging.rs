@@ -1,14 +1,16 @@
 //! Remotes and migrated copies end up equal to their source, and say so only then.
 
+mod last_tags;
 mod migrated;
 mod model;
 mod sites;
 
-use cluster_tests::{Content, Image};
+use cluster_tests::{Content, Image, wait_for};
 use serde_json::json;
 
 use self::sites::{APP, FIXED, Sites, delete, has};
 use super::sending::fixture::{FIRST, SECOND, Site, rule};
+use crate::support::common::WAIT_TIMEOUT;
 
 fn images<const N: usize>() -> [Image; N] {
     std::array::from_fn(|seed| Image::oci(seed as u64, &[100]))
@@ -231,4 +233,24 @@ fn an_image_that_outlives_its_expiry_stays_signed_and_a_blocked_one_is_not_equal
         .aws()
         .flotilla("BlockImage", &json!({"repositoryName": APP, "imageDigest": new.digest(), "reason": "test"}));
     assert_eq!(main.compare("standby")["UNCHECKED"], json!(["app:v2"]));
+}
+
+#[test]
+fn a_deletion_that_keeps_failing_logs_its_cause_and_follows_later() {
+    let Some(sites @ Sites { main, standby, .. }) = &Sites::start() else { return };
+    let [image] = images();
+    main.push(APP, image.digest(), &image);
+    sites.settle();
+    sites.links[1].cut_method(Some("DELETE"));
+    main.delete(APP, image.digest());
+    wait_for("the warning", WAIT_TIMEOUT, || {
+        main.cluster
+            .node(0)
+            .log()
+            .iter()
+            .any(|line| line.contains("a deletion failed") && line.contains(image.digest()))
+    });
+    sites.links[1].cut_method(None);
+    sites.settle();
+    assert_eq!(standby.digest_of(APP, image.digest()), None);
 }

@@ -37,12 +37,15 @@ pub fn of(op: &Op) -> String {
         | Op::PutLifecyclePolicy { name, .. }
         | Op::SwapLifecyclePolicy { name, is_template: false, .. }
         | Op::MakePrivate { repository: name }
+        | Op::FollowImageDeletion { repository: name, .. }
         | Op::CreateRepositoryOnPush { name } => tagged(name, None),
         Op::DeleteImages { repository, images } => match images.as_slice() {
             [image] => tagged(repository, image.tag.as_ref()),
             _ => tagged(repository, None),
         },
-        Op::DeleteTag { repository, tag } => tagged(repository, Some(tag)),
+        Op::DeleteTag { repository, tag } | Op::FollowTagDeletion { repository, tag, .. } => {
+            tagged(repository, Some(tag))
+        }
         Op::ArchiveImage { repository, digest, .. }
         | Op::RestoreImage { repository, digest, .. }
         | Op::StartScan { repository, digest } => {

@@ -1,10 +1,12 @@
 //! Repeats the deletion of an image or of a tag at a remote.
 
+use std::time::Duration;
+
 use flotilla_aws::ecr::{BatchDeleteImage, BatchDeleteImageInput, ImageIdentifier, failure};
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Manifest, Reference, Tag};
 use flotilla_registry::replica::Removal;
-use flotilla_state::{DeletionTerms, Op, RemoteDeletion, ReplicationState};
+use flotilla_state::{DeletionCause, DeletionTerms, Op, RemoteDeletion, ReplicationState};
 use flotilla_upstream::WriteRefusal;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -16,6 +18,8 @@ use super::{
 
 /// Maximum number of repositories in which deletions run at once.
 pub(super) const LANES: usize = 8;
+/// The log reports one failed deletion per remote in this time, because each is retried every few seconds.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The results of the deletions of some repositories.
 #[derive(Default)]
@@ -60,7 +64,7 @@ impl Sender {
 
     async fn delete_in_order(&self, deletions: Vec<&RemoteDeletion>) -> Lane {
         let mut lane = Lane::default();
-        for deletion @ RemoteDeletion { number, .. } in deletions {
+        for deletion @ RemoteDeletion { number, repository, digest, .. } in deletions {
             let terms = self.job.view.load().tables().deletion_terms(&self.remote.destination, *number);
             let deleted = match terms {
                 Ok(terms) => self.delete(deletion, terms, None).await,
@@ -76,6 +80,10 @@ impl Sender {
             if !fault.is_outage && fault.failure.is_some() {
                 lane.given_up.push(*number);
                 lane.last_refusal = Some(fault);
+            } else if fault.is_outage && self.reported_deletion.get(&()).is_none() {
+                self.reported_deletion.put((), (), REPORT_INTERVAL);
+                let remote = &self.remote.name;
+                tracing::warn!(remote, %repository, %digest, error = %fault, "a deletion failed at a remote, and waits");
             }
         }
         lane
@@ -91,21 +99,18 @@ impl Sender {
         let RemoteDeletion { repository, digest, tag, deleted_at, .. } = deletion;
         self.job.outbound.allow_names(&self.remote, repository)?;
         let mut attempt = self.attempt(repository)?;
-        attempt.writer = attempt
-            .writer
-            .with_note(json!(Removal { deleted_at: *deleted_at, is_expiry: terms.is_expiry }).to_string());
+        let removal = Removal {
+            deleted_at: *deleted_at,
+            is_expiry: terms.cause == DeletionCause::Expiry,
+            is_by_last_tag: terms.cause == DeletionCause::LastTag,
+        };
+        attempt.writer = attempt.writer.with_note(json!(removal).to_string());
+        // By the time of a retry, a tag there may be newer than the deletion.
+        let spares_tags = terms.cause != DeletionCause::Request || retried_at.is_some();
+        let since = retried_at.unwrap_or(*deleted_at);
         let deleted = match tag {
             Some(tag) => attempt.delete_tag(digest, tag, terms).await,
-            // By the time of a retry, a tag there may be newer than the deletion.
-            None => attempt
-                .delete_image(
-                    digest,
-                    retried_at.unwrap_or(*deleted_at),
-                    terms.is_expiry || retried_at.is_some(),
-                    terms.is_expiry,
-                )
-                .await
-                .map(|()| None),
+            None => attempt.delete_image(digest, since, spares_tags, terms.cause).await.map(|()| None),
         };
         // By the next attempt, somebody may have tagged or listed the image. A rate limit allows no second reading.
         if deleted.as_ref().is_err_and(|fault| fault.is_outage && !fault.is_throttled()) {
@@ -135,7 +140,7 @@ impl Attempt<'_> {
         digest: &Digest,
         since: Timestamp,
         spares_tags: bool,
-        is_expiry: bool,
+        cause: DeletionCause,
     ) -> Result<(), Fault> {
         let (item, reference) = (Item::Manifest(self.there.clone(), *digest), Reference::Digest(*digest));
         let _lock = self.sender.lock(&item).await?;
@@ -149,9 +154,10 @@ impl Attempt<'_> {
                 Err(fault) if fault.is_withheld() && !spares_tags => {}
                 Err(fault) => return Err(fault),
             }
-            self.check_detached(digest, subject.as_ref().filter(|_| is_expiry).map(|it| it.digest)).await?;
-            if !self.writer.has_ecr_api() {
-                self.check_unneeded(digest, since, spares_tags, is_expiry).await?;
+            self.check_detached(digest, subject.as_ref().map(|it| it.digest), cause).await?;
+            // ECR protects the children of its indexes, but no tags.
+            if spares_tags || !self.writer.has_ecr_api() {
+                self.check_unneeded(digest, since, spares_tags, cause).await?;
             }
         }
         self.sender.job.confirm_leadership().await?;
@@ -175,7 +181,7 @@ impl Attempt<'_> {
     async fn delete_tag(&self, digest: &Digest, tag: &Tag, terms: DeletionTerms) -> Result<Option<Digest>, Fault> {
         let _lock = self.sender.lock(&Item::Tag(self.there.clone(), tag.clone())).await?;
         let reference = Reference::Tag(tag.clone());
-        self.check_detached(digest, tag.subject().filter(|_| terms.is_expiry).and_then(|it| it.whole())).await?;
+        self.check_detached(digest, tag.subject().and_then(|it| it.whole()), terms.cause).await?;
         let entry = self.inventory(vec![reference.clone()]).await?.entries.pop().flatten();
         let Some(entry) = entry else { return Ok(Some(*digest)) };
         let found = entry

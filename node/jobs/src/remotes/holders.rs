@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Manifest, Reference, Walk};
+use flotilla_state::DeletionCause;
 use flotilla_upstream::WriteRefusal;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -19,6 +20,8 @@ const MAX_CHILDREN: usize = 400_000;
 
 pub(super) struct Holders {
     read_at: Timestamp,
+    /// Whether the remote has refused to list its tags.
+    are_hidden: bool,
     /// For each manifest, its tags and the indexes that list it.
     of: BTreeMap<Digest, Vec<Reference>>,
 }
@@ -31,7 +34,7 @@ impl Attempt<'_> {
         image: &Digest,
         since: Timestamp,
         spares_tags: bool,
-        is_expiry: bool,
+        cause: DeletionCause,
     ) -> Result<(), Fault> {
         let holders = match self.sender.holders.get(&self.there).filter(|known| known.read_at >= since) {
             Some(known) => known,
@@ -41,9 +44,18 @@ impl Attempt<'_> {
                 read
             }
         };
+        if cause == DeletionCause::LastTag && holders.are_hidden {
+            // ECR and older clusters delete an image with its last tag, so the tag's deletion settles the question.
+            let (view, to) = (self.sender.job.view.load(), &self.sender.remote.destination);
+            let text = format!("{}@{image} may have other tags there, and ecr:ListImages is denied", self.there);
+            return Err(match view.tables().awaits_untagging(to, self.here, image)? {
+                true => Fault::new(None, text),
+                false => Fault::refused(WriteRefusal::Rejected, text),
+            });
+        }
         for holder in holders.of.get(image).into_iter().flatten() {
-            if let Some(tag) = holder.tag().filter(|_| is_expiry) {
-                self.check_detached(image, tag.subject().and_then(|it| it.whole())).await?;
+            if let Some(tag) = holder.tag() {
+                self.check_detached(image, tag.subject().and_then(|it| it.whole()), cause).await?;
             }
             let holds = match holder {
                 Reference::Digest(_) => self.digest_there(holder).await?.is_some(),
@@ -63,9 +75,14 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Fails if the remote still has an attachment's subject. An image that outlives its expiry must stay signed.
-    pub(super) async fn check_detached(&self, attachment: &Digest, subject: Option<Digest>) -> Result<(), Fault> {
-        match subject.filter(|subject| subject != attachment) {
+    /// Fails if the remote still has the subject of an expired attachment. An image that stays must stay signed.
+    pub(super) async fn check_detached(
+        &self,
+        attachment: &Digest,
+        subject: Option<Digest>,
+        cause: DeletionCause,
+    ) -> Result<(), Fault> {
+        match subject.filter(|subject| cause == DeletionCause::Expiry && subject != attachment) {
             Some(subject) if self.digest_there(&Reference::Digest(subject)).await?.is_some() => Err(Fault::refused(
                 WriteRefusal::Rejected,
                 format!("{}@{subject} stays there with its attachments", self.there),
@@ -75,12 +92,13 @@ impl Attempt<'_> {
     }
 
     async fn read_holders(&self) -> Result<Holders, Fault> {
-        let mut holders = Holders { read_at: self.sender.job.host.clock.now(), of: BTreeMap::new() };
+        let mut holders = Holders { read_at: self.sender.job.host.clock.now(), are_hidden: false, of: BTreeMap::new() };
         let mut tags = match self.writer.tags(&self.there).await {
             // ECR and older clusters may deny a writer the list. Both protect the children of their indexes.
             Err(error)
                 if error.refusal() == Some(WriteRefusal::Denied) && error.to_string().contains("ecr:ListImages") =>
             {
+                holders.are_hidden = true;
                 Vec::new()
             }
             tags => tags?,

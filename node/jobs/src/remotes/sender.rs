@@ -56,6 +56,8 @@ pub(super) struct Sender {
     mount_sources: TtlCache<Digest, Name>,
     pub(super) holders: TtlCache<Name, Arc<Holders>>,
     is_cluster: TtlCache<(), bool>,
+    /// Has an entry while the log's last report of a failed deletion is recent.
+    pub(super) reported_deletion: TtlCache<(), ()>,
     /// Whether the last comparison is probably outdated.
     pub(super) has_doubts: AtomicBool,
 }
@@ -83,6 +85,7 @@ impl Sender {
             mount_sources,
             holders: TtlCache::new(2 * LANES),
             is_cluster: TtlCache::new(2),
+            reported_deletion: TtlCache::new(2),
             has_doubts: false.into(),
         }
     }

@@ -144,13 +144,9 @@ impl WriteRequest<'_> {
         name: &Name,
         reference: &Reference,
     ) -> Result<Response<Body>, OciError> {
-        if !self.follows_deletion(permit, name, reference).await? {
-            return Ok(accepted());
-        }
-        let deleted = self.app.services.images.delete_reference(permit, name, reference).await;
-        match deleted.map_err(|error| self.service_error(&error))? {
-            ImageDeletion::Deleted { .. } => Ok(accepted()),
-            ImageDeletion::ReferencedByList => {
+        match self.delete_unless_spared(permit, name, reference).await? {
+            None | Some(ImageDeletion::Deleted { .. }) => Ok(accepted()),
+            Some(ImageDeletion::ReferencedByList) => {
                 let text = "a manifest list in this repository refers to the image: delete the list first";
                 Err(OciError::new(StatusCode::CONFLICT, ErrorCode::Denied, text))
             }

@@ -2,8 +2,8 @@
 
 use flotilla_oci::{ErrorCode, Name, Reference};
 use flotilla_registry::replica::{InventoryQuery, MAX_INVENTORY_NAMES};
-use flotilla_service::{Caller, Permit, Spared};
-use flotilla_state::Arrival;
+use flotilla_service::{Caller, Permit};
+use flotilla_state::{Arrival, ImageDeletion, Spared};
 use flotilla_upstream::{INVENTORY_HEADER, NOTE_HEADER, REPLICA_HEADER};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
@@ -89,23 +89,27 @@ impl WriteRequest<'_> {
         Ok(json(&answer.map_err(|error| self.service_error(&error))?))
     }
 
-    /// Returns whether a deletion is still to be made. Fails if its sender should try it again later.
-    pub(super) async fn follows_deletion(
+    /// Deletes an image or a tag. Returns `None` if a later push has made another cluster's deletion void, and fails if
+    /// that cluster should try again later.
+    pub(super) async fn delete_unless_spared(
         &self,
         permit: Permit<'_>,
         name: &Name,
         reference: &Reference,
-    ) -> Result<bool, OciError> {
+    ) -> Result<Option<ImageDeletion>, OciError> {
+        let (images, failed) = (&self.app.services.images, |error| self.service_error(&error));
         let (Some(Arrival::Replica { account_id, .. }), Some(removal)) = (&self.sender, self.note()?) else {
-            return Ok(true);
+            return images.delete_reference(permit, name, reference).await.map(Some).map_err(failed);
         };
-        let spared = self.app.services.images.spares(permit, (name, reference), account_id, removal).await;
-        match spared.map_err(|error| self.service_error(&error))? {
+        match images.spares(permit, (name, reference), account_id, removal).await.map_err(failed)? {
             Some(Spared::Needed) => {
                 let text = "this cluster runs or has tagged the image, or keeps its subject";
                 Err(OciError::new(StatusCode::CONFLICT, ErrorCode::Denied, text))
             }
-            spared => Ok(spared.is_none()),
+            Some(Spared::PushedSince) => Ok(None),
+            None => {
+                images.follow_deletion(permit, (name, reference), account_id, removal).await.map(Some).map_err(failed)
+            }
         }
     }
 }

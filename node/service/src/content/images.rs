@@ -210,6 +210,10 @@ impl Images {
                 Op::DeleteImages { repository, images: vec![ImageId { digest: Some(digest), tag: None }] }
             }
         };
+        self.delete_one(permit, op).await
+    }
+
+    pub(super) async fn delete_one(&self, permit: Permit<'_>, op: Op) -> Result<ImageDeletion, ServiceError> {
         let Outcome::ImagesDeleted(mut deletions) = self.proposer.propose(permit, op).await? else {
             return Err(ServiceError::Unexpected("a deletion"));
         };

@@ -2,26 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{
     image::Provenance,
     replica::{Inventory, InventoryEntry, MAX_INVENTORY_NAMES, Received, Removal},
 };
-use flotilla_state::{Arrival, Tables};
+use flotilla_state::{Arrival, ImageDeletion, Op, Spared};
 use flotilla_transfer::Availability;
 
 use super::images::Images;
 use crate::{Permit, ServiceError};
-
-/// The reason why an image or a tag outlives its deletion in another cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spared {
-    /// A lifecycle rule made the deletion, and the image runs, has somebody else's tag, or has a subject here.
-    Needed,
-    /// Another caller has pushed the image or tag since the deletion.
-    PushedSince,
-}
 
 impl Images {
     pub fn has_inventories(&self) -> bool {
@@ -47,7 +37,7 @@ impl Images {
         for reference in references {
             tokio::task::coop::consume_budget().await;
             let tables = view.tables();
-            let image = digest_of(tables, name, reference)?.map(|digest| tables.image(name, &digest)).transpose()?;
+            let image = tables.digest_named(name, reference)?.map(|digest| tables.image(name, &digest)).transpose()?;
             // A cached image may lose its layers at any time.
             let Some(image) = image.flatten().filter(|image| image.provenance == Provenance::Pushed) else {
                 entries.push(None);
@@ -124,42 +114,29 @@ impl Images {
         removal: Removal,
     ) -> Result<Option<Spared>, ServiceError> {
         self.proposer.barrier().await?;
-        let view = self.view.load();
-        let tables = view.tables();
-        let Some(digest) = digest_of(tables, name, reference)? else { return Ok(None) };
-        let (mut tags, mut tagged_at, mut pushed_at) = (tables.tags_of(name, &digest)?, None, None);
-        tags.retain(|tag| reference.tag().is_none_or(|named| named == tag));
-        for tag in &tags {
-            if !is_from(tables.tag_arrival(name, tag, &digest)?, account) {
-                tagged_at = tagged_at.max(tables.tag(name, tag)?.map(|record| record.moved_at));
-            }
-        }
-        if reference.tag().is_none() && !is_from(tables.arrival(name, &digest)?, account) {
-            pushed_at = tables.image(name, &digest)?.map(|image| image.pushed_at);
-        }
-        if tagged_at.max(pushed_at) > Some(removal.deleted_at) {
-            return Ok(Some(Spared::PushedSince));
-        }
-        let mut subjects = Vec::new();
-        for tag in &tags {
-            subjects.extend(tables.subject_of_tag(name, tag)?);
-        }
-        if reference.tag().is_none()
-            && let Some(subject) = tables.image(name, &digest)?.and_then(|it| it.subject)
-        {
-            subjects.extend(tables.image(name, &subject)?.map(|it| it.digest));
-        }
-        let is_attached = subjects.iter().any(|subject| *subject != digest);
-        let is_needed =
-            removal.is_expiry && (tagged_at.is_some() || is_attached || tables.images_in_use(name)?.contains(&digest));
-        Ok(is_needed.then_some(Spared::Needed))
+        Ok(self.view.load().tables().spares(name, reference, account, removal)?)
     }
-}
 
-fn digest_of(tables: Tables<'_>, name: &Name, reference: &Reference) -> Result<Option<Digest>, StoreError> {
-    match reference {
-        Reference::Digest(digest) => Ok(Some(*digest)),
-        Reference::Tag(tag) => Ok(tables.tag(name, tag)?.map(|record| record.digest)),
+    /// Repeats a deletion of the cluster of `account`, for which [`Images::spares`] has found no obstacle.
+    ///
+    /// # Errors
+    /// `Refused(Moved)` if an obstacle has appeared since.
+    pub async fn follow_deletion(
+        &self,
+        permit: Permit<'_>,
+        (name, reference): (&Name, &Reference),
+        account: &str,
+        removal: Removal,
+    ) -> Result<ImageDeletion, ServiceError> {
+        if !self.view.load().meta.guards_following_deletions() {
+            return self.delete_reference(permit, name, reference).await;
+        }
+        let (repository, account) = (name.clone(), account.to_owned());
+        let op = match reference.clone() {
+            Reference::Digest(digest) => Op::FollowImageDeletion { repository, digest, account, removal },
+            Reference::Tag(tag) => Op::FollowTagDeletion { repository, tag, account, removal },
+        };
+        self.delete_one(permit, op).await
     }
 }
 

@@ -1,17 +1,18 @@
 //! Deletes images and tags, one by one in the order of the request. An image takes along the signatures that follow it.
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::{
     Refusal,
     access::PrincipalArn,
     event::{EventKind, ImageAction},
     image::ImageId,
+    replica::Removal,
 };
 
 use super::{Applier, OpError};
 use crate::{
-    ImageDeletion, Outcome,
+    DeletionCause, ImageDeletion, Outcome,
     format::{DELETIONS, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, deletions_key, digest_tag_key, tag_key},
 };
 
@@ -20,9 +21,7 @@ use crate::{
 pub(super) enum Reach {
     Here,
     /// The deletion also follows to the remotes whose rules ask for it.
-    Remotes,
-    /// Like `Remotes`, for the deletion by a lifecycle rule.
-    RemotesAsExpiry,
+    Remotes(DeletionCause),
 }
 
 impl Applier<'_, '_> {
@@ -65,11 +64,30 @@ impl Applier<'_, '_> {
         }
     }
 
+    /// Repeats another cluster's deletion. A push may have come between the proposer's check and this entry.
+    pub(super) fn follow_deletion(
+        &mut self,
+        repository: Name,
+        reference: Reference,
+        account: &str,
+        removal: Removal,
+    ) -> Result<Outcome, OpError> {
+        if self.tables().spares(&repository, &reference, account, removal)?.is_some() {
+            return Err(Refusal::Moved.into());
+        }
+        match reference {
+            Reference::Tag(tag) => self.delete_tag(repository, tag),
+            Reference::Digest(digest) => {
+                self.delete_images(repository, vec![ImageId { digest: Some(digest), tag: None }])
+            }
+        }
+    }
+
     /// Returns the reach of a requested deletion. A node deletes only to clear its cache, or to empty a repository that
     /// is being deleted. Neither follows to remotes, and nor does a deletion that came from one.
     fn reach(&self) -> Result<Reach, StoreError> {
         let stays_here = self.by == PrincipalArn::system() || self.is_by_other_account()?;
-        Ok(if stays_here { Reach::Here } else { Reach::Remotes })
+        Ok(if stays_here { Reach::Here } else { Reach::Remotes(DeletionCause::Request) })
     }
 
     /// Deletes a tag. Deleting an image's last tag deletes the image too. If a manifest list refers to that image,
@@ -88,6 +106,10 @@ impl Applier<'_, '_> {
         }
         let is_last = self.tables().tags_of(name, &digest)?.len() <= 1;
         if is_last {
+            let reach = match reach {
+                Reach::Remotes(_) if self.meta.guards_following_deletions() => Reach::Remotes(DeletionCause::LastTag),
+                reach => reach,
+            };
             return self.delete_by_digest(name, &digest, reach);
         }
         self.untag(name, digest, tag, reach)
@@ -109,6 +131,11 @@ impl Applier<'_, '_> {
         let signatures = self.tables().following_signatures(name, digest)?;
         let deletion = self.delete_alone(name, digest, reach)?;
         if matches!(deletion, ImageDeletion::Deleted { .. }) {
+            // An image that stays at a remote must stay signed there.
+            let reach = match reach {
+                Reach::Remotes(DeletionCause::LastTag) => Reach::Remotes(DeletionCause::Expiry),
+                reach => reach,
+            };
             for signature in &signatures {
                 self.delete_alone(name, signature, reach)?;
             }

@@ -8,8 +8,8 @@ use flotilla_registry::Refusal;
 
 use super::{Applier, OpError, deletion::Reach};
 use crate::{
-    DueImage, ImageDeletion, LifecycleRun, MAX_LIFECYCLE_IMAGES, Outcome, format::LIFECYCLE_RUNS, policy_hash,
-    tags_hash,
+    DeletionCause, DueImage, ImageDeletion, LifecycleRun, MAX_LIFECYCLE_IMAGES, Outcome, format::LIFECYCLE_RUNS,
+    policy_hash, tags_hash,
 };
 
 impl Applier<'_, '_> {
@@ -49,6 +49,7 @@ impl Applier<'_, '_> {
             self.archive_image(name, &image.digest, true)?;
             return Ok(true);
         }
-        Ok(matches!(self.delete_by_digest(name, &image.digest, Reach::RemotesAsExpiry)?, ImageDeletion::Deleted { .. }))
+        let deletion = self.delete_by_digest(name, &image.digest, Reach::Remotes(DeletionCause::Expiry))?;
+        Ok(matches!(deletion, ImageDeletion::Deleted { .. }))
     }
 }

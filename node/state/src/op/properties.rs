@@ -206,6 +206,7 @@ impl Op {
             Self::DeleteImagesOfIncarnation { .. } => (23, AllNodes, Disaster),
             Self::DeleteIncarnation { .. } => (23, AllNodes, Disaster),
             Self::PutReplication { .. } => (23, AllNodes, Disaster),
+            Self::FollowImageDeletion { .. } | Self::FollowTagDeletion { .. } => (24, AllNodes, Disaster),
         };
         OpProperties { level, waits_for, survives }
     }

@@ -157,10 +157,21 @@ pub struct DeletionCounts {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionTerms {
-    /// Whether a lifecycle rule made the deletion, which then spares what others have tagged or are running.
-    pub is_expiry: bool,
+    pub cause: DeletionCause,
     /// Whether the tag's last value was unsent, so that the remote may have an earlier one.
     pub was_unsent: bool,
+}
+
+/// The reason for a deletion, which decides what it spares at a remote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeletionCause {
+    /// A client named the image or the tag.
+    #[default]
+    Request,
+    /// A rule made the deletion, which spares what others have tagged or are running, and the attachments of both.
+    Expiry,
+    /// The image went with its last tag here, so it stays where it has another. This cause needs level 24.
+    LastTag,
 }
 
 impl ReplicationState {

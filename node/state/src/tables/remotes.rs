@@ -115,6 +115,12 @@ impl Tables<'_> {
             || self.row::<(RemoteDeletion, DeletionTerms)>(REFUSED_DELETIONS, &key)?.is_some())
     }
 
+    /// Returns whether the deletion of any tag of an image waits.
+    pub fn awaits_untagging(&self, to: &Destination, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
+        let image = deleted_reference_key(to, name, digest, None);
+        Ok(!self.scan_prefix(REMOTE_DELETION_NUMBERS, &image, Some(&[]), 1)?.is_empty())
+    }
+
     pub fn remote_deletion_counts(&self, to: &Destination) -> Result<DeletionCounts, StoreError> {
         Ok(self.row(REMOTE_DELETION_COUNTS, to.queue_name().as_bytes())?.unwrap_or_default())
     }

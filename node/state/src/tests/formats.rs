@@ -32,6 +32,7 @@ use flotilla_registry::{
     },
     event::{CopyState, Event, EventKind, PullThroughFailure},
     image::{ImageId, ImageRecord, Provenance},
+    replica::Removal,
     repository::{Encryption, EncryptionKind, Mutability, RepositorySettings},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -308,9 +309,10 @@ fn record_encodings_match_the_stored_fixtures() {
     comparison_records(&mut fixtures);
     fixtures.operation(&shrink_repository());
     fixtures.operation(&swap_lifecycle());
-    for op in level_23_ops() {
+    for op in [level_23_ops(), level_24_ops()].concat() {
         fixtures.operation(&op);
     }
+    fixtures.record("last-tag", &crate::DeletionCause::LastTag);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -323,6 +325,14 @@ fn level_23_ops() -> Vec<Op> {
         Op::DeleteImagesOfIncarnation { name: name("a"), incarnation: 2, images },
         Op::DeleteIncarnation { name: name("a"), incarnation: 2 },
         Op::PutReplication { rules: Replication::default(), author: Box::new(ReplicationAuthor { by }) },
+    ]
+}
+
+fn level_24_ops() -> Vec<Op> {
+    let removal = Removal { deleted_at: Timestamp(2), is_expiry: false, is_by_last_tag: true };
+    vec![
+        Op::FollowImageDeletion { repository: name("a"), digest: blob(7), account: "1".into(), removal },
+        Op::FollowTagDeletion { repository: name("a"), tag: tag("v"), account: "1".into(), removal },
     ]
 }
 
@@ -385,7 +395,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
     let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops(), vec![shrink_repository()]].concat();
-    let ops = [ops, vec![swap_lifecycle()], level_23_ops()].concat();
+    let ops = [ops, vec![swap_lifecycle()], level_23_ops(), level_24_ops()].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -402,7 +412,8 @@ fn operations_keep_their_numbers() {
             97..99 => 20,
             99 => 21,
             100 => 22,
-            _ => 23,
+            101..104 => 23,
+            _ => 24,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }

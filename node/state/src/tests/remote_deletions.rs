@@ -1,15 +1,20 @@
 //! Tests which deletions follow to a remote.
 
-use flotilla_base::store::{Batch, Store};
+use flotilla_base::{
+    Timestamp,
+    store::{Batch, Store},
+};
 use flotilla_oci::{Digest, Tag};
 use flotilla_registry::{
+    Refusal,
     access::PrincipalArn,
     document::{Destination, Replication, ReplicationRule},
+    replica::Removal,
 };
 
 use super::{recount, remotes::*};
 use crate::{
-    DeletionCounts, DueImage, LifecycleRun, MAX_REMOTE_DELETIONS, Op,
+    DeletionCause, DeletionCounts, DueImage, LifecycleRun, MAX_REMOTE_DELETIONS, Op,
     format::{REMOTE_DELETION_COUNTS, encode_row},
     policy_hash, tags_hash,
     tests::support::*,
@@ -185,5 +190,33 @@ fn only_a_rule_for_a_region_makes_a_deletion_final() {
         world.push_app(None, &a);
         world.ok(deleting(&a));
         assert_eq!(world.run(restoring(&a)).is_ok(), is_restorable);
+    }
+}
+
+#[test]
+fn the_deletion_of_a_last_tag_has_its_own_cause_from_level_24_on() {
+    for (level, cause) in [(23, DeletionCause::Request), (24, DeletionCause::LastTag)] {
+        let mut world = World::add_remote(World::with_join_token_at(level), vec![rule_for_remote(&[], true)]);
+        world.push_app(Some("a"), &image(&[1], None));
+        world.ok(untagging("a"));
+        let number = world.tables().remote_deletions(&to(), None, 1).unwrap()[0].number;
+        assert_eq!(world.tables().deletion_terms(&to(), number).unwrap().cause, cause);
+    }
+}
+
+#[test]
+fn a_push_that_overtakes_the_deletion_of_another_cluster_stays() {
+    let (mut world, a, account) = (deleting_all(), image(&[1], None), || "333333333333".to_owned());
+    let removal = Removal { deleted_at: Timestamp(1), is_expiry: false, is_by_last_tag: false };
+    for op in [
+        Op::FollowImageDeletion { repository: name(APP), digest: a.digest, account: account(), removal },
+        Op::FollowTagDeletion { repository: name(APP), tag: tag("a"), account: account(), removal },
+    ] {
+        world.receive_app(Some("a"), &a, replica());
+        world.ok(op.clone());
+        assert_eq!(world.tables().tag(&name(APP), &tag("a")).unwrap(), None);
+        world.push_app(Some("a"), &a);
+        assert_eq!(world.run(op), Err(Refusal::Moved));
+        world.ok(deleting(&a));
     }
 }

@@ -55,7 +55,7 @@ impl World {
         Self::add_remote(Self::new(), rules)
     }
 
-    fn add_remote(mut world: Self, rules: Vec<ReplicationRule>) -> Self {
+    pub(super) fn add_remote(mut world: Self, rules: Vec<ReplicationRule>) -> Self {
         world.ok(Op::CreateRepository { name: name(APP), settings: Box::default() });
         for byte in 0..6 {
             world.ok(Op::PushBlob(Box::new(world.push_blob(APP, blob(byte), 100))));

@@ -207,10 +207,13 @@ impl World {
         self.sites.main.aws().wait_until_signed(FIXED, image.digest());
     }
 
-    /// Returns whether a deliberate deletion would, as the manual says, take what another side has tagged or runs.
+    /// Returns whether a deletion by digest would, as the manual says, take what another side has tagged or runs.
     fn is_contested(&self, side: usize, image: &Image) -> bool {
-        side == STANDBY && self.borrowed.contains(image.digest())
-            || self.running.iter().any(|it| it.digest() == image.digest())
+        side == STANDBY && self.borrowed.contains(image.digest()) || self.is_running(image)
+    }
+
+    fn is_running(&self, image: &Image) -> bool {
+        self.running.iter().any(|it| it.digest() == image.digest())
     }
 
     fn delete(&mut self, side: usize) {
@@ -224,7 +227,7 @@ impl World {
 
     fn remove_tag(&mut self, side: usize) {
         let tag = self.own_tag(side);
-        if self.pushed.get(&(APP, tag.clone())).is_some_and(|(_, image)| !self.is_contested(side, image)) {
+        if self.pushed.get(&(APP, tag.clone())).is_some_and(|(_, image)| !self.is_running(image)) {
             println!("{side} deletes {tag}");
             delete(&self.site(side).client(), APP, &tag);
             self.forget_removed(side);

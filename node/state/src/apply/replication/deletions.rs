@@ -27,9 +27,7 @@ impl Applier<'_, '_> {
         is_whole: bool,
         reach: Reach,
     ) -> Result<(), StoreError> {
-        if reach == Reach::Here {
-            return Ok(());
-        }
+        let Reach::Remotes(cause) = reach else { return Ok(()) };
         for route in self.tables().routes(name)? {
             let Some(deleted) = &route.deleted else { continue };
             // If the remote has an image that was never queued for it, that copy is its own.
@@ -49,16 +47,15 @@ impl Applier<'_, '_> {
             let keeps_a_tag = tags.iter().any(|tag| route.sent.matches(tag) && !deleted.matches(tag));
             let was_sent = all_agree || !following.is_empty();
             let to = &route.remote.destination;
-            let (is_expiry, unsent) =
-                (reach == Reach::RemotesAsExpiry, self.tables().unsent_tags(name, digest, &route.queue)?);
+            let unsent = self.tables().unsent_tags(name, digest, &route.queue)?;
             if is_whole && is_own && was_sent && !keeps_a_tag {
-                self.add_deletion(to, name, digest, None, DeletionTerms { is_expiry, was_unsent: false })?;
+                self.add_deletion(to, name, digest, None, DeletionTerms { cause, was_unsent: false })?;
             }
             // The tags have rows of their own, because the image may come back without them.
             for tag in following {
                 let was_unsent = record.state == ReplicationState::MISSING
                     || unsent.as_ref().is_none_or(|unsent| unsent.contains(tag));
-                self.add_deletion(to, name, digest, Some(tag), DeletionTerms { is_expiry, was_unsent })?;
+                self.add_deletion(to, name, digest, Some(tag), DeletionTerms { cause, was_unsent })?;
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use flotilla_registry::{
 };
 
 use super::{Fixtures, arrivals::receive_image, remote_deletions::destination};
-use crate::{Comparison, ComparisonStep, Comparisons, DeletionTerms, Op, tests::support::*};
+use crate::{Comparison, ComparisonStep, Comparisons, DeletionCause, DeletionTerms, Op, tests::support::*};
 
 pub(super) fn comparison_ops() -> Vec<Op> {
     let Op::ReceiveImage { push, arrival } = receive_image() else { unreachable!() };
@@ -53,7 +53,7 @@ pub(super) fn comparison_records(fixtures: &mut Fixtures) {
             ComparisonStep::Deliver(name("a"), vec![(tag("v"), Timestamp(1))]),
         ],
     );
-    fixtures.record("deletion-terms", &DeletionTerms { is_expiry: true, was_unsent: false });
+    fixtures.record("deletion-terms", &DeletionTerms { cause: DeletionCause::Expiry, was_unsent: false });
     fixtures.record("unsent-tags", &BTreeSet::from([tag("v")]));
     fixtures.record("final-failures", &[ReplicationFailure::TagDiffers, ReplicationFailure::Missing]);
 }
