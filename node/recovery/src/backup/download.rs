@@ -19,7 +19,7 @@ use flotilla_storage::Checksum;
 use super::BackupError;
 use crate::retry::{call_with_retry, with_retry};
 
-/// Number of bytes in one part of a blob.
+/// Number of bytes in one part of a blob. A download holds two or three at a time.
 const PART_BYTES: usize = 1 << 20;
 
 /// The result of downloading one blob.
@@ -108,7 +108,6 @@ impl<'a> Download<'a> {
     /// then. `Copied` means that the blob matches its digest.
     pub(super) async fn read_part(&mut self, part: &mut Vec<u8>) -> Result<Option<FetchOutcome>, BackupError> {
         part.clear();
-        part.reserve(PART_BYTES);
         while part.len() < PART_BYTES {
             if !self.unread.is_empty() {
                 let bytes = self.unread.split_to(self.unread.len().min(PART_BYTES - part.len()));

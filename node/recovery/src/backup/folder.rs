@@ -23,7 +23,6 @@ use std::{
 use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_runtime::{Blocking, Disk, Entropy, File as _, write_file, write_private_file};
 use flotilla_storage::EncryptedFile;
-use tokio::sync::mpsc;
 
 use super::{
     BackupError,
@@ -44,8 +43,6 @@ const UNFINISHED: &str = "unfinished";
 const UNFINISHED_STATE: &str = "unfinished-state";
 /// Number of bytes after which a new file starts another write-back.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
-/// Number of parts that can wait for the disk, so that a slow write does not hold up the download and its hashing.
-const QUEUED_PARTS: usize = 8;
 
 /// A backup folder that is locked for writing.
 pub(super) struct FolderWriter {
@@ -237,32 +234,21 @@ impl Writer for FolderWriter {
         mut on_progress: impl FnMut(u64),
     ) -> Result<FetchOutcome, BackupError> {
         let mut file = self.new_blob(&blob.form)?;
-        let (sender, mut receiver) = mpsc::channel(QUEUED_PARTS);
-        let reading = async move {
-            loop {
-                let mut part = Vec::new();
-                let ended = download.read_part(&mut part).await?;
-                if sender.send(part).await.is_err() || ended.is_some() {
-                    return Ok::<_, BackupError>(ended);
-                }
-            }
-        };
-        let writing = async move {
-            let mut parts: Vec<Vec<u8>> = Vec::new();
-            while receiver.recv_many(&mut parts, QUEUED_PARTS).await > 0 {
-                let mut parts = mem::take(&mut parts).into_iter();
-                file = Blocking::Pool.run(move || parts.try_for_each(|part| file.write(&part)).map(|()| file)).await?;
-                on_progress(file.len);
-            }
-            Ok::<_, BackupError>(file)
-        };
-        // A failed read waits for the last write, which would otherwise delete the next blob's temporary file.
-        let (written, ended) = tokio::join!(writing, reading);
-        let file = written?;
-        if let Some(outcome) = ended?.filter(|outcome| !outcome.is_copied()) {
+        let (mut part, mut next_part) = (Vec::new(), Vec::new());
+        let mut ended = download.read_part(&mut part).await?;
+        while ended.is_none() {
+            let write = Blocking::Pool.run(move || file.write(&part).map(|()| (file, part)));
+            let (written, read) = tokio::join!(write, download.read_part(&mut next_part));
+            ((file, part), ended) = (written?, read?);
+            mem::swap(&mut part, &mut next_part);
+            on_progress(file.len);
+        }
+        if let Some(outcome) = ended.filter(|outcome| !outcome.is_copied()) {
             return Ok(outcome);
         }
+        file.write(&part)?;
         let len = file.len;
+        on_progress(len);
         file.finish(&self.path.join(CopyName::new(&blob.digest, &blob.form, 0).file()))?;
         Ok(FetchOutcome::Copied(len))
     }
