@@ -183,7 +183,9 @@ impl World {
             block[..8].copy_from_slice(&number.to_le_bytes());
             part.copy_from_slice(&block[..part.len()]);
         }
-        (digest_of(&bytes), bytes.freeze())
+        let (digest, bytes) = (digest_of(&bytes), bytes.freeze());
+        flotilla_storage::Checksum::remember(digest, bytes.clone());
+        (digest, bytes)
     }
 
     pub fn process(&self, node: NodeId) -> Option<&Process> {

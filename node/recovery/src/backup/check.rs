@@ -34,7 +34,7 @@ pub(super) async fn check(
         sum.update(&part);
         on_read(part.len());
     }
-    Ok(sum.matches(digest))
+    Ok(sum.matches())
 }
 
 /// Decrypts the file of a blob of `len` bytes with the keys of `store`, and checks the blob's digest too.
@@ -63,7 +63,7 @@ pub(super) async fn open_and_check(
     }
     Ok(match decryptor {
         None if content.is_intact() => Verdict::Locked,
-        Some(_) if content.is_intact() && sum.matches(digest) => Verdict::Intact,
+        Some(_) if content.is_intact() && sum.matches() => Verdict::Intact,
         _ => Verdict::Damaged,
     })
 }

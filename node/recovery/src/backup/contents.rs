@@ -186,7 +186,7 @@ impl BackupState {
                 BackupRow::Manifest(digest, bytes) => {
                     let mut sum = Checksum::of(&digest);
                     sum.update(&bytes);
-                    if !sum.matches(&digest) {
+                    if !sum.matches() {
                         return Err(damaged("a manifest does not match its digest"));
                     }
                 }

@@ -125,7 +125,7 @@ impl<'a> Download<'a> {
                 Next::End(outcome) => {
                     // Verify the digest here too, because a node that runs an earlier release may send damaged bytes.
                     let sum = mem::replace(&mut self.sum, Checksum::of(self.digest));
-                    let is_damaged = outcome.is_copied() && !sum.matches(self.digest);
+                    let is_damaged = outcome.is_copied() && !sum.matches();
                     return Ok(Some(if is_damaged { FetchOutcome::Unreadable } else { *outcome }));
                 }
             }

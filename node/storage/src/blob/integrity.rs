@@ -3,6 +3,8 @@
 pub(super) mod block_checksums;
 pub(super) mod checksum;
 pub(super) mod damage;
+#[cfg(feature = "test-support")]
+mod known_blobs;
 pub(super) mod pieces;
 pub(super) mod quarantine;
 pub(super) mod units;

@@ -59,7 +59,7 @@ pub async fn verify_object(
     if read < stored_len {
         return Err(ended_early());
     }
-    Ok(if object.keys.is_some() { hasher.finalize() == hash[..] } else { sum.matches(digest) })
+    Ok(if object.keys.is_some() { hasher.finalize() == hash[..] } else { sum.matches() })
 }
 
 pub(super) fn cut(error: StreamError) -> BucketError {

@@ -4,11 +4,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use aws_lc_rs::digest::{Context as Hasher, SHA256, SHA512};
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Algorithm, Digest};
+use flotilla_oci::Digest;
 use flotilla_runtime::{ByteStream, StreamError};
+use flotilla_storage::Checksum;
 use futures_core::Stream;
 
 use crate::{TransferError, origins::limits::ClientSpeedMonitor};
@@ -26,7 +26,7 @@ pub(crate) struct VerifiedStream {
     body: ByteStream,
     digest: Digest,
     source: String,
-    hasher: Option<Hasher>,
+    hasher: Option<Checksum>,
     len: u64,
     seen: u64,
     held_back: VecDeque<Bytes>,
@@ -44,15 +44,11 @@ impl VerifiedStream {
         speed_monitor: Option<ClientSpeedMonitor>,
         on_end: OnStreamEnd,
     ) -> ByteStream {
-        let algorithm = match digest.algorithm() {
-            Algorithm::Sha256 => &SHA256,
-            Algorithm::Sha512 => &SHA512,
-        };
         ByteStream::new(Self {
             body,
             digest,
             source,
-            hasher: Some(Hasher::new(algorithm)),
+            hasher: Some(Checksum::of(&digest)),
             len: len.0,
             seen: 0,
             held_back: VecDeque::new(),
@@ -80,14 +76,11 @@ impl VerifiedStream {
         Ok(sendable)
     }
 
-    fn verify(&mut self, hasher: Hasher) -> Result<(), TransferError> {
+    fn verify(&mut self, hasher: Checksum) -> Result<(), TransferError> {
         if self.seen < self.len {
             return Err(TransferError::short_body(&self.source));
         }
-        match Digest::from_hash(self.digest.algorithm(), hasher.finish().as_ref()) {
-            Ok(found) if found == self.digest => Ok(()),
-            _ => Err(TransferError::Mismatch(self.digest)),
-        }
+        if hasher.matches() { Ok(()) } else { Err(TransferError::Mismatch(self.digest)) }
     }
 
     fn emit(&mut self, piece: Bytes) -> Poll<Option<Result<Bytes, StreamError>>> {

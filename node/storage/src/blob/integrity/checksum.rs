@@ -1,23 +1,46 @@
-use flotilla_oci::Digest;
+use aws_lc_rs::digest::{Context, SHA256, SHA512};
+use flotilla_oci::{Algorithm, Digest};
 
-use crate::blob::write::writer::HashWorker;
+#[cfg(feature = "test-support")]
+use super::known_blobs::Comparison;
 
 /// Checks a stream of bytes against a digest, without needing a blob store.
-pub struct Checksum(HashWorker);
+pub struct Checksum {
+    digest: Digest,
+    hasher: Context,
+    #[cfg(feature = "test-support")]
+    comparison: Option<Comparison>,
+}
 
 impl Checksum {
-    /// Creates a hasher for the algorithm of `digest`.
     pub fn of(digest: &Digest) -> Self {
-        Self(HashWorker::new(digest.algorithm()))
+        let algorithm = match digest.algorithm() {
+            Algorithm::Sha256 => &SHA256,
+            Algorithm::Sha512 => &SHA512,
+        };
+        Self {
+            digest: *digest,
+            hasher: Context::new(algorithm),
+            #[cfg(feature = "test-support")]
+            comparison: Comparison::with(digest),
+        }
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
-        self.0.0.update(bytes);
+        #[cfg(feature = "test-support")]
+        if let Some(comparison) = &mut self.comparison {
+            return comparison.update(bytes);
+        }
+        self.hasher.update(bytes);
     }
 
-    /// Returns whether the bytes hashed so far match `digest`.
-    pub fn matches(self, digest: &Digest) -> bool {
-        self.0.matches(digest)
+    /// Returns whether the bytes so far match the digest.
+    pub fn matches(self) -> bool {
+        #[cfg(feature = "test-support")]
+        if let Some(comparison) = &self.comparison {
+            return comparison.is_equal();
+        }
+        self.digest.hash() == self.hasher.finish().as_ref()
     }
 }
 
@@ -31,7 +54,7 @@ mod tests {
         let matches = |parts: &[&[u8]]| {
             let mut sum = Checksum::of(&digest);
             parts.iter().for_each(|part| sum.update(part));
-            sum.matches(&digest)
+            sum.matches()
         };
         assert!(matches(&[b"a", b"bc"]) && !matches(&[b"ab"]) && !matches(&[]));
     }

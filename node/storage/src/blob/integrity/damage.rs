@@ -43,7 +43,7 @@ pub(in crate::blob) struct Rehashed {
 impl Rehashed {
     pub(in crate::blob) fn of(file: &dyn File, digest: &Digest, len: u64) -> io::Result<Self> {
         let hashes = match resume::hash_prefix(file, digest, len, None) {
-            Ok(hashed) => (hashed.bytes == len && hashed.hash.matches(digest)).then_some(hashed.hashes),
+            Ok(hashed) => (hashed.bytes == len && hashed.hash.matches()).then_some(hashed.hashes),
             Err(error) if is_damage(&error) => None,
             Err(error) => return Err(error),
         };

@@ -238,7 +238,7 @@ impl Inner {
         let Some(file) = self.unlock(path, stored)? else { return Ok(None) };
         let len = file.len()?;
         let content = hash_prefix(&*file, digest, len, None)?;
-        Ok((content.bytes == len && content.hash.matches(digest)).then_some((len, content.hashes)))
+        Ok((content.bytes == len && content.hash.matches()).then_some((len, content.hashes)))
     }
 
     /// Makes a quarantined file the blob again. Returns `false` if the blob has another file. The caller must hold the

@@ -129,7 +129,7 @@ impl BlobStore {
             };
             offset += len;
         }
-        if !sum.matches(&blob.digest) {
+        if !sum.matches() {
             return Ok(self.reject(blob, "its bytes do not match the digest".to_owned()).await);
         }
         let (inner, blob) = (self.0.clone(), blob.clone());

@@ -92,7 +92,7 @@ impl UploadCommit {
                 let hashed =
                     resume::hash_prefix(&*self.workers.disk.file, &self.digest, self.workers.disk.offset, None)
                         .map_err(io_error("read", &self.from.data))?;
-                hashed.bytes == self.workers.disk.offset && hashed.hash.matches(&self.digest)
+                hashed.bytes == self.workers.disk.offset && hashed.hash.matches()
             }
         };
         self.hashes = hashes;

@@ -8,7 +8,6 @@ use std::{
 
 use aws_lc_rs::digest;
 use blake3::{Hasher, hazmat::HasherExt};
-use flotilla_oci::Algorithm;
 use flotilla_runtime::{File, Host};
 
 use super::super::{
@@ -22,7 +21,6 @@ use super::super::{
         background_sync::{BackgroundSync, SYNC_INTERVAL_BYTES},
         resume::read_at,
         work_queue::{WorkQueue, Worker},
-        writer::HashWorker,
     },
 };
 
@@ -31,7 +29,7 @@ use super::super::{
 #[derive(Clone)]
 pub(super) struct UploadWorkers {
     pub(super) disk: UploadDiskWorker,
-    hash: HashWorker,
+    hash: digest::Context,
 }
 
 /// The worker that writes an upload's file and computes the BLAKE3 hash of each piece.
@@ -58,7 +56,14 @@ pub(super) struct UploadDiskWorker {
 /// The write queue and the hash queue. Both receive the same bytes, and run independently.
 pub(super) struct UploadQueues {
     disk: WorkQueue<UploadDiskWorker>,
-    hash: WorkQueue<HashWorker>,
+    hash: WorkQueue<digest::Context>,
+}
+
+impl Worker for digest::Context {
+    fn process(&mut self, part: &BlobChunk) -> Result<(), StorageError> {
+        self.update(part.bytes());
+        Ok(())
+    }
 }
 
 impl Worker for UploadDiskWorker {
@@ -138,7 +143,7 @@ impl UploadWorkers {
             piece: Hasher::new(),
             piece_bytes: 0,
         };
-        Self { disk, hash: HashWorker::new(Algorithm::Sha256) }
+        Self { disk, hash: digest::Context::new(&digest::SHA256) }
     }
 
     /// Rebuilds the workers' state by hashing an existing upload file.
@@ -150,7 +155,7 @@ impl UploadWorkers {
         let mut buffer = vec![0; PIECE_BYTES as usize];
         loop {
             let read = read_at(&*work.disk.file, work.disk.offset, &mut buffer).map_err(io_error("read", path))?;
-            work.hash.0.update(&buffer[..read]);
+            work.hash.update(&buffer[..read]);
             work.disk.hash(&buffer[..read]);
             if read < buffer.len() {
                 return Ok(work);
@@ -167,7 +172,7 @@ impl UploadWorkers {
             (_, true) => hashes.push(*disk.piece.finalize().as_bytes()),
             (_, false) => hashes.push(disk.piece.finalize_non_root()),
         }
-        (self.hash.0.clone().finish(), hashes)
+        (self.hash.clone().finish(), hashes)
     }
 }
 

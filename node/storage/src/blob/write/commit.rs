@@ -27,7 +27,7 @@ impl PartialWriter {
             // If the blob's BLAKE3 hash was known in advance, checking it is enough. That saves computing the SHA-2
             // digest as well.
             Some(root) => pieces::root(&disk.hashes) == root,
-            None => self.hash.finish().await?.matches(&digest),
+            None => self.hash.finish().await?.matches(),
         };
         if !is_valid {
             return Err(self.fail_and_discard(StorageError::Mismatch { digest }).await);

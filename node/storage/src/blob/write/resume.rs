@@ -6,9 +6,9 @@
 use flotilla_oci::Digest;
 use flotilla_runtime::{Disk, File, read_file};
 
-use super::writer::{HashWorker, WriteGuard, held_back_from};
+use super::writer::{WriteGuard, held_back_from};
 use crate::blob::{
-    StorageError,
+    Checksum, StorageError,
     error::is_damage,
     integrity::{
         pieces,
@@ -22,7 +22,7 @@ use crate::blob::{
 pub(in crate::blob) struct Prefix {
     pub(in crate::blob) bytes: u64,
     pub(in crate::blob) hashes: Vec<Hash>,
-    pub(in crate::blob) hash: HashWorker,
+    pub(in crate::blob) hash: Checksum,
 }
 
 /// Size limit for reading the file that lists the hashes of a blob's pieces. It is enough for a blob of 16 TiB.
@@ -62,7 +62,7 @@ fn visit_prefix(
     expected: Option<&[Hash]>,
     mut visit: impl FnMut(u64, &[u8]),
 ) -> std::io::Result<Prefix> {
-    let hash = HashWorker::new(digest.algorithm());
+    let hash = Checksum::of(digest);
     let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash };
     let mut buffer = vec![0; PIECE_BYTES.min(len) as usize];
     while prefix.bytes < len {
@@ -77,7 +77,7 @@ fn visit_prefix(
         if expected.is_some_and(|expected| expected.get(prefix.hashes.len()) != Some(&hash)) {
             break;
         }
-        prefix.hash.0.update(piece);
+        prefix.hash.update(piece);
         prefix.hashes.push(hash);
         visit(prefix.bytes, piece);
         prefix.bytes += piece.len() as u64;

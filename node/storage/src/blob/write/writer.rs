@@ -1,9 +1,7 @@
 use std::sync::Arc;
 
-use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Algorithm, Digest};
 use flotilla_runtime::{Blocking, File};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -14,7 +12,7 @@ use super::{
     work_queue::{MAX_CHUNK_BYTES, WorkQueue, Worker},
 };
 use crate::blob::{
-    BlobReader, StorageError,
+    BlobReader, Checksum, StorageError,
     integrity::{
         pieces,
         pieces::{BlobChunk, HASH_BYTES, HEADER_BYTES, Hash, PieceHasher},
@@ -31,7 +29,7 @@ use crate::blob::{
 pub struct PartialWriter {
     pub(in crate::blob) write_guard: Arc<WriteGuard>,
     pub(in crate::blob) disk: WorkQueue<DiskWorker>,
-    pub(in crate::blob) hash: WorkQueue<HashWorker>,
+    pub(in crate::blob) hash: WorkQueue<Checksum>,
     /// Bytes accepted so far, including those resumed from an earlier writer.
     accepted_bytes: u64,
     /// The expected BLAKE3 hash of the blob. If set, the writer checks this hash and does not compute the blob's
@@ -77,27 +75,10 @@ pub(in crate::blob) struct DiskWorker {
     synced_at_s: u32,
 }
 
-/// The worker that computes the blob's digest.
-#[derive(Clone)]
-pub(in crate::blob) struct HashWorker(pub(in crate::blob) digest::Context);
-
-impl Worker for HashWorker {
+impl Worker for Checksum {
     fn process(&mut self, part: &BlobChunk) -> Result<(), StorageError> {
-        self.0.update(part.bytes());
+        self.update(part.bytes());
         Ok(())
-    }
-}
-
-impl HashWorker {
-    pub(in crate::blob) fn new(algorithm: Algorithm) -> Self {
-        Self(digest::Context::new(match algorithm {
-            Algorithm::Sha256 => &digest::SHA256,
-            Algorithm::Sha512 => &digest::SHA512,
-        }))
-    }
-
-    pub(in crate::blob) fn matches(self, digest: &Digest) -> bool {
-        digest.hash() == self.0.finish().as_ref()
     }
 }
 
@@ -287,12 +268,7 @@ impl Drop for WriteGuard {
 }
 
 impl PartialWriter {
-    pub(in crate::blob) fn new(
-        write_guard: Arc<WriteGuard>,
-        hash: HashWorker,
-        resumed: u64,
-        hashes: Vec<Hash>,
-    ) -> Self {
+    pub(in crate::blob) fn new(write_guard: Arc<WriteGuard>, hash: Checksum, resumed: u64, hashes: Vec<Hash>) -> Self {
         let host = &write_guard.inner.host;
         let panic_error = StorageError::Abandoned { digest: write_guard.blob.digest };
         write_guard.blob.set_progress(resumed, resumed.min(held_back_from(write_guard.blob.len)));
