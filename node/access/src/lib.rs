@@ -34,6 +34,6 @@ pub use iam::{
         SignedOn, WebIdentity, WebIdentityError,
     },
 };
-pub use log_search::{Answered, LogPosition, Unanswered, ask_nodes, searched_nodes};
+pub use log_search::{Answered, LogPosition, Unanswered, ask_nodes, departed_nodes, searched_nodes};
 pub use parts::AccessParts;
 pub use proposer::Proposer;

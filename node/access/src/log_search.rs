@@ -44,6 +44,15 @@ pub fn searched_nodes(cluster: &Cluster) -> Vec<NodeRecord> {
     cluster.present().chain(cluster.missing()).map(|node| node.record.clone()).collect()
 }
 
+/// Returns the removed and replaced nodes that may have written lines in the period, each with the time it left.
+pub fn departed_nodes(cluster: &Cluster, since: Timestamp, until: Timestamp) -> Vec<(&NodeRecord, Timestamp)> {
+    let departed = cluster.departures.iter().filter_map(|(id, left_at)| Some((&cluster.get(*id)?.record, *left_at)));
+    // A node that has rejoined also took the lines of its former ids along.
+    let had_joined =
+        |name: &str| cluster.nodes.values().any(|it| it.record.name == name && it.record.joined_at <= until);
+    departed.filter(|(node, left_at)| *left_at >= since && had_joined(&node.name)).collect()
+}
+
 /// Sends `request` to all of `nodes` at once. Returns each node's name with its answer. A lost or suspect node is not
 /// waited for.
 pub async fn ask_nodes<P: Protocol>(

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_base::NodeId;
+use flotilla_base::{NodeId, Timestamp};
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::{Member, NodeRecord, NodeState};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,9 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, ClusterNode>,
     /// The lost nodes that may resume. It changes only together with a node's record.
     pub resumable: BTreeSet<NodeId>,
+    /// The times at which nodes were removed or replaced. A node that has rejoined still has its files, so it has no
+    /// entry. The map changes only together with a node's record.
+    pub departures: BTreeMap<NodeId, Timestamp>,
     pub map: ClusterMap,
     pub voters: DesiredVoters,
     /// All certificate authorities in order of id, including retired ones.

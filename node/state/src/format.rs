@@ -25,7 +25,7 @@ use crate::{ScanPriority, WaitingImage};
 ///
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
-/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `events`, `event-counts`,
+/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `events`, `event-counts`,
 /// `queued-scans` and `signing-counts`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
@@ -206,9 +206,11 @@ pub(crate) const DELETION_TERMS: Table = Table(83);
 pub(crate) const REFUSED_DELETIONS: Table = Table(84);
 /// queue's name → `Comparisons`
 pub(crate) const COMPARISONS: Table = Table(85);
+/// migration's id, name of a repository that was deleted while the migration repeats → nothing
+pub(crate) const SKIPPED_REPOSITORIES: Table = Table(86);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 86] = [
+pub const TABLES: [Table; 87] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -295,6 +297,7 @@ pub const TABLES: [Table; 86] = [
     DELETION_TERMS,
     REFUSED_DELETIONS,
     COMPARISONS,
+    SKIPPED_REPOSITORIES,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
@@ -304,6 +307,7 @@ pub(crate) const KEY_META: &[u8] = b"meta";
 pub(crate) const KEY_COUNTERS: &[u8] = b"counters";
 pub(crate) const KEY_PROMOTION: &[u8] = b"promotion";
 pub(crate) const KEY_RESUMABLE: &[u8] = b"resumable";
+pub(crate) const KEY_DEPARTURES: &[u8] = b"departures";
 pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 24;
+pub const MAX_LEVEL: u16 = 25;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -189,6 +189,11 @@ impl Meta {
     /// [`crate::Op::FollowTagDeletion`] may be proposed.
     pub fn guards_following_deletions(&self) -> bool {
         self.level >= 24
+    }
+
+    /// Whether the state remembers when a node left, and which migrated repositories were deleted.
+    pub(crate) fn remembers_removals(&self) -> bool {
+        self.level >= 25
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

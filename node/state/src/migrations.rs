@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Tables,
-    format::{BLOB_USES, MIGRATION_NOTES, corrupt, decode_row},
+    format::{BLOB_USES, MIGRATION_NOTES, SKIPPED_REPOSITORIES, corrupt, decode_row},
     usage::{UseKind, use_key},
 };
 
@@ -34,8 +34,13 @@ impl Tables<'_> {
     pub fn migration_notes(&self, id: &str, from: u32, limit: usize) -> Result<Vec<RunNote>, StoreError> {
         let after = from.checked_sub(1).map(u32::to_be_bytes);
         let after = after.as_ref().map(<[u8; 4]>::as_slice);
-        let rows = self.scan_prefix(MIGRATION_NOTES, &notes_prefix(id), after, limit)?;
+        let rows = self.scan_prefix(MIGRATION_NOTES, &migration_prefix(id), after, limit)?;
         rows.iter().map(|(_, row)| decode_row(MIGRATION_NOTES, row)).collect()
+    }
+
+    /// Returns whether a repository with migrated images was deleted since a caller started this repeating migration.
+    pub fn migration_skips(&self, id: &str, name: &Name) -> Result<bool, StoreError> {
+        Ok(self.row::<()>(SKIPPED_REPOSITORIES, &skip_key(id, name))?.is_some())
     }
 
     /// Returns the first `limit` repositories that begin with `beginning` and in which a pushed image names the blob.
@@ -46,10 +51,14 @@ impl Tables<'_> {
     }
 }
 
-pub(crate) fn notes_prefix(id: &str) -> Vec<u8> {
+pub(crate) fn migration_prefix(id: &str) -> Vec<u8> {
     [id.as_bytes(), &[0]].concat()
 }
 
 pub(crate) fn note_key(id: &str, position: u32) -> Vec<u8> {
-    [notes_prefix(id).as_slice(), &position.to_be_bytes()].concat()
+    [migration_prefix(id).as_slice(), &position.to_be_bytes()].concat()
+}
+
+pub(crate) fn skip_key(id: &str, name: &Name) -> Vec<u8> {
+    [&migration_prefix(id), name.as_str().as_bytes()].concat()
 }

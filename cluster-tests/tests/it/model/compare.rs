@@ -60,7 +60,9 @@ fn refusal(node: &Node, model: &Model<'_>) -> Attempt {
     let Some((repository, item)) = refused else { return Ok(()) };
     let (name, digest) = (REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
     let found = node.flotilla("ListPulls", &json!({"failed": true, "repositoryName": name, "imageDigest": digest}))?;
-    let is_told = found["failures"][0].is_object() || found["gaps"][0].is_object();
+    // The pull came after every removal.
+    let has_gap = found["gaps"].as_array().into_iter().flatten().any(|gap| gap["reason"] != "REMOVED");
+    let is_told = found["failures"][0].is_object() || has_gap;
     ensure(is_told, || format!("the refused pull of item {item} in {name} is not listed: {found}"))
 }
 

@@ -87,7 +87,15 @@ fn a_lost_region_is_reported_serves_throughout_and_resumes_with_what_it_has_cach
     assert_eq!(unsearched(), ["n2", "n2"], "both logs must say that they lack the lost node's lines");
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n2"}));
     assert!(!warnings(&cluster).contains("n2") && is_recovery_safe(&cluster, 0).is_none());
-    assert_eq!(unsearched(), [Value::Null, Value::Null]);
+    assert_eq!(unsearched(), [json!("n2"), Value::Null]);
+    let search = |period| ["ListPulls", "ListAuditRecords"].map(|it| cluster.aws(0).flotilla(it, period));
+    let (always, before) = (json!({}), json!({"until": 1000}));
+    let [pulls, audit] = search(&always);
+    assert_eq!([&pulls["gaps"][0]["reason"], &audit["removedNodes"][0]], ["REMOVED", "n2"]);
+    let after = json!({"since": pulls["gaps"][0]["until"].as_f64().unwrap() + 1.0});
+    for [pulls, audit] in [&before, &after].map(search) {
+        assert!(pulls["gaps"][0].is_null() && audit["removedNodes"][0].is_null(), "{pulls} {audit}");
+    }
 }
 
 #[test]

@@ -235,6 +235,25 @@ fn scheduled_runs_follow_the_source_and_respect_deletions_and_pushes_here() {
 }
 
 #[test]
+fn a_deleted_repository_stays_deleted_until_the_migration_is_started_again() {
+    let (source, image) = (Upstream::start(), Image::oci(1, &[500]));
+    ["app", "kept"].into_iter().for_each(|name| source.put(name, "v1", &image));
+    let (_node, aws, root) = node_for(&source);
+    let input = json!({"host": SOURCE, "prefix": "old", "repositories": ["app", "kept"], "intervalSeconds": 1});
+    let scheduled = run(&aws, &input);
+    aws.ecr("DeleteRepository", &json!({"repositoryName": "old/app", "force": true}));
+    source.put("kept", "v2", &image);
+    let last = ended(&aws, &scheduled)["run"].as_u64();
+    until(&aws, &scheduled, "another run", |now| now["run"].as_u64() > last && now["status"] == "COMPLETE");
+    assert!(!has(&root, "old/app", "v1") && has(&root, "old/kept", "v2"));
+    wait_for("a note", WAIT_TIMEOUT, || {
+        notes(&aws, &scheduled).iter().any(|it| it.starts_with("NOT_BROUGHT app the repository was deleted here"))
+    });
+    run(&aws, &input);
+    pull(&root, "old/app", "v1", &image);
+}
+
+#[test]
 fn referrers_of_children_and_of_referrers_come_from_every_kind_of_registry() {
     // ECR's API has its own tests.
     let profiles = PROFILES.iter().filter(|profile| !profile.host.contains(".dkr.ecr."));

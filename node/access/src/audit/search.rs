@@ -1,6 +1,12 @@
 //! Searches the audit logs of all nodes, newest lines first.
 
-use std::{cell::RefCell, collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_base::Timestamp;
@@ -10,7 +16,7 @@ use flotilla_runtime::{ByteStream, RotatingLogSnapshot};
 use serde::{Deserialize, Serialize};
 
 use super::{Audit, AuditOutcome, AuditRecord};
-use crate::{LogPosition, Permit, ServiceError, ask_nodes, searched_nodes};
+use crate::{LogPosition, Permit, ServiceError, ask_nodes, departed_nodes, searched_nodes};
 
 /// Prevents a search from skipping a log file by mistake. A search skips files that are too old, judging by their
 /// modification time. But the lines get their timestamps from a different clock, so they may be slightly newer than
@@ -97,9 +103,23 @@ impl Audit {
         Ok(page)
     }
 
+    /// Returns the sorted names of the removed and replaced nodes that may have taken lines of the period along.
+    pub fn removed_nodes(
+        &self,
+        _: Permit<'_>,
+        since: Option<Timestamp>,
+        until: Option<Timestamp>,
+        node: Option<&str>,
+    ) -> Vec<String> {
+        let view = self.view.load();
+        let departed = departed_nodes(&view.cluster, since.unwrap_or_default(), until.unwrap_or(Timestamp(u64::MAX)));
+        let names = departed.into_iter().filter(|(it, _)| is_selected(it, node)).map(|(it, _)| it.name.clone());
+        names.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     fn nodes_to_query(&self, node: Option<&str>) -> Result<Vec<NodeRecord>, ServiceError> {
         let mut selected = searched_nodes(&self.view.load().cluster);
-        selected.retain(|it| node.is_none_or(|wanted| it.name == wanted || it.id.to_string() == wanted));
+        selected.retain(|it| is_selected(it, node));
         match node {
             Some(wanted) if selected.is_empty() => Err(ServiceError::NoNode(wanted.to_owned())),
             _ => Ok(selected),
@@ -118,6 +138,10 @@ impl Audit {
         };
         self.host.blocking.run(search).await
     }
+}
+
+fn is_selected(node: &NodeRecord, wanted: Option<&str>) -> bool {
+    wanted.is_none_or(|wanted| node.name == wanted || node.id.to_string() == wanted)
 }
 
 /// Adds the matching lines to `found`, keeping only the newest `query.limit`.

@@ -37,6 +37,8 @@ shapes! {
         audit_records: Vec<AuditRecord>,
         /// The names of the nodes that did not answer. Their records are missing.
         nodes_not_heard: Vec<String>,
+        /// The names of the removed and replaced nodes that may have taken records of this period along.
+        removed_nodes: Vec<String>,
         + next_token: String,
     }
 

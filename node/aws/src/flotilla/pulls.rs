@@ -161,6 +161,8 @@ pub enum PullGapReason {
     Dropped,
     /// The node has deleted its oldest records to make room.
     Deleted,
+    /// The node was removed or replaced, and took its records along.
+    Removed,
     /// The node did not answer, or could not read its log.
     #[default]
     #[serde(other)]

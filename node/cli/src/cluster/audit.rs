@@ -68,10 +68,12 @@ pub(crate) async fn run(options: AuditOptions, session: &Session) -> Result<Repo
         let page = session.call::<ListAuditRecords>(&input).await?;
         left = left.saturating_sub(page.audit_records.len() as u64);
         all.audit_records.extend(page.audit_records);
-        for node in page.nodes_not_heard {
-            if !all.nodes_not_heard.contains(&node) {
-                all.nodes_not_heard.push(node);
-            }
+        for (known, found) in
+            [(&mut all.nodes_not_heard, page.nodes_not_heard), (&mut all.removed_nodes, page.removed_nodes)]
+        {
+            known.extend(found);
+            known.sort_unstable();
+            known.dedup();
         }
         if page.next_token.is_none() {
             break;
@@ -84,6 +86,11 @@ pub(crate) async fn run(options: AuditOptions, session: &Session) -> Result<Repo
     let mut report = session.report(&all, || text(&all.audit_records));
     if !all.nodes_not_heard.is_empty() {
         report.notes.push(format!("lines of these nodes are missing: {}", all.nodes_not_heard.join(", ")));
+    }
+    if !all.removed_nodes.is_empty() {
+        report
+            .notes
+            .push(format!("these removed or replaced nodes took their lines along: {}", all.removed_nodes.join(", ")));
     }
     Ok(report)
 }

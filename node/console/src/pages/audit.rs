@@ -31,9 +31,12 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         "The records of these nodes are missing, because they did not answer: {}.",
         found.nodes_not_heard.join(", ")
     );
+    let removed =
+        format!("These removed or replaced nodes took their records along: {}.", found.removed_nodes.join(", "));
     let headings = ["Time (UTC)", "Principal", "Action", "Resource", "Outcome", "From"];
     Ok(page
         .add((!found.nodes_not_heard.is_empty()).then(|| notice(Tone::Warning, silent)))
+        .add((!found.removed_nodes.is_empty()).then(|| notice(Tone::Warning, removed)))
         .add(card("", None, table(headings, found.audit_records.iter().map(row), "No record matches.")))
         .add(pager(cx, found.next_token.as_deref()))
         .into())

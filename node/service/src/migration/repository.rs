@@ -74,6 +74,7 @@ impl<'a> Visit<'a> {
             }
             listing => listing.map_err(|trouble| trouble.of_part("its tags cannot be listed"))?,
         };
+        run.check_undeleted(here)?;
         if let Some(Settings { bringer, job }) = settings
             && run.bring_settings(scope, || bringer.before_images(job, name, here)).await?
         {

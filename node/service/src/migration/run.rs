@@ -41,6 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Run<'a> {
     pub(super) migrations: &'a Migrations,
+    pub(super) id: String,
     pub(super) settings: MigrationSettings,
     pub(super) is_scheduled: bool,
     pub(super) caller: Caller,
@@ -70,9 +71,10 @@ pub(super) struct Scope<'a> {
 
 impl<'a> Run<'a> {
     pub(super) fn new(migrations: &'a Migrations, migration: Migration) -> Self {
-        let Migration { by, settings, run, .. } = migration;
+        let Migration { id, by, settings, run } = migration;
         Self {
             migrations,
+            id,
             is_scheduled: run.is_scheduled,
             caller: Caller::on_behalf_of(&by, RequestId(migrations.host.entropy.u128())),
             source: Source::new(migrations.origins.clone(), settings.host.clone(), settings.login.clone()),

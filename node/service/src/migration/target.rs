@@ -23,6 +23,15 @@ const OPEN_TO_ANONYMOUS: &str = "anonymous callers may pull from this repository
      fetched with a credential; accept that with --anonymous, or choose another prefix";
 
 impl Run<'_> {
+    /// Fails for a repository that was deleted here since a caller started this repeating migration.
+    pub(super) fn check_undeleted(&self, name: &Name) -> Result<(), Trouble> {
+        if self.migrations.view.load().tables().migration_skips(&self.id, name)? {
+            let reason = "the repository was deleted here; start the migration again to bring it back";
+            return Err(Trouble::Unsupported(reason.to_owned()));
+        }
+        Ok(())
+    }
+
     /// Checks that the run may look at a repository here. Its counts and notes tell what that repository has.
     /// The source's settings check the cache rule themselves, because they know the source's own caches.
     pub(super) async fn check_target(&self, name: &Name, checks_rule: bool) -> Result<(), Trouble> {
@@ -52,6 +61,7 @@ impl Visit<'_> {
         let writes = run.settings.mode == RunMode::Copy;
         let preparing = self.preparing.lock().await;
         let stored = migrations.view.load().tables().repository(name)?;
+        run.check_undeleted(name)?;
         let incarnation = match stored {
             Some(repository) => repository.incarnation,
             None => {

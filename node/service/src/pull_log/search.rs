@@ -18,7 +18,7 @@ use super::{
     line::Line,
     scan::{Coverage, scan},
 };
-use crate::{Answered, LogPosition, Permit, Unanswered, ask_nodes, searched_nodes};
+use crate::{Answered, LogPosition, Permit, Unanswered, ask_nodes, departed_nodes, searched_nodes};
 
 /// A node returns what it has found when it has searched for this long.
 const TIME_PER_CALL: Duration = Duration::from_secs(2);
@@ -95,7 +95,14 @@ impl PullLog {
         };
         let (own, mut answers) = tokio::join!(self.search(outcome, search.clone()), asked);
         answers.push((self.name.clone(), own.map_err(|_| Unanswered::Failed)));
-        merge(&answers, outcome, &search.query)
+        let mut page = merge(&answers, outcome, &search.query);
+        let (view, (since, until)) = (self.view.load(), search.query.period());
+        let departed = departed_nodes(&view.cluster, page.next.as_ref().map_or(since, |next| next.time), until);
+        if let Some(last) = departed.iter().map(|(_, left_at)| *left_at).max() {
+            let names = departed.iter().map(|(node, _)| node.name.clone()).collect();
+            page.gaps.push(gap(outcome, PullGapReason::Removed, names, Some(last)));
+        }
+        page
     }
 
     /// Searches this node's log, including the records that were still in memory.
@@ -186,6 +193,7 @@ fn gaps(answers: &[(String, Answered<Coverage>)], outcome: PullOutcome, page_sta
 
 fn gap(outcome: PullOutcome, reason: PullGapReason, mut node_names: Vec<String>, until: Option<Timestamp>) -> PullGap {
     node_names.sort_unstable();
+    node_names.dedup();
     let cause = match reason {
         PullGapReason::NoAnswer => "no answer",
         PullGapReason::OlderRelease if outcome == PullOutcome::Failed => "an older release does not record them",
@@ -193,6 +201,7 @@ fn gap(outcome: PullOutcome, reason: PullGapReason, mut node_names: Vec<String>,
         PullGapReason::Disabled => "pull_log.max_bytes is 0",
         PullGapReason::Dropped => "the disk was full or too slow",
         PullGapReason::Deleted => "the oldest records were deleted to make room",
+        PullGapReason::Removed => "a removed or replaced node takes its records along",
     };
     let nodes = node_names.join(", ");
     let pulls = if outcome == PullOutcome::Failed { "failed pulls" } else { "pulls" };

@@ -1,26 +1,29 @@
 //! Applies the start, the progress and the removal of migrations.
 
-use flotilla_base::store::StoreError;
+use flotilla_base::store::{StoreError, Table};
 use flotilla_oci::Name;
 use flotilla_registry::{
     Refusal,
-    document::{Document, DocumentId, DocumentRecord, Login, Migration},
+    document::{Document, DocumentId, DocumentRecord, Family, Login, Migration, RunMode},
 };
 
 use super::{Applier, OpError};
 use crate::{
     MAX_RUN_NOTES, Outcome, SaveMigration,
-    format::{DOCUMENTS, MIGRATION_NOTES, PRIVATE_REPOSITORIES, document_key, empty_row},
-    migrations::{note_key, notes_prefix},
+    format::{
+        DOCUMENTS, MIGRATED, MIGRATION_NOTES, PRIVATE_REPOSITORIES, SKIPPED_REPOSITORIES, document_key, empty_row,
+        repository_prefix,
+    },
+    migrations::{migration_prefix, note_key, skip_key},
 };
 
 impl Applier<'_, '_> {
-    /// Pins the secret of a migration that a caller starts, and drops the notes of the run before.
+    /// Pins the secret of a migration that a caller starts, and drops what its earlier runs have left.
     pub(super) fn admit_migration(&mut self, migration: &Migration) -> Result<(), OpError> {
         if let Login::Secret(id) = &migration.settings.login {
             self.pin_secret(id, &migration.settings.host)?;
         }
-        Ok(self.forget_notes(&migration.id)?)
+        Ok(self.forget_runs(&migration.id)?)
     }
 
     pub(super) fn save_migration(&mut self, save: SaveMigration) -> Result<Outcome, OpError> {
@@ -38,7 +41,7 @@ impl Applier<'_, '_> {
             return Err(Refusal::Moved.into());
         }
         if migration.run.number != save.run.number {
-            self.forget_notes(&save.id)?;
+            self.remove_migration_rows(MIGRATION_NOTES, &save.id)?;
         }
         for (position, note) in (save.first_note..MAX_RUN_NOTES).zip(&save.notes) {
             self.put(MIGRATION_NOTES, note_key(&save.id, position), note)?;
@@ -49,13 +52,36 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn forget_notes(&mut self, id: &str) -> Result<(), StoreError> {
-        let (prefix, mut keys) = (notes_prefix(id), Vec::new());
-        self.tables().walk(MIGRATION_NOTES, &prefix, |rest| {
+    /// Keeps the repeating migrations from bringing back a repository that is being deleted.
+    pub(super) fn skip_in_migrations(&mut self, name: &Name) -> Result<(), StoreError> {
+        if !self.meta.remembers_removals()
+            || self.tables().scan_prefix(MIGRATED, &repository_prefix(name), None, 1)?.is_empty()
+        {
+            return Ok(());
+        }
+        for record in self.tables().documents(Family::Migration, None, usize::MAX)? {
+            if let Document::Migration(migration) = record.document
+                && migration.settings.interval.is_some()
+                && migration.settings.mode == RunMode::Copy
+            {
+                self.put(SKIPPED_REPOSITORIES, skip_key(&migration.id, name), &())?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_runs(&mut self, id: &str) -> Result<(), StoreError> {
+        self.remove_migration_rows(MIGRATION_NOTES, id)?;
+        self.remove_migration_rows(SKIPPED_REPOSITORIES, id)
+    }
+
+    fn remove_migration_rows(&mut self, table: Table, id: &str) -> Result<(), StoreError> {
+        let (prefix, mut keys) = (migration_prefix(id), Vec::new());
+        self.tables().walk(table, &prefix, |rest| {
             keys.push([prefix.as_slice(), rest].concat());
             Ok(())
         })?;
-        keys.into_iter().try_for_each(|key| self.remove(MIGRATION_NOTES, key))
+        keys.into_iter().try_for_each(|key| self.remove(table, key))
     }
 
     pub(super) fn make_private(&mut self, name: Name) -> Result<Outcome, OpError> {

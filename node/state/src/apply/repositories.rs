@@ -127,6 +127,7 @@ impl Applier<'_, '_> {
         self.remove(REPOSITORY_USAGE, name.as_str().as_bytes().to_vec())?;
         self.forget_document(&DocumentId::of::<LifecyclePreview>(name.as_str()))?;
         self.forget_gate(&name)?;
+        self.skip_in_migrations(&name)?;
         self.forget_migrated(&name)?;
         self.counters.repositories = self.counters.repositories.saturating_sub(1);
         Ok(Outcome::Repository(Box::new(repository)))

@@ -1,6 +1,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_base::{NodeId, store::StoreError};
+use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::{Member, NodeRecord};
 
@@ -8,8 +8,8 @@ use super::Tables;
 use crate::{
     Authority, Cluster, ClusterNode, DesiredVoters, JoinRequest, JoinToken, Promotion,
     format::{
-        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, RINGS,
-        VOTERS, corrupt, decode_row, node_key, number_key,
+        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS, MEMBERS,
+        META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
     },
 };
 
@@ -58,6 +58,10 @@ impl Tables<'_> {
         Ok(self.row(META, KEY_RESUMABLE)?.unwrap_or_default())
     }
 
+    pub(crate) fn departures(&self) -> Result<BTreeMap<NodeId, Timestamp>, StoreError> {
+        Ok(self.row(META, KEY_DEPARTURES)?.unwrap_or_default())
+    }
+
     pub fn desired_voters(&self) -> Result<DesiredVoters, StoreError> {
         Ok(self.row(VOTERS, KEY_VOTERS)?.unwrap_or_default())
     }
@@ -68,7 +72,7 @@ impl Tables<'_> {
         let nodes = self.cluster_nodes()?;
         let map = self.cluster_map(&before.map, &nodes)?;
         let (voters, resumable) = (self.desired_voters()?, self.resumable()?);
-        Ok(Cluster { nodes, resumable, map, voters, authorities: self.authorities()? })
+        Ok(Cluster { nodes, resumable, departures: self.departures()?, map, voters, authorities: self.authorities()? })
     }
 
     pub(crate) fn cluster_nodes(&self) -> Result<BTreeMap<NodeId, ClusterNode>, StoreError> {

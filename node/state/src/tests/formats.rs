@@ -458,7 +458,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..86).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..87).collect::<Vec<u8>>());
 }
 
 #[test]

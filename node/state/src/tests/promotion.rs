@@ -53,6 +53,7 @@ fn lost_nodes_rejoin_under_new_ids_after_a_promotion() {
     let cluster = world.cluster();
     assert_eq!(cluster.active(None).map(crate::ClusterNode::id).collect::<Vec<_>>(), [NodeId(2), NodeId(13)]);
     assert_eq!(cluster.nodes[&NodeId(3)].record.state, NodeState::Removed);
+    assert!(cluster.departures.is_empty(), "a node that rejoins keeps its logs");
 }
 
 /// Checks invariant 15.

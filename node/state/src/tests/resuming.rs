@@ -68,3 +68,16 @@ fn a_node_that_was_lost_below_level_17_never_resumes() {
     world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
     assert_stays_lost(&mut world);
 }
+
+#[test]
+fn a_replacement_counts_as_a_departure_once_from_level_25_on() {
+    for (level, expected) in [(24, None), (25, Some(Timestamp(START.0 + MINUTE)))] {
+        let mut world = with_lost_node(World::with_join_token_at(level));
+        assert!(world.cluster().departures.is_empty());
+        world.now = Timestamp(START.0 + MINUTE);
+        world.ok(Op::Join(Box::new(Join { record: NodeRecord { name: "n2".into(), ..node(4) }, ..join(4, 1) })));
+        world.now = Timestamp(START.0 + 2 * MINUTE);
+        world.set_node_state(2, Removed).unwrap();
+        assert_eq!(world.cluster().departures.get(&LOST).copied(), expected);
+    }
+}

@@ -55,9 +55,12 @@ impl Handle for ListAuditRecords {
             None => query.after.map(|last_read| token::<Self>(call, &last_read.to_string())).transpose()?,
             full => full,
         };
+        let page_start = next_token.as_ref().and(found.records.last()).map(|last| last.time).or(query.since);
+        let removed_nodes =
+            call.services().audit.removed_nodes(call.permit, page_start, query.until, input.node.as_deref());
         let account_id = call.app.account_id();
         let audit_records = found.records.into_iter().map(|record| shape(record, &account_id)).collect();
-        Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, next_token })
+        Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, removed_nodes, next_token })
     }
 }
 

@@ -96,7 +96,7 @@ impl Applier<'_, '_> {
             self.remove(EVENT_POSITIONS, id.name.clone().into_bytes())?;
         }
         if id.family == Family::Migration {
-            self.forget_notes(&id.name)?;
+            self.forget_runs(&id.name)?;
         }
         if id.family == Family::Role && self.meta.knows_teams() {
             self.remove(KEY_USES, KeyUse::id_of_role(&id.name).into_bytes())?;

@@ -217,6 +217,12 @@ impl Applier<'_, '_> {
         let member = Member { placed: 0, maintenance_until: None, ..member };
         let known = self.tables().nodes()?;
         self.end_resumable(|id| known.iter().any(|lost| lost.id == id && lost.name == record.name))?;
+        let departures = self.tables().departures()?;
+        for lost in known.iter().filter(|node| node.state == NodeState::Lost && !departures.contains_key(&node.id)) {
+            if lost.name == record.name && lost.region == record.region {
+                self.record_departure(lost.id)?;
+            }
+        }
         self.put(NODES, node_key(record.id), &record)?;
         self.put(MEMBERS, node_key(record.id), &member)?;
         self.forget_gone()?;

@@ -12,7 +12,7 @@ use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use crate::{
     ClusterNode, DesiredVoters, Outcome,
     apply::{Applier, OpError},
-    format::{KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
+    format::{KEY_DEPARTURES, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
 };
 
 /// Maximum number of Raft voters. A cluster normally has 1, 3 or 5. The limit is higher to leave room while voters are
@@ -45,12 +45,27 @@ impl Applier<'_, '_> {
             member.weight = 0;
         }
         self.change_node(&node)?;
+        if to == Removed {
+            self.record_departure(id)?;
+        }
         if to == Lost && self.meta.resumes_lost_nodes() {
             let mut resumable = self.tables().resumable()?;
             resumable.insert(id);
             self.put(META, KEY_RESUMABLE.to_vec(), &resumable)?;
         }
         Ok(Outcome::Done)
+    }
+
+    /// Records that a node has left with its files, unless that is already known.
+    pub(super) fn record_departure(&mut self, id: NodeId) -> Result<(), StoreError> {
+        if !self.meta.remembers_removals() {
+            return Ok(());
+        }
+        let known: BTreeSet<NodeId> = self.tables().nodes()?.iter().map(|node| node.id).collect();
+        let mut departures = self.tables().departures()?;
+        departures.retain(|id, _| known.contains(id));
+        departures.entry(id).or_insert(self.meta.time);
+        self.put(META, KEY_DEPARTURES.to_vec(), &departures)
     }
 
     /// Takes the right to resume from the nodes that `is_ended` selects.
