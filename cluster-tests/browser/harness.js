@@ -40,6 +40,8 @@ export async function eventually(check) {
 export async function run(steps) {
   // An emulated GPU would only cost time. Chromium's own services must not reach the network.
   const args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"];
+  // No page lives long enough to repay the optimising compilers.
+  args.push("--js-flags=--no-turbofan --no-maglev");
   const browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args });
   const context = await browser.newContext({
     baseURL: input.nodes[0],

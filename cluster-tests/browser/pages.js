@@ -26,7 +26,8 @@ async function barriers(page) {
   for (const [colorScheme, width] of [["dark", 400], ["light", 1440]]) {
     await page.emulateMedia({ colorScheme });
     await page.setViewportSize({ width, height: 900 });
-    const { violations } = await page.evaluate(() => window.axe.run({ preload: false, resultTypes: ["violations"] }));
+    const options = { preload: false, resultTypes: ["violations"], reporter: "no-passes" };
+    const violations = await page.evaluate(async (options) => (await window.axe.run(options)).violations, options);
     for (const { id, nodes } of violations.filter((it) => ["serious", "critical"].includes(it.impact))) {
       found.push(`${page.url()}, ${colorScheme}: ${id}: ${nodes[0].html.slice(0, 200)}: ${nodes[0].failureSummary}`);
     }
@@ -52,6 +53,12 @@ async function tabTo(target) {
 const enter = (page) => Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);
 
 await run({
+  async "axe-core finds a barrier"(page) {
+    await page.goto("/");
+    await page.evaluate(() => document.querySelector("main").append(document.createElement("button")));
+    assert.match((await barriers(page)).join(), /button-name/);
+  },
+
   async "a link signs in once, and needs a click if there is a session"(page) {
     await page.goto(input.link, { waitUntil: "commit" });
     await heading(page, "Overview").waitFor();
