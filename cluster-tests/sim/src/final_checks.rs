@@ -200,7 +200,10 @@ impl World {
             for _ in 0..2 {
                 let removals = process.transfer.remove_local(digests, &process.consensus).await;
                 self.trace.note(format_args!("{} removes {removals:?}", process.replica.node));
-                if !removals.iter().any(|removal| matches!(removal, Removal::InUse | Removal::Unconfirmed)) {
+                if !removals
+                    .iter()
+                    .any(|removal| matches!(removal, Removal::InUse | Removal::Needed | Removal::Unconfirmed))
+                {
                     break;
                 }
                 sleep(Duration::from_secs(3)).await;

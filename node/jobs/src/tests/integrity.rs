@@ -21,6 +21,18 @@ impl RemovalBarrier for OpenBarrier {
     }
 }
 
+/// A barrier that succeeds after a second.
+struct SlowBarrier;
+
+impl RemovalBarrier for SlowBarrier {
+    fn pass(&self) -> std::pin::Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+        Box::pin(async {
+            sleep(Duration::from_secs(1)).await;
+            true
+        })
+    }
+}
+
 fn sealed_path(digest: &Digest) -> PathBuf {
     format!("/blobs/sealed/{}/sha256-{}", &digest.hex()[..2], digest.hex()).into()
 }
@@ -142,6 +154,20 @@ async fn a_non_owner_removes_its_copy_only_once_the_owners_copies_are_intact() {
     until("the owners' copies must be repaired", async || owners.iter().all(|node| fleet.is_intact(*node, &digest)))
         .await;
     until("the edge copy must be removed", async || remove().await == [Removal::Removed]).await;
+}
+
+/// A walk lists an upload that has no record yet, and the push may end before the walk does.
+#[tokio::test(start_paused = true)]
+async fn a_blob_that_was_recorded_after_its_listing_stays_readable_during_the_removal() {
+    let mut fleet = Fleet::with_nodes(&[]).await;
+    let listed = fleet.add_durable_blobs(N1, 1).await;
+    sleep(Duration::from_secs(10)).await;
+    let transfer = &fleet.node(N1).transfer;
+    let (removed, opened) = tokio::join!(biased; transfer.remove_local(&listed, &SlowBarrier), async {
+        sleep(Duration::from_millis(500)).await;
+        transfer.open_local(&listed[0]).await.unwrap()
+    });
+    assert_eq!((removed, opened.is_some()), (vec![Removal::Needed], true));
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 //! removes blobs is eviction, which removes only cached blobs.
 //!
 //! A deletion has these steps:
-//! 1. Hide the blob from readers, unless it is unreferenced and still in its grace period.
+//! 1. Hide the blob from readers, unless it is needed, or unreferenced and still in its grace period.
 //! 2. Wait until the local state is up to date.
 //! 3. Decide from that state whether the blob may go.
 //! 4. Delete the file.
@@ -148,8 +148,15 @@ impl Transfer {
                 hidden.push(Err(Removal::Unconfirmed));
                 continue;
             }
-            let is_unreferenced = self.surplus_of(digest) == Some(Surplus::Unreferenced);
-            let grace = if is_unreferenced { barrier.grace() } else { Duration::ZERO };
+            let grace = match self.surplus_of(digest) {
+                Some(Surplus::Unreferenced) => barrier.grace(),
+                Some(Surplus::Moved) => Duration::ZERO,
+                // A push may have recorded the blob since it was listed. Hiding it would fail that push, or its pulls.
+                None => {
+                    hidden.push(Err(Removal::Needed));
+                    continue;
+                }
+            };
             hidden.push(match self.core.blobs.hide(digest, grace).await {
                 Ok(Some(leaving)) => Ok(leaving),
                 Ok(None) => Err(Removal::Absent),
