@@ -52,6 +52,8 @@ pub(crate) struct Core {
     pub delivered: TtlCache<(Digest, Origin), ()>,
     /// The deliveries of stored blobs, by digest and host.
     pub stored_deliveries: TtlCache<(Digest, String), StoredDelivery>,
+    /// The blobs that this node has stored for a push, and whose link it has not seen yet.
+    pub awaiting_link: TtlCache<Digest, ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
     pub fill_quotas: Arc<FillQuotas>,

@@ -41,6 +41,7 @@ use crate::{
     },
     ranges::{Ranges, ReadRange},
     reader::{ReadFallback, feed::ReadFeed, piece_hashes::ReadPieceHashes},
+    replicas::write_quorum::MAX_AWAITING_LINK,
     replicas::{
         census::Lengths,
         handover::{Verifier, Verify},
@@ -176,6 +177,7 @@ impl Transfer {
             failures,
             delivered,
             stored_deliveries: TtlCache::new(MAX_DELIVERED),
+            awaiting_link: TtlCache::new(MAX_AWAITING_LINK),
             verifier: Verifier::default(),
             orphans,
             fill_quotas,

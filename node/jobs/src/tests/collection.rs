@@ -336,6 +336,31 @@ async fn a_pull_finds_a_durable_blob_on_a_node_outside_the_ring() {
     assert_eq!(ring, [N1], "the returning node must still be outside the ring");
 }
 
+/// The record is late if the second copy is slow, the leader changes, or the node is cut off after storing its copy.
+#[tokio::test(start_paused = true)]
+async fn the_copies_of_a_push_are_not_evicted_while_its_record_is_late() {
+    let fleet = Fleet::for_pushes().await;
+    let digest = fleet.upload(N1, PUSHED).await.unwrap();
+    let mut copies = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap().unwrap();
+    copies.sort();
+    let holders_after = async |delay| {
+        tokio::time::sleep(delay).await;
+        for node in &copies {
+            let everything = flotilla_storage::EvictionRequest {
+                goal: flotilla_storage::EvictionGoal::Everything,
+                selection: None,
+                is_dry_run: false,
+                prefers_used_once: false,
+                time_limit: MINUTE,
+            };
+            fleet.node(*node).blobs.evict(everything).await.unwrap();
+        }
+        fleet.holders(&digest).await
+    };
+    assert_eq!(holders_after(MINUTE).await, copies);
+    assert_eq!(holders_after(MINUTE * 60).await, [], "an abandoned push must give up its room");
+}
+
 /// The pushes stop at different stages: after one copy, after two copies, and after recording the blob but before
 /// responding.
 #[tokio::test(start_paused = true)]

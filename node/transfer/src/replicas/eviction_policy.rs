@@ -125,7 +125,8 @@ impl EvictionPolicy {
 
     fn is_evictable(&self, view: &View, is_current: bool, digest: &Digest) -> Result<bool, StoreError> {
         let tables = view.tables();
-        let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
+        let awaits_link = || self.handovers.transfer().is_some_and(|it| it.core.awaiting_link.get(digest).is_some());
+        let Some(record) = tables.blob(digest)? else { return Ok(is_current && !awaits_link()) };
         if record.object().is_some() {
             // A node that has not caught up may not know yet that the object is damaged, or the bucket is off.
             let is_kept = is_current && self.node.is_some_and(|node| is_kept_by_bucket(view, node, digest, &record));
@@ -137,7 +138,7 @@ impl EvictionPolicy {
             return Ok(is_elsewhere && self.handovers.is_confirmed(digest));
         }
         if record.links == 0 || view.settings.is_offline() {
-            return Ok(record.links == 0 && is_current);
+            return Ok(record.links == 0 && is_current && !awaits_link());
         }
         let caching = tables.repositories_caching(digest)?;
         let can_fetch = caching.iter().all(|repository| has_upstream(view, repository));

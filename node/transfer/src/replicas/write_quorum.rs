@@ -32,6 +32,11 @@ const SLOW_COPY_RATE: ByteLen = ByteLen::mib(4);
 const PIN_DURATION: Duration = Duration::from_secs(10);
 /// How often the node checks whether it can close such a blob early. Fast pushes would otherwise use up its open files.
 const PIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a blob without a link stays protected after it was closed. Its link is late if the other copy is slow, the
+/// leader changes, or this node is cut off.
+const LINK_PATIENCE: Duration = Duration::from_secs(3_600);
+/// Maximum number of blobs that are protected in that way.
+pub(crate) const MAX_AWAITING_LINK: usize = 16_384;
 
 /// The result of asking a node to store a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -339,12 +344,15 @@ impl Transfer {
             if let Some(root) = reader.root() {
                 self.core.records.record_root(digest, root);
             }
-            let (drain, view, digest) = (self.core.host.tasks.drain(), self.core.cluster.view.clone(), *digest);
+            let (drain, core, digest) = (self.core.host.tasks.drain(), self.core.clone(), *digest);
             self.core.host.tasks.spawn_for_request("pushed blob", async move {
-                let _held = reader;
+                let (_held, view) = (reader, &core.cluster.view);
                 tokio::select! {
                     () = drain.begun() => {}
-                    _ = tokio::time::timeout(PIN_DURATION, until_recorded(&view, &digest)) => {}
+                    _ = tokio::time::timeout(PIN_DURATION, until_recorded(view, &digest)) => {}
+                }
+                if !view.load().tables().blob(&digest).is_ok_and(|record| record.is_some_and(|it| it.links > 0)) {
+                    core.awaiting_link.put(digest, (), LINK_PATIENCE);
                 }
             });
         }
