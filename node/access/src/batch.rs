@@ -43,6 +43,16 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
         }
     }
 
+    /// Returns taken entries to the batch, as far as they fit. A key that was set meanwhile keeps its newer value.
+    pub fn put_back(&self, taken: impl IntoIterator<Item = (K, V)>) {
+        for (key, value) in taken {
+            let mut entries = self.0.lock();
+            if entries.len() < CAPACITY {
+                entries.entry(key).or_insert(value);
+            }
+        }
+    }
+
     /// Removes and returns all entries.
     pub fn take(&self) -> HashMap<K, V> {
         std::mem::take(&mut *self.0.lock())

@@ -114,7 +114,7 @@ impl ManifestResolver {
 
     /// Writes the pulls, tag validations and upstream failures collected since the last flush to the replicated state.
     pub(super) async fn flush(&self) {
-        self.usage.flush(&self.context.proposer).await;
+        self.usage.flush(|op| self.context.proposer.propose_as_node(op)).await;
         self.failure_events.flush(&self.context.proposer).await;
     }
 

@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_runtime::Host;
-use flotilla_state::{KeyUse, Op};
+use flotilla_state::{KeyUse, Op, Outcome};
 
 use crate::{
+    ServiceError,
     batch::{Batch, flush_periodically},
     proposer::Proposer,
 };
@@ -33,7 +34,7 @@ impl KeyUses {
         let uses = Arc::new(Self::default());
         let (drain, recorder) = (host.tasks.drain(), uses.clone());
         host.tasks.spawn("key uses", async move {
-            flush_periodically(drain, FLUSH_INTERVAL, || recorder.flush(&proposer)).await;
+            flush_periodically(drain, FLUSH_INTERVAL, || recorder.flush(|op| proposer.propose_as_node(op))).await;
         });
         uses
     }
@@ -48,14 +49,14 @@ impl KeyUses {
         );
     }
 
-    /// Writes to the replicated state when each access key was last used. A failed write is not retried, because the
-    /// key's next use will be recorded anyway.
-    pub async fn flush(&self, proposer: &Proposer) {
+    /// Writes to the replicated state when each access key was last used. After a failure, the uses wait for the next
+    /// flush, because an operator would take their keys for unused. Repeating one is harmless.
+    async fn flush<F: Future<Output = Result<Outcome, ServiceError>>>(&self, propose: impl Fn(Op) -> F) {
         let pending: Vec<_> = self.0.take().into_iter().collect();
         for uses in pending.chunks(KEYS_PER_COMMAND) {
-            if let Err(error) = proposer.propose_as_node(Op::RecordKeyUses(uses.to_vec())).await {
+            if let Err(error) = propose(Op::RecordKeyUses(uses.to_vec())).await {
                 tracing::debug!(%error, "failed to record access key uses");
-                return;
+                return self.0.put_back(pending);
             }
         }
     }
@@ -87,6 +88,14 @@ mod tests {
         };
         let entry = CommandBatch { at: Timestamp(u64::MAX), commands: vec![command] };
         assert!(codec::encode(1, &entry).unwrap().len() as u64 <= COMMAND_LIMIT.0);
+    }
+
+    #[tokio::test]
+    async fn a_use_without_a_majority_waits_for_the_next_flush() {
+        let uses = KeyUses::default();
+        uses.note("AKIA", "ecr", "local", Timestamp(5));
+        uses.flush(|_| async { Err(ServiceError::Unavailable { retry_after: Duration::ZERO }) }).await;
+        assert_eq!(uses.0.take().get("AKIA").map(|it| it.at), Some(Timestamp(5)));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
-use flotilla_state::{COMMAND_LIMIT, Op, UsageReport};
+use flotilla_state::{COMMAND_LIMIT, Op, Outcome, UsageReport};
 
-use crate::{Batch, Proposer};
+use crate::{Batch, ServiceError};
 
 /// How often this node writes its recent pulls and tag revalidations to the replicated state.
 pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,15 +42,20 @@ impl Usage {
         self.validated.put((repository.clone(), tag.clone()), (version, at));
     }
 
-    /// Writes the records collected since the last flush to the replicated state. On failure they are dropped, because
-    /// they would be outdated by the time of a retry.
-    pub(super) async fn flush(&self, proposer: &Proposer) {
-        for uses in take_batches(self) {
-            if let Err(error) = proposer.propose_as_node(Op::RecordUse(uses)).await {
+    /// Writes the records collected since the last flush to the replicated state.
+    ///
+    /// After a failure, the pulls wait for the next flush, because a lifecycle rule would take their images for unused.
+    /// Repeating one is harmless. The revalidations are dropped, because they would be outdated by then.
+    pub(super) async fn flush<F: Future<Output = Result<Outcome, ServiceError>>>(&self, propose: impl Fn(Op) -> F) {
+        let mut batches = take_batches(self).into_iter().peekable();
+        while let Some(uses) = batches.peek() {
+            if let Err(error) = propose(Op::RecordUse(uses.clone())).await {
                 tracing::debug!(error = %error, "failed to record pulls and tag revalidations");
-                return;
+                break;
             }
+            batches.next();
         }
+        self.pulled.put_back(batches.flat_map(|uses| uses.pulled).map(|(name, digest, at)| ((name, digest), at)));
     }
 }
 
@@ -95,6 +100,28 @@ mod tests {
     use flotilla_state::{Command, CommandBatch};
 
     use super::*;
+
+    #[tokio::test]
+    async fn pulls_without_a_majority_are_recorded_later() {
+        let (usage, name, [once, twice]) =
+            (Usage::default(), "app".parse().unwrap(), [1, 2].map(|n| Digest::Sha256([n; 32])));
+        usage.pulled(&name, once, Timestamp(1));
+        usage.pulled(&name, twice, Timestamp(1));
+        let fail = |_| async {
+            usage.pulled(&name, twice, Timestamp(2));
+            Err(ServiceError::Unavailable { retry_after: Duration::ZERO })
+        };
+        usage.flush(fail).await;
+        let recorded = std::cell::RefCell::new(Vec::new());
+        let record = |op| {
+            let Op::RecordUse(uses) = op else { panic!("{op:?}") };
+            recorded.borrow_mut().extend(uses.pulled);
+            async { Ok(Outcome::Done) }
+        };
+        usage.flush(record).await;
+        usage.flush(record).await;
+        assert_eq!(recorded.take(), [(name.clone(), once, Timestamp(1)), (name, twice, Timestamp(2))]);
+    }
 
     #[test]
     fn pending_usage_is_bounded_and_each_command_fits_into_a_log_entry() {
