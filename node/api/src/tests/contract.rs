@@ -229,6 +229,32 @@ async fn a_layer_is_archived_only_while_all_its_images_are_archived() {
     assert_eq!(layers().await, ["AVAILABLE", "AVAILABLE", "ARCHIVED", "AVAILABLE"]);
 }
 
+/// The search reads the first 1,000 manifests in the order of their digests, and after them only the archive.
+#[tokio::test]
+async fn archived_layers_are_found_without_reading_a_large_repository() {
+    let world = World::for_pushes().await;
+    let blobs = ["{}", "archived", "shared", "active"].map(str::as_bytes);
+    for blob in blobs {
+        world.push_blob(APP, blob).await;
+    }
+    let images = |chosen: &'static [usize], is_last: bool| {
+        let all = (0..10_000).map(move |n: u32| {
+            manifest(&Vec::from_iter(chosen.iter().map(|at| blobs[*at])), json!({"annotations": {"n": n.to_string()}}))
+        });
+        all.filter(move |image| sha256(image).starts_with("sha256:f") == is_last)
+    };
+    let last = images(&[0, 1, 2, 2], true).take(1).chain(images(&[0, 2, 3], true).take(1));
+    for (n, image) in last.chain(images(&[0], false).take(1_000)).enumerate() {
+        assert_eq!(world.push_manifest(APP, &n.to_string(), &image).await.status, 201);
+    }
+    ecr(&world, "UpdateImageStorageClass", json!({"imageId": {"imageTag": "0"}, "targetStorageClass": "ARCHIVE"}))
+        .await;
+    let reply = ecr(&world, "BatchCheckLayerAvailability", json!({"layerDigests": blobs.map(sha256)})).await;
+    let member = |name| [0, 1, 2, 3].map(|at| reply["layers"][at][name].as_str().unwrap_or_default());
+    assert_eq!(member("layerAvailability"), ["AVAILABLE", "ARCHIVED", "AVAILABLE", "AVAILABLE"]);
+    assert_eq!(member("mediaType"), ["a/b", "a/b", "a/b", ""], "the last active manifest must stay unread");
+}
+
 #[tokio::test]
 async fn an_empty_text_removes_the_role_of_a_template() {
     let world = World::for_pushes().await;

@@ -12,12 +12,9 @@ use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// The media types of layers are found by searching the repository's manifests. The search gives up after this many
-/// pages. That is harmless, because media types are optional in the response.
-///
-/// The limit does not apply to repositories with archived images. There the search must finish, because it also
-/// determines whether a layer is archived.
-const MEDIA_TYPE_PAGES: usize = 20;
+/// Number of pages of a repository's manifests that are searched for a layer. A layer that they do not name may lack
+/// its media type, which is optional in the response.
+const SEARCHED_PAGES: usize = 20;
 
 /// A linked layer or configuration blob.
 #[derive(Clone, Debug)]
@@ -78,15 +75,19 @@ impl Images {
                 unresolved.insert(digest);
             }
         }
-        let has_archive = self.view.load().tables().has_archive_records(repository)?;
+        // Below level 14, the state does not count a layer's images, so only a whole search shows that all are archived.
+        let searches_all = {
+            let view = self.view.load();
+            !view.meta.knows_teams() && !view.tables().archives(repository, None, 1)?.is_empty()
+        };
         let mut after = None;
-        for _ in 0..if has_archive { usize::MAX } else { MEDIA_TYPE_PAGES } {
+        for _ in 0..if searches_all { usize::MAX } else { SEARCHED_PAGES } {
             if unresolved.is_empty() {
-                break;
+                return Ok(layers);
             }
             let view = self.view.load();
             let page = view.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
-            let Some(last) = page.last() else { break };
+            let Some(last) = page.last() else { return Ok(layers) };
             after = Some(last.digest);
             for image in &page {
                 let is_archived =
@@ -105,7 +106,38 @@ impl Images {
             drop(view);
             tokio::task::yield_now().await;
         }
+        let mut archived = self.search_archive(repository, &unresolved).await?;
+        for (digest, layer) in &mut layers {
+            let Some((images, media_type)) = archived.remove(digest) else { continue };
+            layer.media_type = Some(media_type).filter(|media_type| !media_type.0.is_empty());
+            layer.is_archived = images >= self.view.load().tables().images_using(repository, digest)?;
+        }
         Ok(layers)
+    }
+
+    /// Returns those of `layers` that archived images name, each with the number of these images and its media type.
+    async fn search_archive(
+        &self,
+        repository: &Name,
+        layers: &BTreeSet<Digest>,
+    ) -> Result<BTreeMap<Digest, (u64, MediaType)>, StoreError> {
+        let (mut found, mut after) = (BTreeMap::new(), None);
+        loop {
+            let view = self.view.load();
+            let page = view.tables().archives(repository, after.as_ref(), PAGE_SIZE)?;
+            let Some((last, _)) = page.last() else { return Ok(found) };
+            after = Some(*last);
+            for (digest, _) in page.iter().filter(|(_, record)| record.archived) {
+                let Some(image) = view.tables().image(repository, digest)? else { continue };
+                let named = blobs_of(&view.tables(), &image)?.into_iter().filter(|blob| layers.contains(&blob.digest));
+                // An image counts once, even if it names a layer twice.
+                for (layer, media_type) in BTreeMap::from_iter(named.map(|blob| (blob.digest, blob.media_type))) {
+                    found.entry(layer).or_insert((0, media_type)).0 += 1;
+                }
+            }
+            drop(view);
+            tokio::task::yield_now().await;
+        }
     }
 }
 

@@ -6,7 +6,8 @@ use super::Tables;
 use crate::{
     ArchiveRecord, KeyUse,
     format::{
-        ARCHIVED_IMAGES, DOCUMENTS, KEY_USES, LIFECYCLE_RUNS, decode_row, digest_key, document_key, repository_prefix,
+        ARCHIVED_IMAGES, DOCUMENTS, KEY_USES, LIFECYCLE_RUNS, decode_row, digest_key, document_key, read_digest,
+        repository_prefix,
     },
 };
 
@@ -65,9 +66,18 @@ impl Tables<'_> {
         self.row(ARCHIVED_IMAGES, &digest_key(repository, digest))
     }
 
-    /// Returns whether any image of the repository is or was archived.
-    pub fn has_archive_records(&self, repository: &Name) -> Result<bool, StoreError> {
-        Ok(!self.scan_prefix(ARCHIVED_IMAGES, &repository_prefix(repository), None, 1)?.is_empty())
+    /// Returns a page of the repository's images that are or were archived, in the order of their digests.
+    pub fn archives(
+        &self,
+        repository: &Name,
+        after: Option<&Digest>,
+        limit: usize,
+    ) -> Result<Vec<(Digest, ArchiveRecord)>, StoreError> {
+        let after = after.map(Digest::key);
+        let rows = self.scan_prefix(ARCHIVED_IMAGES, &repository_prefix(repository), after.as_deref(), limit)?;
+        rows.iter()
+            .map(|(key, row)| Ok((read_digest(ARCHIVED_IMAGES, key)?, decode_row(ARCHIVED_IMAGES, row)?)))
+            .collect()
     }
 
     /// Returns when the repository's lifecycle policy last ran.
