@@ -8,12 +8,15 @@ use std::{
 use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for};
 use serde_json::{Value, json};
 
-use crate::support::{
-    cluster::{assert_served, cluster_with_hub, wait_until_lost},
-    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
-    damage::{blob_file_in, is_intact, start_accepting_pushes, wait_for_copies},
-    push,
-    runbook::run_on_node,
+use crate::{
+    console::sessions::{cookie, sign_in},
+    support::{
+        cluster::{assert_served, cluster_with_hub, wait_until_lost},
+        common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
+        damage::{blob_file_in, is_intact, start_accepting_pushes, wait_for_copies},
+        push,
+        runbook::run_on_node,
+    },
 };
 
 const OWN: &str = "own/app";
@@ -92,6 +95,11 @@ fn a_lost_region_is_reported_serves_throughout_and_resumes_with_what_it_has_cach
     let (always, before) = (json!({}), json!({"until": 1000}));
     let [pulls, audit] = search(&always);
     assert_eq!([&pulls["gaps"][0]["reason"], &audit["removedNodes"][0]], ["REMOVED", "n2"]);
+    let notes = cluster.node(0).command(&["audit"]).output().unwrap().stderr;
+    assert!(String::from_utf8_lossy(&notes).contains("took their lines along: n2"));
+    let session = cookie(&sign_in(&cluster.client(0), &cluster.aws(0)));
+    let page = cluster.client(0).with("Cookie", &session).get("/console/audit").text();
+    assert!(page.contains("took their records along: n2."), "{page}");
     let after = json!({"since": pulls["gaps"][0]["until"].as_f64().unwrap() + 1.0});
     for [pulls, audit] in [&before, &after].map(search) {
         assert!(pulls["gaps"][0].is_null() && audit["removedNodes"][0].is_null(), "{pulls} {audit}");
