@@ -44,7 +44,7 @@ impl Attempt<'_> {
                 read
             }
         };
-        if cause == DeletionCause::LastTag && holders.are_hidden {
+        if spares_tags && holders.are_hidden {
             // ECR and older clusters delete an image with its last tag, so the tag's deletion settles the question.
             let (view, to) = (self.sender.job.view.load(), &self.sender.remote.destination);
             let text = format!("{}@{image} may have other tags there, and ecr:ListImages is denied", self.there);

@@ -68,7 +68,7 @@ fn ecr_keeps_an_image_that_is_tagged_there_even_if_it_hides_its_tags() {
     let login = json!({"accessKeyId": user.access_key_id, "secretAccessKey": user.secret});
     main.put_remote("ecr", json!({"registryId": SECOND}), &login);
     main.set_rules(&[rule(SECOND, true)]);
-    let all @ [tagged, unused, expired, _] = &images();
+    let all @ [tagged, unused, expired, gone, _] = &images();
     for name in [APP, "unlisted"] {
         all.iter().enumerate().for_each(|(at, image)| main.push(name, &format!("v{at}"), image));
     }
@@ -86,8 +86,11 @@ fn ecr_keeps_an_image_that_is_tagged_there_even_if_it_hides_its_tags() {
         assert_eq!(["v0", unused.digest()].map(|it| ecr.digest_of(name, it)), [None, None], "{name}");
     }
 
-    ecr.push(APP, "stable", expired);
-    main.expire(APP, "v");
-    main.wait_until_sent();
-    assert!(has(&ecr.client(), APP, "stable", expired));
+    for name in [APP, "unlisted"] {
+        ecr.push(name, "stable", expired);
+        main.expire(name, "v");
+        main.wait_until_sent();
+        assert!(has(&ecr.client(), name, "stable", expired), "{name}");
+        assert_eq!(["v2", gone.digest()].map(|it| ecr.digest_of(name, it)), [None, None], "{name}");
+    }
 }
