@@ -17,10 +17,10 @@ use crate::{
     load,
     machine::{sync_disks, warm_free_memory},
     push::{Pusher, REPOSITORY},
+    servers::{FLOTILLA, RELEASE, programs},
     table::{Bound, Row, Table, median},
 };
 
-const WITH_BUCKET: &str = "flotilla";
 const NO_BUCKET: &str = "flotilla without a bucket";
 const REGISTRY: &str = "docker-registry";
 
@@ -29,8 +29,8 @@ const STORED: &str = "push, until the bucket has it";
 const FIRST_READ: &str = "first read, from the bucket";
 const LATER_READ: &str = "later read";
 
-/// A read from the disk is so short that each round measures several.
-const LATER_READS: usize = 5;
+/// A node's read is so short that each round measures several.
+const READS: usize = 5;
 /// A later read must lose nothing. The bound leaves room for the noise between rounds.
 const MAX_LATER_RATIO: f64 = 1.05;
 
@@ -60,69 +60,99 @@ impl Times {
     }
 }
 
+struct Node {
+    name: &'static str,
+    cluster: Cluster,
+    login: Option<String>,
+}
+
+impl Node {
+    fn start(name: &'static str, builder: Builder) -> Self {
+        let cluster = builder.start();
+        let root = cluster.aws(0);
+        root.ecr("CreateRepository", &json!({"repositoryName": REPOSITORY}));
+        Self { name, cluster, login: Some(basic(&root.access_key_id, &root.secret)) }
+    }
+
+    fn push_into_bucket(&self, image: &Image, round: usize, times: &mut Times) {
+        let began = times.push(self.name, &self.cluster.client(0), self.login.clone(), image);
+        // The upload must not take the processor from the other servers.
+        wait_for("the upload", WAIT_TIMEOUT, || {
+            self.cluster.sum("flotilla_bucket_uploaded_bytes_total", &[]) >= image.layers()[0].len() as f64
+        });
+        times.add(STORED, self.name, began);
+        wait_for("its record", WAIT_TIMEOUT, || self.cluster.sum("flotilla_bucket_blobs", &[]) == 2.0 * round as f64);
+    }
+
+    fn read_from_bucket(&mut self, path: &str, layer: &Content, times: &mut Times) {
+        empty_disk(&mut self.cluster);
+        settle(layer);
+        times.read(FIRST_READ, self.name, &self.cluster.client(0), path);
+        // An unfinished file would survive the restart, and the next read would resume it.
+        wait_for("the stored blob", WAIT_TIMEOUT, || {
+            self.cluster.sum("flotilla_storage_bytes", &["class=\"sealed\""]) >= layer.len() as f64
+        });
+    }
+}
+
 pub fn blobs(program: &Path, effort: Effort, table: &mut Table) {
     let Some((server, tool)) = ObjectServer::minio().zip(Registry::find()) else {
         return table.note("The bucket was not measured: cluster-tests/install-tools installs its servers.".to_owned());
     };
     let registry = Registry::in_bucket(&tool, &server);
-    let mut with_bucket = Builder::new(program, 1).config(&format!("[bucket]\n{}", server.section("flotilla"))).start();
-    let no_bucket = Builder::new(program, 1).start();
-    let login = |cluster: &Cluster| {
-        let root = cluster.aws(0);
-        root.ecr("CreateRepository", &json!({"repositoryName": REPOSITORY}));
-        Some(basic(&root.access_key_id, &root.secret))
-    };
-    let (own_login, plain_login) = (login(&with_bucket), login(&no_bucket));
-    let (own, plain, other) = (with_bucket.client(0), no_bucket.client(0), Client::new(&registry.url()));
+    let mut with_bucket = Vec::from_iter(programs(program).map(|(name, program)| {
+        Node::start(name, Builder::new(&program, 1).config(&format!("[bucket]\n{}", server.section(name))))
+    }));
+    let no_bucket = Node::start(NO_BUCKET, Builder::new(program, 1));
+    let (plain, other) = (no_bucket.cluster.client(0), Client::new(&registry.url()));
     let (mut times, layer_bytes) = (Times::default(), effort.blob_bytes / 4);
     for round in 1..=effort.rounds {
         let image = Image::oci(4300 + round as u64, &[layer_bytes]);
         let layer = &image.layers()[0];
         let path = format!("/v2/{REPOSITORY}/blobs/{}", layer.digest());
-        let began = times.push(WITH_BUCKET, &own, own_login.clone(), &image);
-        // The upload must not take the processor from the other servers.
-        wait_for("the upload", WAIT_TIMEOUT, || {
-            with_bucket.sum("flotilla_bucket_uploaded_bytes_total", &[]) >= layer.len() as f64
-        });
-        times.add(STORED, WITH_BUCKET, began);
-        wait_for("its record", WAIT_TIMEOUT, || with_bucket.sum("flotilla_bucket_blobs", &[]) == 2.0 * round as f64);
-        times.push(NO_BUCKET, &plain, plain_login.clone(), &image);
+        with_bucket.iter().for_each(|node| node.push_into_bucket(&image, round, &mut times));
+        times.push(NO_BUCKET, &plain, no_bucket.login.clone(), &image);
         let began = times.push(REGISTRY, &other, None, &image);
         times.add(STORED, REGISTRY, began);
 
-        empty_disk(&mut with_bucket);
-        for (name, client) in [(WITH_BUCKET, &own), (REGISTRY, &other)] {
-            settle(layer);
-            times.read(FIRST_READ, name, client, &path);
+        for _ in 0..READS {
+            with_bucket.reverse();
+            with_bucket.iter_mut().for_each(|node| node.read_from_bucket(&path, layer, &mut times));
         }
-        assert!(plain.fetch(&path, &[]).matches(layer), "{NO_BUCKET} must serve the right bytes");
+        settle(layer);
+        times.read(FIRST_READ, REGISTRY, &other, &path);
+        assert!([&plain, &other].iter().all(|client| client.fetch(&path, &[]).matches(layer)), "wrong bytes");
         sync_disks();
-        for _ in 0..LATER_READS {
-            times.read(LATER_READ, WITH_BUCKET, &own, &path);
-            times.read(LATER_READ, NO_BUCKET, &plain, &path);
+        for _ in 0..READS {
+            for node in with_bucket.iter().chain([&no_bucket]) {
+                times.read(LATER_READ, node.name, &node.cluster.client(0), &path);
+            }
         }
         times.read(LATER_READ, REGISTRY, &other, &path);
-        assert!([&own, &other].iter().all(|client| client.fetch(&path, &[]).matches(layer)), "wrong bytes");
-        let read = with_bucket.sum("flotilla_bucket_read_bytes_total", &[]);
-        assert_eq!(read, layer.len() as f64, "only the first read may come from the bucket");
-        // The next round counts its upload from zero.
-        empty_disk(&mut with_bucket);
+        for Node { cluster, .. } in &mut with_bucket {
+            assert!(cluster.client(0).fetch(&path, &[]).matches(layer), "wrong bytes");
+            let read = cluster.sum("flotilla_bucket_read_bytes_total", &[]);
+            assert_eq!(read, layer.len() as f64, "only the first read may come from the bucket");
+            // The next round counts its upload from zero.
+            empty_disk(cluster);
+        }
     }
     for step in [PUSH, STORED, FIRST_READ, LATER_READ] {
         let mut row = Row::new(format!("{} MiB, {step}", layer_bytes >> 20), "s");
-        for name in [WITH_BUCKET, REGISTRY, NO_BUCKET] {
+        for name in [FLOTILLA, RELEASE, REGISTRY, NO_BUCKET] {
             if let Some(seconds) = times.0.get(&(step, name)) {
                 row.figure(name, median(seconds), 3, String::new());
             }
         }
         match step {
-            PUSH | FIRST_READ => row.check_relative(WITH_BUCKET, REGISTRY, Bound::MaxRatio(1.0)),
-            _ => row.compare(WITH_BUCKET, REGISTRY),
+            PUSH | FIRST_READ => row.check_relative(FLOTILLA, REGISTRY, Bound::MaxRatio(1.0)),
+            _ => row.compare(FLOTILLA, REGISTRY),
         }
         match step {
-            LATER_READ => row.check_relative(WITH_BUCKET, NO_BUCKET, Bound::MaxRatio(MAX_LATER_RATIO)),
-            _ => row.compare(WITH_BUCKET, NO_BUCKET),
+            LATER_READ => row.check_relative(FLOTILLA, NO_BUCKET, Bound::MaxRatio(MAX_LATER_RATIO)),
+            _ => row.compare(FLOTILLA, NO_BUCKET),
         }
+        row.compare(FLOTILLA, RELEASE);
         table.add(row);
     }
 }

@@ -310,6 +310,9 @@ impl Registry {
     }
 
     pub fn wait_until_settled(&self) {
+        // A new node is ready before it gets its share of the ring.
+        let have_joined = |nodes: Vec<Value>| nodes.iter().all(|node| node["state"] != "JOINING");
+        self.wait("all nodes to have joined", || self.cluster.nodes_seen_by(0).into_iter().any(have_joined));
         self.wait("the ring to settle", || self.status(0)["cluster"]["unsettledEpochs"] == json!([]));
     }
 
