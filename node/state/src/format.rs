@@ -25,8 +25,8 @@ use crate::{ScanPriority, WaitingImage};
 ///
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
-/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `events`, `event-counts`,
-/// `queued-scans` and `signing-counts`.
+/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `drains`, `events`,
+/// `event-counts`, `queued-scans` and `signing-counts`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
@@ -308,6 +308,7 @@ pub(crate) const KEY_COUNTERS: &[u8] = b"counters";
 pub(crate) const KEY_PROMOTION: &[u8] = b"promotion";
 pub(crate) const KEY_RESUMABLE: &[u8] = b"resumable";
 pub(crate) const KEY_DEPARTURES: &[u8] = b"departures";
+pub(crate) const KEY_DRAINS: &[u8] = b"drains";
 pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";

@@ -50,7 +50,7 @@ const HASHED_ROWS: usize = 64;
 ///
 /// Listings are paged: they return at most `limit` rows (and never more than 1,001) after a given key, in key order.
 #[derive(Clone, Copy)]
-pub struct Tables<'a>(&'a dyn Rows);
+pub struct Tables<'a>(pub(crate) &'a dyn Rows);
 
 impl<'a> Tables<'a> {
     pub fn of(rows: &'a dyn Rows) -> Self {

@@ -6,18 +6,20 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use flotilla_base::{ByteLen, Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     ByteLimit, OverLimit, Prefix,
     document::{DocumentId, DocumentType, ScanType},
+    image::ImageRecord,
     scan::Severity,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Tables,
-    format::{BLOB_USES, PREFIX_USAGE, REPOSITORY_USAGE, corrupt},
+    format::{BLOB_USES, IMAGES, PREFIX_USAGE, REPOSITORY_USAGE, corrupt, decode_row, encode_row, repository_prefix},
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,10 +73,44 @@ pub(crate) enum UseKind {
 }
 
 /// The images of one kind in one repository that name a blob.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlobUse {
     pub(crate) images: u64,
     pub(crate) size: ByteLen,
+    /// The image that was counted last, from level 26 on. It may have been deleted since. A row for each of the images
+    /// would add ten rows to a typical push.
+    pub(crate) latest: Option<ImageHint>,
+}
+
+/// The beginning of an image's key in its repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ImageHint([u8; 8]);
+
+impl ImageHint {
+    pub(crate) fn of(image: &Digest) -> Self {
+        Self(image.key().first_chunk().copied().unwrap_or_default())
+    }
+}
+
+impl BlobUse {
+    /// Encodes the row. Without a hint, it has the form that the earlier levels know.
+    pub(crate) fn encode(&self) -> Bytes {
+        match self.latest {
+            Some(latest) => encode_row(&(self.images, self.size, latest)),
+            None => encode_row(&(self.images, self.size)),
+        }
+    }
+
+    pub(crate) fn decode(row: &[u8]) -> Result<Self, StoreError> {
+        match decode_row(BLOB_USES, row) {
+            Ok((images, size, latest)) => Ok(Self { images, size, latest: Some(latest) }),
+            Err(_) => decode_row(BLOB_USES, row).map(|(images, size)| Self { images, size, latest: None }),
+        }
+    }
+}
+
+impl UseKind {
+    const ALL: [Self; 3] = [Self::Pushed, Self::Cached, Self::Unlinked];
 }
 
 impl Grade {
@@ -158,7 +194,20 @@ impl Tables<'_> {
     /// Returns the number of the repository's images that name a blob. It is 0 below level 14.
     pub fn images_using(&self, name: &Name, digest: &Digest) -> Result<u64, StoreError> {
         let images = |kind| Ok(self.blob_use(kind, digest, name)?.map_or(0, |used| used.images));
-        [UseKind::Pushed, UseKind::Cached, UseKind::Unlinked].into_iter().map(images).sum()
+        UseKind::ALL.into_iter().map(images).sum()
+    }
+
+    /// Returns the images with which a search for a blob's images should begin: the last pushed and the last cached one
+    /// that named it, if they still exist. Callers must check the manifests, because two digests can begin alike.
+    pub fn latest_images_using(&self, name: &Name, digest: &Digest) -> Result<Vec<ImageRecord>, StoreError> {
+        let mut images = Vec::new();
+        for kind in UseKind::ALL {
+            let Some(ImageHint(start)) = self.blob_use(kind, digest, name)?.and_then(|it| it.latest) else { continue };
+            for (_, row) in self.scan_prefix(IMAGES, &[&repository_prefix(name)[..], &start].concat(), None, 1)? {
+                images.extend(Some(decode_row(IMAGES, &row)?).filter(|image| !images.contains(image)));
+            }
+        }
+        Ok(images)
     }
 
     /// Returns the repositories that link a blob and have a cached image that names it. There are none below level 14.
@@ -172,7 +221,7 @@ impl Tables<'_> {
     }
 
     pub(crate) fn blob_use(&self, kind: UseKind, digest: &Digest, name: &Name) -> Result<Option<BlobUse>, StoreError> {
-        self.row(BLOB_USES, &use_key(kind, digest, name.as_str()))
+        self.0.get(BLOB_USES, &use_key(kind, digest, name.as_str()))?.map(|row| BlobUse::decode(&row)).transpose()
     }
 
     /// Returns whether an image of this kind names the blob, in any repository whose name starts with `beginning`.

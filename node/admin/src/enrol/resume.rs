@@ -26,7 +26,10 @@ impl Enrolment {
             match self.propose(Op::SetNodeState { node, state: NodeState::Joining }).await {
                 Ok(_) => tracing::info!(%node, name = known.record.name, "a lost node has resumed"),
                 // Another node has answered the same request, and the leader has already made the node active.
-                Err(ServiceError::Refused(Refusal::NodeTransition { from: NodeState::Active, .. })) => {}
+                Err(ServiceError::Refused(Refusal::NodeTransition {
+                    from: NodeState::Active | NodeState::Draining,
+                    ..
+                })) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -229,9 +229,9 @@ async fn a_layer_is_archived_only_while_all_its_images_are_archived() {
     assert_eq!(layers().await, ["AVAILABLE", "AVAILABLE", "ARCHIVED", "AVAILABLE"]);
 }
 
-/// The search reads the first 1,000 manifests in the order of their digests, and after them only the archive.
+/// The two images that matter come after 1,000 others in the order of their digests.
 #[tokio::test]
-async fn archived_layers_are_found_without_reading_a_large_repository() {
+async fn the_layers_of_a_large_repository_have_their_media_types_and_storage_classes() {
     let world = World::for_pushes().await;
     let blobs = ["{}", "archived", "shared", "active"].map(str::as_bytes);
     for blob in blobs {
@@ -247,12 +247,21 @@ async fn archived_layers_are_found_without_reading_a_large_repository() {
     for (n, image) in last.chain(images(&[0], false).take(1_000)).enumerate() {
         assert_eq!(world.push_manifest(APP, &n.to_string(), &image).await.status, 201);
     }
+    let availability = async || {
+        let reply = ecr(&world, "BatchCheckLayerAvailability", json!({"layerDigests": blobs.map(sha256)})).await;
+        let member = |name| [0, 1, 2, 3].map(|at| reply["layers"][at][name].as_str().unwrap_or_default().to_owned());
+        assert_eq!(member("mediaType"), ["a/b"; 4]);
+        member("layerAvailability")
+    };
+    assert_eq!(availability().await, ["AVAILABLE"; 4]);
     ecr(&world, "UpdateImageStorageClass", json!({"imageId": {"imageTag": "0"}, "targetStorageClass": "ARCHIVE"}))
         .await;
-    let reply = ecr(&world, "BatchCheckLayerAvailability", json!({"layerDigests": blobs.map(sha256)})).await;
-    let member = |name| [0, 1, 2, 3].map(|at| reply["layers"][at][name].as_str().unwrap_or_default());
-    assert_eq!(member("layerAvailability"), ["AVAILABLE", "ARCHIVED", "AVAILABLE", "AVAILABLE"]);
-    assert_eq!(member("mediaType"), ["a/b", "a/b", "a/b", ""], "the last active manifest must stay unread");
+    assert_eq!(availability().await, ["AVAILABLE", "ARCHIVED", "AVAILABLE", "AVAILABLE"]);
+
+    // Without their latest image, the layers need a search.
+    assert_eq!(world.push_manifest(APP, "all", &manifest(&blobs, json!({}))).await.status, 201);
+    ecr(&world, "BatchDeleteImage", json!({"imageIds": [{"imageTag": "all"}]})).await;
+    assert_eq!(availability().await, ["AVAILABLE", "ARCHIVED", "AVAILABLE", "AVAILABLE"]);
 }
 
 #[tokio::test]

@@ -1,19 +1,20 @@
-//! Describes the layers of a repository. The state has no index from layers to images, so this scans the repository's
-//! manifests.
+//! Describes the layers of a repository. The state knows only a layer's latest image, so this may have to scan the
+//! repository's manifests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_oci::{Descriptor, Digest, Manifest, MediaType, Name};
 use flotilla_registry::image::ImageRecord;
-use flotilla_state::Tables;
+use flotilla_runtime::Published;
+use flotilla_state::{Tables, View};
 
 use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// Number of pages of a repository's manifests that are searched for a layer. A layer that they do not name may lack
-/// its media type, which is optional in the response.
+/// Number of pages of manifests after which a search ends, unless the repository has an archive. A layer that they do
+/// not name may lack its media type, which is optional in the response.
 const SEARCHED_PAGES: usize = 20;
 
 /// A linked layer or configuration blob.
@@ -63,56 +64,27 @@ impl Images {
         repository: &Name,
         digests: &[Digest],
     ) -> Result<BTreeMap<Digest, StoredLayer>, ServiceError> {
-        let mut layers = BTreeMap::new();
-        // The layers whose media type and archive status still have to be looked up in the repository's images. A layer
-        // counts as archived only if all its images are. So it stays in this set until it is found in an image that is
-        // not archived.
-        let mut unresolved = BTreeSet::new();
+        let mut search = Search { repository, layers: BTreeMap::new(), unresolved: BTreeSet::new(), after: None };
         for (digest, size) in self.stored_layers(permit, repository, digests).await? {
-            layers.insert(digest, StoredLayer { size, media_type: None, is_archived: false });
-            let blob = self.view.load().tables().blob(&digest)?;
-            if blob.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0) {
-                unresolved.insert(digest);
-            }
+            search.add(&self.view.load(), digest, size)?;
+        }
+        search.read_pages(&self.view, SEARCHED_PAGES).await?;
+        if search.unresolved.is_empty() || self.view.load().tables().archives(repository, None, 1)?.is_empty() {
+            return Ok(search.layers);
         }
         // Below level 14, the state does not count a layer's images, so only a whole search shows that all are archived.
-        let searches_all = {
-            let view = self.view.load();
-            !view.meta.knows_teams() && !view.tables().archives(repository, None, 1)?.is_empty()
-        };
-        let mut after = None;
-        for _ in 0..if searches_all { usize::MAX } else { SEARCHED_PAGES } {
-            if unresolved.is_empty() {
-                return Ok(layers);
+        if self.view.load().meta.knows_teams() {
+            for (digest, (images, media_type)) in self.search_archive(repository, &search.unresolved).await? {
+                search.describe(
+                    &digest,
+                    media_type,
+                    images >= self.view.load().tables().images_using(repository, &digest)?,
+                );
+                search.unresolved.remove(&digest);
             }
-            let view = self.view.load();
-            let page = view.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
-            let Some(last) = page.last() else { return Ok(layers) };
-            after = Some(last.digest);
-            for image in &page {
-                let is_archived =
-                    view.tables().archive(repository, &image.digest)?.is_some_and(|archive| archive.archived);
-                for blob in blobs_of(&view.tables(), image)? {
-                    let Some(layer) = layers.get_mut(&blob.digest).filter(|_| unresolved.contains(&blob.digest)) else {
-                        continue;
-                    };
-                    layer.media_type = Some(blob.media_type).filter(|media_type| !media_type.0.is_empty());
-                    layer.is_archived = is_archived;
-                    if !is_archived {
-                        unresolved.remove(&blob.digest);
-                    }
-                }
-            }
-            drop(view);
-            tokio::task::yield_now().await;
         }
-        let mut archived = self.search_archive(repository, &unresolved).await?;
-        for (digest, layer) in &mut layers {
-            let Some((images, media_type)) = archived.remove(digest) else { continue };
-            layer.media_type = Some(media_type).filter(|media_type| !media_type.0.is_empty());
-            layer.is_archived = images >= self.view.load().tables().images_using(repository, digest)?;
-        }
-        Ok(layers)
+        search.read_pages(&self.view, usize::MAX).await?;
+        Ok(search.layers)
     }
 
     /// Returns those of `layers` that archived images name, each with the number of these images and its media type.
@@ -137,6 +109,71 @@ impl Images {
             }
             drop(view);
             tokio::task::yield_now().await;
+        }
+    }
+}
+
+struct Search<'a> {
+    repository: &'a Name,
+    layers: BTreeMap<Digest, StoredLayer>,
+    /// The layers that need more images to be read. A layer is archived only if all its images are.
+    unresolved: BTreeSet<Digest>,
+    /// The last image of the pages that were read.
+    after: Option<Digest>,
+}
+
+impl Search<'_> {
+    /// Adds a layer, and reads its latest images.
+    fn add(&mut self, view: &View, digest: Digest, size: ByteLen) -> Result<(), StoreError> {
+        let tables = view.tables();
+        self.layers.insert(digest, StoredLayer { size, media_type: None, is_archived: false });
+        let images = tables.images_using(self.repository, &digest)?;
+        let is_named = match view.meta.knows_teams() {
+            true => images > 0,
+            false => tables.blob(&digest)?.is_some_and(|blob| blob.cached_references > 0 || blob.pushed_references > 0),
+        };
+        self.unresolved.extend(is_named.then_some(digest));
+        for image in tables.latest_images_using(self.repository, &digest)? {
+            self.read(&tables, &image)?;
+        }
+        if images == 1 && self.layers[&digest].is_archived {
+            self.unresolved.remove(&digest);
+        }
+        Ok(())
+    }
+
+    async fn read_pages(&mut self, view: &Published<View>, pages: usize) -> Result<(), StoreError> {
+        for _ in 0..pages {
+            if self.unresolved.is_empty() {
+                break;
+            }
+            let view = view.load();
+            let page = view.tables().images(self.repository, self.after.as_ref(), PAGE_SIZE)?;
+            page.iter().try_for_each(|image| self.read(&view.tables(), image))?;
+            match page.last() {
+                Some(last) => self.after = Some(last.digest),
+                None => self.unresolved.clear(),
+            }
+            drop(view);
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, tables: &Tables<'_>, image: &ImageRecord) -> Result<(), StoreError> {
+        let is_archived = tables.archive(self.repository, &image.digest)?.is_some_and(|archive| archive.archived);
+        for blob in blobs_of(tables, image)? {
+            self.describe(&blob.digest, blob.media_type, is_archived);
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, digest: &Digest, media_type: MediaType, is_archived: bool) {
+        let Some(layer) = self.layers.get_mut(digest).filter(|_| self.unresolved.contains(digest)) else { return };
+        layer.media_type = Some(media_type).filter(|media_type| !media_type.0.is_empty());
+        layer.is_archived = is_archived;
+        if !is_archived {
+            self.unresolved.remove(digest);
         }
     }
 }

@@ -67,7 +67,7 @@ impl Pull {
                 gates.is_known_to_pass(repository, image) || gates.decide(repository, image).await?.refusal.is_none(),
             )
         };
-        // A search lists the whole repository. Searches take turns, because the first one usually answers the others.
+        // A search may list the whole repository. Searches take turns, because the first usually answers the others.
         let deadline = Instant::now() + SEARCH_WAIT;
         let _turn = loop {
             if let Some(image) = self.image_of_blob.get(&(repository.clone(), blob))
@@ -112,9 +112,11 @@ struct Owners {
     view: Arc<View>,
     repository: Name,
     blob: Digest,
-    /// The images whose manifests have not been read, oldest first.
+    /// The images that are tried before the repository is listed, or `None` once it is.
+    latest: Option<Vec<Digest>>,
+    /// The known images whose manifests have not been read, oldest first.
     unread: Vec<(Timestamp, Digest)>,
-    /// The number of those that name the blob.
+    /// The number of images that name the blob and have not been found.
     left: u64,
     /// The attachments with the blob, or `None` once another image was found.
     attachments: Option<VecDeque<Digest>>,
@@ -122,19 +124,29 @@ struct Owners {
 
 impl Owners {
     fn of(view: Arc<View>, repository: Name, blob: Digest) -> Result<Self, StoreError> {
-        let (left, mut unread) = (view.tables().images_using(&repository, &blob)?, Vec::<(_, Digest)>::new());
-        while left > 0
-            && let page @ [_, ..] = &*view.tables().images(&repository, unread.last().map(|it| &it.1), PAGE_ROWS)?
-        {
-            unread.extend(page.iter().map(|image| (image.pushed_at, image.digest)));
-        }
+        let latest = view.tables().latest_images_using(&repository, &blob)?;
+        let mut unread = Vec::from_iter(latest.iter().map(|image| (image.pushed_at, image.digest)));
         unread.sort_unstable();
-        Ok(Self { view, repository, blob, unread, left, attachments: Some(VecDeque::new()) })
+        let latest = Some(latest.iter().map(|image| image.digest).collect());
+        let left = view.tables().images_using(&repository, &blob)?;
+        Ok(Self { view, repository, blob, latest, unread, left, attachments: Some(VecDeque::new()) })
+    }
+
+    fn next_unread(&mut self) -> Result<Option<Digest>, StoreError> {
+        let (tables, unread) = (self.view.tables(), &mut self.unread);
+        if let Some(tried) = self.latest.take_if(|_| unread.is_empty()) {
+            while let page @ [_, ..] = &*tables.images(&self.repository, unread.last().map(|it| &it.1), PAGE_ROWS)? {
+                unread.extend(page.iter().map(|image| (image.pushed_at, image.digest)));
+            }
+            unread.retain(|(_, image)| !tried.contains(image));
+            unread.sort_unstable();
+        }
+        Ok(unread.pop().map(|(_, image)| image))
     }
 
     fn next(&mut self) -> Result<Option<Digest>, StoreError> {
         while self.left > 0
-            && let Some((_, image)) = self.unread.pop()
+            && let Some(image) = self.next_unread()?
         {
             if !blobs_of(&self.view, &image)?.contains(&self.blob) {
                 continue;
@@ -161,4 +173,56 @@ fn only_carries(view: &View, repository: &Name, image: &Digest, blob: &Digest) -
     Ok(manifest.is_inert()
         && manifest.blobs[0].digest != *blob
         && view.tables().tags_of(repository, image)?.iter().all(|tag| tag.subject().is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
+    use flotilla_base::{ByteLen, NodeId};
+    use flotilla_oci::{Algorithm, MediaType};
+    use flotilla_peer::MemoryNetwork;
+    use flotilla_state::{Op, PushBlob, PushImage};
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Services, ServicesConfig, test_machine::NetworkedMachine};
+
+    #[tokio::test]
+    async fn a_repository_is_listed_only_for_the_earlier_images_of_a_shared_layer() {
+        let machine = NetworkedMachine::start(&MemoryNetwork::default(), NodeId(1), None).await;
+        let services = Services::new(&machine.parts, ServicesConfig::default(), &mut Default::default());
+        let propose = async |op| drop(services.pull.context.proposer.propose_as_node(op).await.unwrap());
+        let (name, blob) = (|| "app".parse::<Name>().unwrap(), |byte| Digest::Sha256([byte; 32]));
+        propose(Op::CreateRepository { name: name(), settings: Box::default() }).await;
+        let mut images = Vec::new();
+        for byte in 0..3 {
+            let (size, home, copies) = (ByteLen(1), "local".into(), vec![NodeId(1)]);
+            let push =
+                PushBlob { repository: name(), incarnation: 1, digest: blob(byte), size, home, copies, from: None };
+            propose(Op::PushBlob(Box::new(push))).await;
+            let [config, layer] =
+                [0, byte].map(|it| json!({"mediaType": "a/b", "digest": blob(it).to_string(), "size": 1}));
+            let text = json!({"schemaVersion": 2, "config": config, "layers": [layer]}).to_string();
+            let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, text.as_bytes()).as_ref()).unwrap();
+            let (media_type, len) = (MediaType(MediaType::OCI_MANIFEST.into()), ByteLen(text.len() as u64));
+            let (tag, bytes) = (byte.to_string().parse().ok(), Some(text.into()));
+            propose(Op::PushImage(Box::new(PushImage {
+                repository: name(),
+                incarnation: 1,
+                tag,
+                digest,
+                media_type,
+                len,
+                bytes,
+            })))
+            .await;
+            images.push(Some(digest));
+        }
+        let [mut shared, mut own] =
+            [0, 1].map(|byte| Owners::of(machine.parts.view.load(), name(), blob(byte)).unwrap());
+        assert_eq!([own.next(), own.next(), shared.next()].map(Result::unwrap), [images[1], None, images[2]]);
+        assert!(own.latest.is_some() && shared.latest.is_some(), "neither search may have listed the repository");
+        let rest = [(); 3].map(|()| shared.next().unwrap());
+        assert!([images[0], images[1], None].iter().all(|image| rest.contains(image)), "{rest:?}");
+    }
 }

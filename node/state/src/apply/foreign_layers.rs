@@ -13,7 +13,10 @@ use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::image::{ImageRecord, Provenance};
 
 use super::{Applier, images::distinct};
-use crate::format::{ABSENT_LAYERS, RETAINED_LAYERS, digest_pair_key, digest_prefix, empty_row, read_digest};
+use crate::{
+    format::{ABSENT_LAYERS, RETAINED_LAYERS, digest_pair_key, digest_prefix, empty_row, read_digest},
+    usage::ImageHint,
+};
 
 impl Applier<'_, '_> {
     /// Returns the blobs to which an image of the repository `name` counts as a reference.
@@ -62,7 +65,7 @@ impl Applier<'_, '_> {
             self.remove(ABSENT_LAYERS, digest_pair_key(name, layer, &digest))?;
             if let Some(image) = self.tables().image(name, &digest)? {
                 self.add_reference(self.key_of(name)?, layer, image.provenance)?;
-                self.count_uses(name, [layer], image.provenance, 1)?;
+                self.count_uses(name, [layer], image.provenance, 1, Some(ImageHint::of(&digest)))?;
                 self.replicate_again(name, &image)?;
             }
         }

@@ -42,8 +42,8 @@ impl Applier<'_, '_> {
                         blob.pushed_references = blob.pushed_references.saturating_add(1);
                     })?;
                 }
-                self.count_usage(name, manifest, Provenance::Cached, -1)?;
-                self.count_usage(name, manifest, Provenance::Pushed, 1)?;
+                self.count_usage(name, &digest, manifest, Provenance::Cached, -1)?;
+                self.count_usage(name, &digest, manifest, Provenance::Pushed, 1)?;
                 let pushed_at = self.meta.time;
                 self.put(IMAGES, digest_key(name, &digest), &ImageRecord { provenance, pushed_at, ..stored })?;
                 self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
@@ -76,7 +76,7 @@ impl Applier<'_, '_> {
         };
         self.put(IMAGES, digest_key(name, &digest), &image)?;
         self.add_foreign_layers(name, &image, manifest)?;
-        self.count_usage(name, manifest, provenance, 1)?;
+        self.count_usage(name, &digest, manifest, provenance, 1)?;
         if provenance == Provenance::Pushed {
             self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
         }
@@ -108,7 +108,7 @@ impl Applier<'_, '_> {
         self.forget_replications(name, digest)?;
         self.forget_scan(name, digest)?;
         self.forget_absent_layers(name, digest, &manifest)?;
-        self.count_usage(name, &manifest, image.provenance, -1)?;
+        self.count_usage(name, digest, &manifest, image.provenance, -1)?;
         let key = self.key_of(name)?;
         for blob in self.counted_blobs(name, &manifest)? {
             self.change_share(key, &blob, |share| share.references = share.references.saturating_sub(1))?;

@@ -20,7 +20,7 @@ impl Applier<'_, '_> {
     fn compute_usage(&mut self, name: &Name) -> Result<(), StoreError> {
         self.each_row(IMAGES, name, |applier, _, rest| {
             let Some(image) = applier.tables().image(name, &read_digest(IMAGES, rest)?)? else { return Ok(()) };
-            applier.count_usage(name, &applier.stored_manifest(&image)?, image.provenance, 1)?;
+            applier.count_usage(name, &image.digest, &applier.stored_manifest(&image)?, image.provenance, 1)?;
             applier.regrade(name, &image.digest)?;
             applier.change_usage(name, |usage| usage.last_pulled_at = usage.last_pulled_at.max(image.last_pulled_at))
         })

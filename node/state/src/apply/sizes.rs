@@ -14,7 +14,7 @@ use super::{Applier, OpError};
 use crate::{
     RepositoryUsage, Usage,
     format::{BLOB_USES, PREFIX_USAGE, REPOSITORY_USAGE},
-    usage::{BlobUse, UseKind, prefix_key, use_key},
+    usage::{BlobUse, ImageHint, UseKind, prefix_key, use_key},
 };
 
 /// The pending changes to the totals of a repository and of the prefixes above it. They are written once for all blobs
@@ -39,11 +39,12 @@ impl Applier<'_, '_> {
     pub(super) fn count_usage(
         &mut self,
         name: &Name,
+        image: &Digest,
         manifest: &Manifest,
         provenance: Provenance,
         change: i64,
     ) -> Result<(), StoreError> {
-        self.count_uses(name, &self.counted_blobs(name, manifest)?, provenance, change)?;
+        self.count_uses(name, &self.counted_blobs(name, manifest)?, provenance, change, Some(ImageHint::of(image)))?;
         self.count_image(name, manifest, change)
     }
 
@@ -55,10 +56,12 @@ impl Applier<'_, '_> {
         blobs: impl IntoIterator<Item = &'d Digest>,
         provenance: Provenance,
         change: i64,
+        latest: Option<ImageHint>,
     ) -> Result<(), StoreError> {
         if !self.meta.knows_teams() {
             return Ok(());
         }
+        let latest = latest.filter(|_| change > 0 && self.meta.knows_latest_images());
         let mut totals = Totals::of(name);
         for digest in blobs {
             let (kind, size) = match (provenance, self.tables().link(name, digest)?) {
@@ -68,7 +71,7 @@ impl Applier<'_, '_> {
                 (Provenance::Cached, Some(link)) => (UseKind::Cached, link.size),
                 (Provenance::Cached, None) => (UseKind::Unlinked, ByteLen(0)),
             };
-            self.change_use(&mut totals, kind, digest, size, change)?;
+            self.change_use(&mut totals, kind, digest, size, change, latest)?;
         }
         self.write_totals(totals)
     }
@@ -77,7 +80,8 @@ impl Applier<'_, '_> {
     pub(super) fn count_linked(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(unlinked) = self.tables().blob_use(UseKind::Unlinked, digest, name)? else { return Ok(()) };
         self.remove(BLOB_USES, use_key(UseKind::Unlinked, digest, name.as_str()))?;
-        self.count_uses(name, [digest], Provenance::Cached, i64::try_from(unlinked.images).unwrap_or(i64::MAX))
+        let images = i64::try_from(unlinked.images).unwrap_or(i64::MAX);
+        self.count_uses(name, [digest], Provenance::Cached, images, unlinked.latest)
     }
 
     /// Checks that the limits above the repository allow a pushed image to name the blobs that `blobs` returns.
@@ -131,10 +135,12 @@ impl Applier<'_, '_> {
         digest: &Digest,
         size: ByteLen,
         change: i64,
+        latest: Option<ImageHint>,
     ) -> Result<(), StoreError> {
         let key = use_key(kind, digest, totals.name.as_str());
-        let before = self.tables().blob_use(kind, digest, totals.name)?.unwrap_or(BlobUse { images: 0, size });
-        let after = BlobUse { images: before.images.saturating_add_signed(change), ..before };
+        let before = self.tables().blob_use(kind, digest, totals.name)?.unwrap_or(BlobUse { images: 0, size, latest });
+        let after =
+            BlobUse { images: before.images.saturating_add_signed(change), latest: latest.or(before.latest), ..before };
         // The totals depend on the other rows, so they are compared while this row is absent.
         if after.images == 0 {
             self.remove(BLOB_USES, key.clone())?;
@@ -148,7 +154,7 @@ impl Applier<'_, '_> {
                 *of_pushed += if at >= pushed && kind == UseKind::Pushed { bytes } else { 0 };
             }
         }
-        if after.images == 0 { Ok(()) } else { self.put(BLOB_USES, key, &after) }
+        if after.images == 0 { Ok(()) } else { self.overlay.write(BLOB_USES, key, Some(after.encode())) }
     }
 
     /// Returns how many of the totals, from the outermost on, have the blob through an image of this kind.

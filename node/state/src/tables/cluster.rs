@@ -8,8 +8,8 @@ use super::Tables;
 use crate::{
     Authority, Cluster, ClusterNode, DesiredVoters, JoinRequest, JoinToken, Promotion,
     format::{
-        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS, MEMBERS,
-        META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
+        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_DRAINS, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS,
+        MEMBERS, META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
     },
 };
 
@@ -56,6 +56,11 @@ impl Tables<'_> {
     /// Returns the lost nodes that may resume.
     pub(crate) fn resumable(&self) -> Result<BTreeSet<NodeId>, StoreError> {
         Ok(self.row(META, KEY_RESUMABLE)?.unwrap_or_default())
+    }
+
+    /// Returns the nodes that an operator has told to drain, whatever their state is now.
+    pub(crate) fn drains(&self) -> Result<BTreeSet<NodeId>, StoreError> {
+        Ok(self.row(META, KEY_DRAINS)?.unwrap_or_default())
     }
 
     pub(crate) fn departures(&self) -> Result<BTreeMap<NodeId, Timestamp>, StoreError> {

@@ -1,7 +1,7 @@
 //! Tests which lost nodes may return under their ids, and which the operator still counts on.
 
 use flotilla_base::{NodeId, Timestamp};
-use flotilla_registry::{NodeRecord, NodeState::*, Refusal};
+use flotilla_registry::{Member, NodeRecord, NodeState::*, Refusal};
 
 use crate::{Join, MAX_LEVEL, Op, tests::support::*};
 
@@ -80,4 +80,35 @@ fn a_replacement_counts_as_a_departure_once_from_level_25_on() {
         world.set_node_state(2, Removed).unwrap();
         assert_eq!(world.cluster().departures.get(&LOST).copied(), expected);
     }
+}
+
+fn with_lost_draining_node(level: u16) -> World {
+    let mut world = World::with_join_token_at(level);
+    world.activate(2);
+    world.activate(3);
+    world.set_node_state(2, Draining).unwrap();
+    world.set_node_state(2, Lost).unwrap();
+    world
+}
+
+#[test]
+fn a_drain_goes_on_when_its_node_resumes_from_level_26_on() {
+    for (level, expected) in [(25, Active), (26, Draining)] {
+        let mut world = with_lost_draining_node(level);
+        let epoch = world.cluster().map.epoch();
+        world.set_node_state(2, Joining).unwrap();
+        world.set_node_state(2, Active).unwrap();
+        assert_eq!(world.cluster().nodes[&LOST].record.state, expected);
+        assert!(world.cluster().map.epoch() > epoch, "the other nodes must look for the node's blobs again");
+    }
+}
+
+#[test]
+fn a_drain_goes_on_under_a_new_id() {
+    let mut world = with_lost_draining_node(MAX_LEVEL);
+    world.ok(Op::Promote(Box::new(promotion(2, 3))));
+    let (record, member) = (NodeRecord { name: "n2".into(), ..node(12) }, Member { spki: [2; 32], ..member(12) });
+    world.ok(Op::Rejoin { old: LOST, record: Box::new(record), member: Box::new(member) });
+    world.set_node_state(12, Active).unwrap();
+    assert_eq!(world.cluster().nodes[&NodeId(12)].record.state, Draining);
 }

@@ -64,6 +64,26 @@ fn over(text: &str, [used, added, limit]: [u64; 3]) -> Reply {
 }
 
 #[test]
+fn a_blob_leads_to_its_latest_image_from_level_26_on() {
+    let (mut world, [a, b, c]) = (World::with_join_token_at(25), [2, 3, 4].map(|own| image(&[1, own], None)));
+    let latest = |world: &World, byte| {
+        Vec::from_iter(
+            world.tables().latest_images_using(&name("app"), &blob(byte)).unwrap().iter().map(|it| it.digest),
+        )
+    };
+    push(&mut world, "app", "a", &a).unwrap();
+    raise_level(&mut world);
+    assert_eq!(latest(&world, 1), []);
+    push(&mut world, "app", "b", &b).unwrap();
+    push(&mut world, "app", "c", &c).unwrap();
+    push(&mut world, "other", "a", &a).unwrap();
+    delete(&mut world, "app", &a);
+    assert_eq!([1, 3].map(|byte| latest(&world, byte)), [[c.digest], [b.digest]]);
+    delete(&mut world, "app", &c);
+    assert_eq!((latest(&world, 1), world.tables().images_using(&name("app"), &blob(1)).unwrap()), (vec![], 1));
+}
+
+#[test]
 fn a_shared_layer_counts_once_until_its_last_image_is_deleted() {
     let (mut world, a, b) = (World::new(), image(&[1, 2], None), image(&[2, 3], None));
     for (repository, image) in [("team/x/a", &a), ("team/b", &b), ("team", &a), ("teams/a", &a)] {

@@ -26,6 +26,11 @@ pub(super) fn check(replica: &Replica) {
             let blobs = tables.blobs_of(&name, &tables.parsed_manifest(image).unwrap().unwrap()).unwrap();
             for digest in blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
                 references += 1;
+                for latest in tables.latest_images_using(&name, &digest).unwrap() {
+                    let manifest = tables.parsed_manifest(&latest).unwrap().unwrap();
+                    assert!(manifest.named_blobs().any(|blob| blob.digest == digest), "latest image of {digest}");
+                    assert!(tables.meta().unwrap().level >= 26, "older nodes cannot read a row with a hint");
+                }
                 let Some(link) = tables.link(&name, &digest).unwrap() else { continue };
                 let is_pushed = image.provenance == Provenance::Pushed;
                 own.entry(digest).or_insert((link.size.0, false)).1 |= is_pushed;
@@ -50,7 +55,7 @@ pub(super) fn check(replica: &Replica) {
         assert_eq!(tables.prefix_usage(prefix).unwrap(), total(blobs), "usage of {prefix}");
     }
     assert_eq!(replica.rows(PREFIX_USAGE).len(), prefixes.len(), "a prefix without usage has a row");
-    let counted = replica.rows(BLOB_USES).into_iter().map(|(_, row)| decode_row::<BlobUse>(BLOB_USES, &row).unwrap());
+    let counted = replica.rows(BLOB_USES).into_iter().map(|(_, row)| BlobUse::decode(&row).unwrap());
     assert_eq!(counted.map(|row| row.images).sum::<u64>(), references);
 }
 

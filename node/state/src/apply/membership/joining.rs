@@ -181,8 +181,11 @@ impl Applier<'_, '_> {
             member.weight = 0;
         }
         self.change_node(&replaced)?;
-        let member = Member { weight, dr, ..member };
-        self.admit(record, member)
+        let (new, was_draining) = (record.id, self.tables().drains()?.contains(&old));
+        self.record_drain(old, false)?;
+        let joined = self.admit(record, Member { weight, dr, ..member })?;
+        self.record_drain(new, was_draining)?;
+        Ok(joined)
     }
 
     /// Checks that a node may join, replacing `old` if given.

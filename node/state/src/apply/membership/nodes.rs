@@ -1,7 +1,8 @@
 //! Changes to nodes after they have joined, and to the set of desired voters.
 //!
 //! A node goes from joining to active to draining to removed, and can become lost at any point before that. A node that
-//! was lost for its silence may resume, and is then joining again. Any other lost or removed node never returns.
+//! was lost for its silence may resume, and is then joining again. Any other lost or removed node never returns. A
+//! drain that such a fault has interrupted goes on when the node is active again.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use crate::{
     ClusterNode, DesiredVoters, Outcome,
     apply::{Applier, OpError},
-    format::{KEY_DEPARTURES, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
+    format::{KEY_DEPARTURES, KEY_DRAINS, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
 };
 
 /// Maximum number of Raft voters. A cluster normally has 1, 3 or 5. The limit is higher to leave room while voters are
@@ -48,12 +49,30 @@ impl Applier<'_, '_> {
         if to == Removed {
             self.record_departure(id)?;
         }
+        if to == Active && self.tables().drains()?.contains(&id) {
+            // The ring thus changes twice, so the other nodes look again for the blobs that only this one has.
+            node.record.state = Draining;
+            self.change_node(&node)?;
+        } else if from == Draining || to == Draining || to == Removed {
+            self.record_drain(id, to != Removed)?;
+        }
         if to == Lost && self.meta.resumes_lost_nodes() {
             let mut resumable = self.tables().resumable()?;
             resumable.insert(id);
             self.put(META, KEY_RESUMABLE.to_vec(), &resumable)?;
         }
         Ok(Outcome::Done)
+    }
+
+    pub(super) fn record_drain(&mut self, id: NodeId, is_wanted: bool) -> Result<(), StoreError> {
+        let before = self.tables().drains()?;
+        let known = self.tables().nodes()?.into_iter().map(|node| node.id);
+        let after =
+            BTreeSet::from_iter(known.filter(|node| if *node == id { is_wanted } else { before.contains(node) }));
+        if after == before || !self.meta.remembers_drains() {
+            return Ok(());
+        }
+        self.put(META, KEY_DRAINS.to_vec(), &after)
     }
 
     /// Records that a node has left with its files, unless that is already known.
