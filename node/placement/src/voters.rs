@@ -82,6 +82,9 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
         let Some(worst) = worst(&chosen) else { break };
         chosen.remove(&worst);
     }
+    // Where lost voters would fill the set, each newcomer takes one of their votes.
+    let lost = current.iter().filter(|node| disposition(node) == NodeDisposition::Lost);
+    let target = if available + lost.clone().count() >= min_voters { target.max(min_voters) } else { target };
     while chosen.len() < target {
         let Some(best) = best(&newcomers, &chosen) else { break };
         if let Some(node) = newcomers.remove(&best) {
@@ -93,7 +96,7 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
         improve_spread(&mut chosen, &newcomers);
     }
     let mut set: BTreeSet<NodeId> = chosen.into_keys().collect();
-    for lost in current.iter().filter(|node| disposition(node) == NodeDisposition::Lost) {
+    for lost in lost {
         if set.len() < min_voters {
             set.insert(*lost);
         }

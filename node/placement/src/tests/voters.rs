@@ -81,6 +81,13 @@ fn lost_voters_are_replaced_and_leaving_voters_are_removed() {
         let nodes = [a.clone(), b.clone(), with_disposition(c.clone(), fate), node(4, "b")];
         assert_eq!(choose_voters(&nodes, &all, 3), set(&[1, 2, 4]), "{fate:?}");
     }
+    let lost = [4, 5].map(|id| with_disposition(node(id, "b"), NodeDisposition::Lost));
+    let nodes = [&[a.clone(), b.clone(), c, node(6, "a")][..], &lost].concat();
+    assert_eq!(
+        choose_voters(&nodes, &set(&[1, 2, 3, 4, 5]), 5),
+        set(&[1, 2, 3, 4, 6]),
+        "one newcomer for two lost voters"
+    );
     // The last voter cannot leave until another node can take over.
     let last = [with_disposition(a.clone(), NodeDisposition::Leaving), VoterCandidate { lag: None, ..b.clone() }];
     assert_eq!(choose_voters(&last, &set(&[1]), 3), set(&[1]));
