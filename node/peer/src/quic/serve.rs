@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{BootId, NodeId};
-use quinn::{Connection, RecvStream, SendStream, VarInt};
+use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use tokio::{task::JoinSet, time::timeout};
 use tracing::Instrument;
 
@@ -13,7 +13,7 @@ use super::{
     frame::{self, FrameError},
     shared::QuicShared,
 };
-use crate::{Class, Fault, FaultKind, Peer, Request, identity::VerifiedCertificate, metrics::Direction};
+use crate::{Class, Fault, FaultKind, Peer, PeerRefusal, Request, identity::VerifiedCertificate, metrics::Direction};
 
 /// The close code for a replaced connection: the same peer has opened a newer one for the same class of traffic.
 pub(super) const CLOSE_REPLACED: VarInt = VarInt::from_u32(5);
@@ -73,6 +73,11 @@ pub(super) async fn serve(
     };
     open.dec();
     tracing::debug!(peer = %peer.node, class = peer.class.label(), reason = %ended, "connection from a node ended");
+    // A node whose state is older than all its peers' ids dials none of them, and learns of its rollback only here.
+    if matches!(&ended, ConnectionError::ApplicationClosed(close) if close.error_code == PeerRefusal::RolledBack.code())
+    {
+        shared.handle_close_reason(peer.node, connection.remote_address().ip(), &ended);
+    }
     let mut served = shared.incoming.lock();
     if served.get(&(peer.node, peer.class)).is_some_and(|now| now.connection.stable_id() == connection.stable_id()) {
         served.remove(&(peer.node, peer.class));

@@ -260,3 +260,31 @@ async fn a_connection_is_closed_when_its_certificate_expires() {
     assert!(assert_refused(&two, &one).await.contains("expired"));
     assert!(one.refusal_count(PeerRefusal::Expired) > 0);
 }
+
+/// The greeting of a rolled-back node, which [`StrictGreeting`] refuses.
+#[derive(Default)]
+struct EmptyGreeting(Mutex<Vec<(NodeId, PeerRefusal)>>);
+
+impl Greeting for EmptyGreeting {
+    fn own(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    fn check(&self, _: Peer, _: &[u8]) -> Result<(), PeerRefusal> {
+        Ok(())
+    }
+
+    fn refused(&self, by: NodeId, why: PeerRefusal) {
+        self.0.lock().unwrap().push((by, why));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_back_node_that_dials_nobody_learns_of_its_refusal() {
+    let (world, greeting) = (World::new(), Arc::new(EmptyGreeting::default()));
+    let one =
+        world.node_with(1, NodeOptions { greeting: Arc::new(StrictGreeting::default()), ..world.default_options() });
+    let two = world.node_with(2, NodeOptions { greeting: greeting.clone(), ..world.default_options() });
+    assert_refused(&one, &two).await;
+    until("it is told", || greeting.0.lock().unwrap().contains(&(one.id, PeerRefusal::RolledBack))).await;
+}
