@@ -57,6 +57,7 @@ impl Admin {
             origins: parts.origins.clone(),
             upstreams: parts.upstreams.clone(),
             blobs: parts.blobs.clone(),
+            keys: parts.keys.clone(),
             local: local.clone(),
             nodes: nodes.clone(),
             artifacts: crate::cluster::spawn_size_check(parts),

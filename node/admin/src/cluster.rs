@@ -9,6 +9,7 @@ mod config_warnings;
 mod conversion;
 mod fence;
 mod integrity;
+mod key_access;
 mod keys;
 mod levels;
 mod local;
@@ -38,6 +39,7 @@ use flotilla_peer::Router;
 use flotilla_runtime::Host;
 use flotilla_service::ServiceError;
 pub use integrity::{DamagedBlob, GetIntegrityReport, Integrity, IntegrityReport, NodeIntegrity, ScrubProgress};
+use key_access::GetFailingKeys;
 pub use keys::{ChangeKeys, GetKeys, KeyChange};
 pub use levels::{ClusterLevels, SupportedLevel};
 pub use local::LocalNode;
@@ -68,6 +70,7 @@ impl Admin {
             .mount::<GetHalt>(&self.reports)
             .mount::<GetConfigWarnings>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
+            .mount::<GetFailingKeys>(&self.reports)
             .mount::<GetBucketNotes>(&self.reports)
             .mount::<GetHeldBack>(&self.reports)
             .mount::<GetUpstreamReport>(&self.reports)

@@ -277,15 +277,11 @@ impl Keys {
     ) -> Result<EncryptionOverview, ServiceError> {
         let view = self.view.load();
         let keys = || view.documents.all::<KmsKey>().map(|(_, key)| key).filter(|key| key.id != KeyId::CLUSTER);
-        let mut warnings = Vec::new();
-        for key in keys().filter(|key| key.manager == KeyManager::External) {
-            let problem = match &self.data_keys.external {
-                Some(external) => external.last_error(key.id).map(|error| error.to_string()),
-                None => Some("this node has no kms.endpoint".to_owned()),
-            };
-            warnings.extend(problem.map(|problem| format!("KMS key {} cannot be renewed: {problem}", key.arn("", ""))));
-        }
-        warnings.truncate(MAX_NAMED);
+        let warning = |(id, problem)| {
+            Some(format!("KMS key {} cannot be renewed: {problem}", view.documents.key(id)?.arn("", "")))
+        };
+        let mut warnings =
+            Vec::from_iter(self.data_keys.renewal_problems().into_iter().filter_map(warning).take(MAX_NAMED));
         let templates = view.templates.iter().filter(|template| template.settings.encryption.lacks_key());
         let templates = Vec::from_iter(templates.map(|template| template.prefix.to_string()));
         if !templates.is_empty() {

@@ -173,7 +173,7 @@ impl Transfer {
             fill_log: Default::default(),
             all_fills: FillCount::default(),
             client_fills: FillCount::default(),
-            feeds: FillCount::default(),
+            feeds: Default::default(),
             failures,
             delivered,
             stored_deliveries: TtlCache::new(MAX_DELIVERED),
@@ -196,6 +196,7 @@ impl Transfer {
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
         let router = router
+            .mount::<crate::replicas::availability::Locked>(self)
             .mount::<ReadRange>(self)
             .mount::<DeliveryProgress>(self)
             .mount::<ReadPieceHashes>(self)

@@ -50,6 +50,16 @@ fn start_with(builder: Builder, host: &str, cache: Duration) -> (Cluster, NamedT
     (builder.config(&config).start(), credentials)
 }
 
+/// Restarts a node with credentials that the key service rejects, and returns their file.
+fn lock_out(cluster: &mut Cluster, node: usize) -> NamedTempFile {
+    let wrong = NamedTempFile::new().unwrap();
+    fs::write(&wrong, "[default]\naws_access_key_id = AKIADELETED\naws_secret_access_key = any\n").unwrap();
+    cluster.kill(node);
+    cluster.node_mut(node).set_env("FLOTILLA_KMS_CREDENTIALS_FILE", wrong.path().to_str().unwrap());
+    cluster.restart(node);
+    wrong
+}
+
 /// Waits until each node answers a request for `repository:latest` with `status`.
 #[track_caller]
 fn wait_for_status(nodes: &[Client], repository: &str, status: u16, deadline: Duration) {
@@ -102,6 +112,50 @@ fn a_credential_process_signs_the_calls_and_rejected_keys_are_no_outage() {
     assert!(refused.code() == "KmsException" && refused.to_string().contains("were rejected"), "{refused}");
     issue(ACCESS_KEY_ID);
     wait_for("the new keys to be used", WAIT_TIMEOUT, || cluster.aws(0).try_ecr("CreateRepository", &input).is_ok());
+}
+
+#[test]
+fn a_region_that_cannot_use_a_key_is_not_safe() {
+    let (service, builder) = (KeyService::start(), Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
+    let (mut cluster, _credentials) = start_with(builder, &service.address.to_string(), Duration::from_secs(3));
+    let (key, image) = (service.create_key(), marked_image(6, 9000));
+    create_repository(&cluster, OWN, &key);
+    push::image(&push::root(&cluster, 0), OWN, "latest", &image);
+    let wait_until_behind = |cluster: &Cluster, blobs: usize| {
+        wait_for(&format!("the recovery region to answer, and to lack {blobs} blobs"), WAIT_TIMEOUT, || {
+            let status = cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}));
+            let far = &status["regions"][0];
+            far["answering"] == 1 && far["blobsBehind"] == blobs && far["safe"] == (blobs == 0)
+        });
+    };
+    wait_until_behind(&cluster, 0);
+
+    let _wrong = lock_out(&mut cluster, 1);
+    wait_until_behind(&cluster, image.blobs.len());
+    wait_for("a warning at home", WAIT_TIMEOUT, || {
+        cluster.aws(0).flotilla("GetStatus", &json!({}))["warnings"].to_string().contains("'n2' cannot use a KMS key")
+    });
+    // A key that its owner has closed makes no region worse than another.
+    service.set_enabled(&key, false);
+    wait_until_behind(&cluster, 0);
+}
+
+#[test]
+fn a_push_cannot_skip_a_layer_that_its_holders_cannot_decrypt() {
+    let (service, builder) = (KeyService::start(), Builder::new(crate::FLOTILLA, 3).regions(&["home", "far", "far"]));
+    let (mut cluster, _credentials) = start_with(builder, &service.address.to_string(), Duration::from_secs(300));
+    let image = marked_image(7, 9000);
+    create_repository(&cluster, OWN, &service.create_key());
+    push::image(&push::root(&cluster, 1), OWN, "latest", &image);
+    let home = push::root(&cluster, 0).with("User-Agent", "skopeo/1.16.0");
+    let lookup = || home.head(&blob_path(OWN, &image.layers()[0])).status;
+    assert_eq!(lookup(), 200);
+
+    let _wrong = [1, 2].map(|node| lock_out(&mut cluster, node));
+    cluster.wait_until_healthy();
+    assert_eq!(lookup(), 404);
+    wait_for("a new upload", WAIT_TIMEOUT, || push::try_image(&home, OWN, "again", &image));
+    pull(&home, OWN, "again", &image);
 }
 
 #[test]

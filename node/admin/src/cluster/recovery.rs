@@ -101,7 +101,7 @@ pub struct RegionStatus {
     /// When a node of the region last responded. `None` if this node is in the region, or if none ever responded.
     pub last_heard: Option<Timestamp>,
     /// Number of blobs that must be kept permanently but have fewer than two copies in the region, without those
-    /// in `bucket_blobs`.
+    /// in `bucket_blobs`. A copy counts only if its node can decrypt it.
     pub blobs_behind: u64,
     /// The total size of those blobs.
     pub bytes_behind: ByteLen,
@@ -311,6 +311,8 @@ impl DisasterRecovery {
         let answering = answering.map(|node| node.record.id).chain([self.node.node]);
         let mut survey = earlier.unwrap_or_else(|| Survey { answering: answering.collect(), ..Survey::default() });
         survey.answering.retain(|node| regions.contains_key(node) || *node == self.node.node);
+        let keys = self.reports.key_access(nodes).await;
+        survey.answering.retain(|node| !keys.unheard.contains(node));
         let mut samples = BTreeMap::<&str, (u64, Vec<_>)>::new();
         loop {
             let page = view.tables().blobs_page(survey.after.as_ref(), PAGE_SIZE)?;
@@ -334,12 +336,16 @@ impl DisasterRecovery {
                     survey.missing += 1;
                     survey.newly_missing.insert(*digest);
                 }
+                let locked_out = keys.locked_out(view, digest)?;
                 for (region, copies) in &wanted {
-                    let copy_count = holders.iter().filter(|holder| regions.get(*holder) == Some(region)).count();
-                    if copy_count >= *copies {
+                    let can_read = |node: &&NodeId| regions.get(*node) == Some(region) && !locked_out.contains(node);
+                    if holders.iter().filter(can_read).count() >= *copies {
                         continue;
                     }
-                    if has_object && uses_bucket(&view.cluster.map, view.bucket(), region) {
+                    if has_object
+                        && uses_bucket(&view.cluster.map, view.bucket(), region)
+                        && (locked_out.is_empty() || regions.keys().filter(can_read).count() >= *copies)
+                    {
                         *survey.left_to_bucket.entry((*region).to_owned()).or_default() += 1;
                         let (count, sample) = samples.entry(region).or_default();
                         let object = (*digest, len.unwrap_or_default());

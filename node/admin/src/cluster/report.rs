@@ -9,7 +9,7 @@ use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
 use flotilla_consensus::{Consensus, ConsensusHealth, ConsensusStatus};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Clock, Host, Published};
-use flotilla_service::{NodeIdentity, Permit, ServiceError};
+use flotilla_service::{DataKeys, NodeIdentity, Permit, ServiceError};
 use flotilla_state::View;
 use flotilla_storage::{BlobStore, BlobUsage, DiskHealth};
 use flotilla_transfer::{Origins, Transfer};
@@ -34,6 +34,7 @@ pub struct Reports {
     pub(crate) origins: Arc<Origins>,
     pub(crate) upstreams: Upstreams,
     pub(crate) blobs: BlobStore,
+    pub(crate) keys: Arc<DataKeys>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) nodes: Arc<Nodes>,
     /// The last count of the indexes and other artifacts.

@@ -14,7 +14,7 @@ use flotilla_base::{LogIndex, Secret, causes};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     document::Documents,
-    kms::{KEY_PURPOSE, KeyId, KeyState, KmsKey, PrivateKeys, PublicKey},
+    kms::{KEY_PURPOSE, KeyId, KeyManager, KeyState, KmsKey, PrivateKeys, PublicKey},
     template::Scenario,
 };
 use flotilla_runtime::{Host, Published, TtlCache};
@@ -126,6 +126,17 @@ impl DataKeys {
                 external.check(id).await.map_err(|error| from_service(&error, text("cannot be used")))
             }
         }
+    }
+
+    /// Returns the external keys that this node fails to renew, each with the cause. Some may still be cached.
+    pub fn renewal_problems(&self) -> Vec<(KeyId, String)> {
+        let problem = |key: &KmsKey| match &self.external {
+            Some(external) => external.last_error(key.id).map(|error| error.to_string()),
+            None => Some("this node has no kms.endpoint".to_owned()),
+        };
+        let view = self.view.load();
+        let keys = view.documents.all::<KmsKey>().filter(|(_, key)| key.manager == KeyManager::External);
+        keys.filter_map(|(_, key)| Some((key.id, problem(key)?))).collect()
     }
 
     /// Returns the public keys for which content of all these repositories is encrypted. There are none if one of the

@@ -1,10 +1,14 @@
 //! Finds out whether blobs can be read now, and whether they have the copies that a push needs. The replicated state
 //! cannot tell, because a link stays when the nodes that store its blob fail.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
+use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_registry::kms::{KeyManager, KmsKey};
+use flotilla_runtime::ByteStream;
+use flotilla_state::Protection;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::sleep;
 
@@ -178,11 +182,64 @@ impl Transfer {
         }
     }
 
-    /// Returns `node`, and those of the `indexes` into `digests` whose blobs it says that it has.
+    /// Returns `node`, and those of the `indexes` into `digests` whose blobs it says that it has and can decrypt.
     async fn held_by(&self, node: NodeId, digests: &[Digest], indexes: Vec<usize>) -> (NodeId, Vec<usize>) {
         let request: Vec<Digest> = indexes.iter().filter_map(|at| digests.get(*at).copied()).collect();
-        let answer = self.core.cluster.peers.call::<Have>(node, &request).await;
-        let held = indexes.into_iter().zip(answer.map(|answer| answer.head).unwrap_or_default());
-        (node, held.filter(|(_, held)| matches!(held, Holding::Complete { .. })).map(|(at, _)| at).collect())
+        let (answer, locked) =
+            tokio::join!(self.core.cluster.peers.call::<Have>(node, &request), self.locked_on(node, &request));
+        let held = indexes.into_iter().zip(&request).zip(answer.map(|answer| answer.head).unwrap_or_default());
+        let readable =
+            held.filter(|((_, digest), held)| matches!(held, Holding::Complete { .. }) && !locked.contains(digest));
+        (node, readable.map(|((at, _), _)| at).collect())
+    }
+
+    /// Returns those of `digests` whose copies on `node` may be locked. Only an external key can fail on one node alone.
+    async fn locked_on(&self, node: NodeId, digests: &[Digest]) -> Vec<Digest> {
+        let view = self.core.cluster.view.load();
+        let has_external_key = |digest: &Digest| {
+            let is_external = |key: &&KmsKey| key.manager == KeyManager::External;
+            matches!(view.protection(digest), Ok(Protection::Keys(keys)) if keys.iter().any(is_external))
+        };
+        let doubtful = Vec::from_iter(digests.iter().copied().filter(has_external_key));
+        drop(view);
+        if doubtful.is_empty() {
+            return doubtful;
+        }
+        match self.core.cluster.peers.call::<Locked>(node, &doubtful).await {
+            Ok(answer) => answer.head,
+            // A node of 0.3.0 or older cannot tell.
+            Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => Vec::new(),
+            Err(_) => doubtful,
+        }
+    }
+}
+
+/// Asks a node which of its copies it cannot decrypt now. [`Have`] counts those, because they are not lost.
+pub(crate) struct Locked;
+
+impl Protocol for Locked {
+    const KIND: Kind = Kind(0x0218);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Have::DEADLINE;
+    const AFTER_SEEN: bool = false;
+    type Request = Vec<Digest>;
+    type Response = Vec<Digest>;
+}
+
+impl Serve<Locked> for Transfer {
+    async fn serve(
+        self: Arc<Self>,
+        _: Peer,
+        digests: Vec<Digest>,
+        _: ByteStream,
+    ) -> Result<Answer<Vec<Digest>>, Fault> {
+        if digests.len() > MAX_HAVE_DIGESTS {
+            return Err(Fault::new(FaultKind::Malformed, "too many digests in one request"));
+        }
+        let mut locked = Vec::new();
+        for digest in digests {
+            locked.extend(self.core.blobs.locked_copy(&digest).await.map(|_| digest));
+        }
+        Ok(Answer::head(locked))
     }
 }
