@@ -192,8 +192,11 @@ impl Enrolment {
             return Err(Refusal::JoinTokenExpired.into());
         }
         // If the node is already a member, only give it its credentials. This happens if the response to its earlier
-        // request was lost, or if an operator has approved that request since.
-        if let Some(node) = self.view().cluster.by_spki(&spki).map(ClusterNode::id) {
+        // request was lost, or if an operator has approved that request since. It may have been declared lost meanwhile.
+        let cluster = self.view().cluster.clone();
+        let resuming =
+            node_with_key(&self.view(), &spki).filter(|node| *node == params.node && cluster.may_resume(*node));
+        if let Some(node) = cluster.by_spki(&spki).map(ClusterNode::id).or(resuming) {
             let credentials = self.authorities.certify(node, &params.certificate_request).await?;
             return self.admitted(node, credentials);
         }
@@ -275,6 +278,8 @@ impl Enrolment {
         if pin(&params.certificate_request)? != proven {
             return Err(Refusal::OtherKeyPair(old).into());
         }
+        // An outdated state would name an id of an earlier attempt, whose refusal ends the node.
+        self.authorities.proposer.barrier().await?;
         let view = self.view();
         // A copy of the node's folder may have rejoined meanwhile, and its id is then the one to replace.
         let old = node_with_key(&view, &proven).filter(|node| *node != params.node).unwrap_or(old);

@@ -418,6 +418,7 @@ async fn a_lost_node_gets_a_new_id_only_if_it_may_not_resume() {
     world.consensus.propose(&PrincipalArn::system(), None, lost).await.unwrap();
     let resumable = world.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await.unwrap_err();
     assert_eq!(resumable.kind, FaultKind::Busy, "a void majority must not take back a node that a promotion has left");
+    assert_eq!(admitted(world.join(&key, b"secret").await).node, NEWCOMER, "an interrupted join must resume");
     let EnrolRequest::Return(params) = request.clone() else { unreachable!() };
     let resume = EnrolRequest::Resume(params);
     assert_eq!(admitted(world.enrol(&resume, proven).await).node, NEWCOMER);
