@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use crate::{
     http::{ListenersConfig, PublicUrl, RequestContext, observe::Observer, request_body::MemoryBudget},
     metrics::{ApiMetrics, CertificateLabels, register_node_info},
+    oci::RefusedPushes,
 };
 
 /// Header that lists the clusters that a request has passed through. Each cluster's upstream client appends its own id.
@@ -64,6 +65,7 @@ pub struct AppState {
     pub form_budget: MemoryBudget,
     pub(crate) manifest_budget: MemoryBudget,
     pub part_budget: MemoryBudget,
+    pub(crate) refused_pushes: RefusedPushes,
     pub(crate) observer: Arc<Observer>,
 }
 
@@ -97,6 +99,7 @@ impl AppState {
             draining: AtomicBool::new(false),
             call_budget: MemoryBudget::new(CALL_BUDGET_BYTES),
             form_budget: MemoryBudget::new(FORM_BUDGET_BYTES),
+            refused_pushes: RefusedPushes::default(),
             manifest_budget: MemoryBudget::for_uploads(MANIFEST_BUDGET_BYTES),
             part_budget: MemoryBudget::for_uploads(PART_BUDGET_BYTES),
             observer: Arc::new(observer),

@@ -22,6 +22,7 @@ use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, reque
 use hyper::body::Incoming;
 
 pub use self::error::OciError;
+pub(crate) use self::lookup::RefusedPushes;
 use self::{
     attempt::Attempt,
     blobs::BlobFailure,

@@ -33,7 +33,7 @@ pub(super) async fn get(
         }
         _ => pulled?,
     };
-    if let Some(lookup) = lookup.filter(|lookup| skips_push(*lookup, head)) {
+    if let Some(lookup) = lookup.filter(|lookup| skips_push(app, *lookup, &target.repository, head)) {
         Box::pin(app.services.pull.check_readable(permit, target, (reference, &manifest.digest), lookup)).await?;
     }
     context.log.update(|fields| {

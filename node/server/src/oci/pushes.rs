@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_oci::{Digest, ErrorCode, MANIFEST_LIMIT, Name, Reference, Tag};
-use flotilla_registry::{access::Resource, mapping::Namespace};
-use flotilla_service::{Caller, NewManifest, Permit, Scope};
+use flotilla_registry::{Refusal, access::Resource, mapping::Namespace};
+use flotilla_service::{Caller, NewManifest, Permit, Scope, ServiceError};
 use flotilla_state::{Arrival, ImageDeletion};
 use flotilla_upstream::KEPT_TAG_HEADER;
 use http::{HeaderValue, Response, StatusCode, header, request};
@@ -62,7 +62,7 @@ impl WriteRequest<'_> {
         super::allow_write(self.app, self.context, self.caller, endpoint, &resource).await
     }
 
-    pub(super) fn service_error(&self, error: &flotilla_service::ServiceError) -> OciError {
+    pub(super) fn service_error(&self, error: &ServiceError) -> OciError {
         OciError::from_service(error, &self.app.account_id())
     }
 
@@ -121,6 +121,9 @@ impl WriteRequest<'_> {
             Some(sender) => push.receive_manifest(permit, name, new, (sender, self.note()?.unwrap_or_default())).await,
             None => push.put_manifest(permit, name, new).await,
         };
+        if let Err(ServiceError::Refused(Refusal::Unlinked { .. })) = pushed {
+            self.app.refused_pushes.record(name, self.head);
+        }
         let pushed = pushed.map_err(|error| self.service_error(&error))?;
         let mut response = Response::builder()
             .status(StatusCode::CREATED)
