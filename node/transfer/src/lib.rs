@@ -65,7 +65,7 @@ pub use reader::{FillCompletion, Reader};
 pub use records::{NoRecords, Records};
 pub use replicas::{
     availability::Availability, eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings,
-    write_quorum::StoreOutcome,
+    refetch::Refetch, write_quorum::StoreOutcome,
 };
 #[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};

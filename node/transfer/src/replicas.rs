@@ -9,4 +9,5 @@ pub(crate) mod disaster_recovery;
 pub(crate) mod eviction_policy;
 pub(crate) mod handover;
 pub(crate) mod holdings;
+pub(crate) mod refetch;
 pub(crate) mod write_quorum;

@@ -10,10 +10,10 @@ use flotilla_oci::Digest;
 use flotilla_peer::Health;
 use flotilla_runtime::{Backoff, Published};
 use flotilla_state::{Cluster, ClusterNode, Placement, View};
-use flotilla_transfer::keepers;
+use flotilla_transfer::{BucketStanding, OBJECT_PATIENCE, keepers};
 use tokio::time::sleep;
 
-use super::walk::{PAGE_SIZE, is_needed};
+use super::walk::{PAGE_SIZE, Walk, is_needed};
 use crate::{RepairPhase, Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
@@ -59,6 +59,17 @@ impl Replicas {
         }
     }
 
+    /// Returns whether this node has every blob that it must keep. It needs no majority. Cancel safe.
+    pub async fn has_durable_blobs(&self) -> bool {
+        let mut walk = Walk::new();
+        loop {
+            match self.next_durable(&mut walk).await {
+                Ok(Some(lacked)) if lacked.is_empty() => tokio::task::yield_now().await,
+                page => return matches!(page, Ok(None)),
+            }
+        }
+    }
+
     /// Walks the blob records, and waits at each page until none of its blobs lacks a copy.
     async fn walk_copies(&self, others: &OtherNodes) -> Result<(), RunError> {
         let mut after = None;
@@ -75,7 +86,7 @@ impl Replicas {
                     break;
                 }
                 if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
-                    tracing::warn!(blob = %open[0], "this new node is not ready, because a pushed blob still lacks copies; \
+                    tracing::warn!(blob = %open[0], "this new node is not ready, because a blob still lacks copies; \
                          remove the nodes that are gone for good");
                 }
                 sleep(RECOUNT.delay(round.min(10))).await;
@@ -87,17 +98,16 @@ impl Replicas {
     /// Judges those of `digests` that this region must keep, or has taken a copy of.
     async fn count_copies(&self, others: &OtherNodes, digests: &[Digest]) -> Result<Vec<(Digest, Copies)>, RunError> {
         let view = self.view.load();
-        let (mut blobs, mut keeping) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
         for digest in digests {
-            if let Some((len, keepers)) = self.kept_here(&view, digest)? {
-                blobs.push((*digest, Some(len)));
-                keeping.push((len, keepers));
-            }
+            kept.extend(self.kept_here(&view, digest)?);
         }
+        let blobs = Vec::from_iter(kept.iter().map(|blob| (blob.digest, Some(blob.len))));
         let cluster = view.cluster.clone();
         drop(view);
         let mut answering = answering(&cluster, &others.health.load());
         let holders = self.transfer.census(&mut answering, &blobs).await;
+        let in_bucket = self.kept_by_bucket(&kept, &holders).await;
         let is_near = |node: NodeId| are_neighbours(&cluster, self.node, node);
         // A node that is away may have the last copy, and may be the next to be replaced when it is back. No wait
         // brings back a blob that no node has. The repair job reports it.
@@ -108,7 +118,7 @@ impl Replicas {
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
         let is_full = self.progress().load().phase == RepairPhase::DiskFull;
         let (full, mut judged) = (others.full.load(), Vec::new());
-        for (((digest, _), (len, keepers)), holders) in blobs.into_iter().zip(keeping).zip(holders) {
+        for (Kept { digest, len, keepers, place }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
                 reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
@@ -117,7 +127,10 @@ impl Replicas {
             // This node may have been added to relieve the full ones, so it must not wait for their copies.
             let has_room = |node| node == self.node || holders.contains(&node) || !full.contains(&node);
             let (near, anywhere) = (count(&|node| has_older_node && is_near(node) && has_room(node)), count(&|_| true));
-            let copies = if holders.is_empty() {
+            let is_not_cached_here = place == Place::Cache && !holders.iter().any(|holder| is_near(*holder));
+            let copies = if in_bucket.contains(&digest) || is_not_cached_here {
+                Copies::Enough
+            } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
             } else if is_full && self.is_spare_copy(&digest, &holders) {
                 Copies::Enough
@@ -133,16 +146,62 @@ impl Replicas {
         Ok(judged)
     }
 
-    /// Returns the blob's length and all nodes that must keep it, if one of them is in this node's region. A node that
-    /// took a copy of the push counts too, until the keepers have theirs.
-    fn kept_here(&self, view: &View, digest: &Digest) -> Result<Option<(ByteLen, Vec<NodeId>)>, RunError> {
+    /// Returns the blobs that have too few `holders`, but an object that makes up for them.
+    ///
+    /// The next replacement may take a last copy as an eviction does, so the bucket must deliver that blob's object. For
+    /// the many blobs that are on no disk, its probe suffices.
+    async fn kept_by_bucket(&self, kept: &[Kept], holders: &[Vec<NodeId>]) -> BTreeSet<Digest> {
+        let with_copies = |copies: usize| {
+            let blobs = kept.iter().zip(holders);
+            blobs
+                .filter(move |(blob, holders)| blob.place == Place::Bucket && holders.len() == copies)
+                .map(|it| it.0.digest)
+        };
+        let last_copies = Vec::from_iter(with_copies(1));
+        let present = self.transfer.are_objects_present(&last_copies, OBJECT_PATIENCE).await;
+        let delivered = last_copies.into_iter().zip(present).filter(|(_, is_present)| *is_present).map(|it| it.0);
+        let is_trusted = self.transfer.bucket_standing() == BucketStanding::Trusted;
+        delivered.chain(with_copies(0).filter(|_| is_trusted)).collect()
+    }
+
+    /// Describes the blob if this node's region must keep it. A node that took a copy of the push counts too, until
+    /// the keepers have theirs.
+    fn kept_here(&self, view: &View, digest: &Digest) -> Result<Option<Kept>, RunError> {
         let record = view.tables().blob(digest)?.filter(|record| is_needed(record) && !view.is_erased(digest));
         let Some((len, record)) = record.and_then(|record| Some((record.size?, record))) else { return Ok(None) };
-        let keepers = keepers(&view.cluster.map, view.bucket(), digest, &record);
+        let is_near = |node: &NodeId| are_neighbours(&view.cluster, self.node, *node);
+        let on_disks = keepers(&view.cluster.map, view.bucket(), digest, &record);
         let copies = if let Placement::Copies(copies) = &record.placement { &copies[..] } else { &[] };
-        let is_kept_here = keepers.iter().chain(copies).any(|node| are_neighbours(&view.cluster, self.node, *node));
-        Ok(is_kept_here.then_some((len, keepers)))
+        let is_on_disks = on_disks.iter().chain(copies).any(is_near);
+        let place = if is_on_disks {
+            Place::Disks
+        } else if keepers(&view.cluster.map, None, digest, &record).iter().any(is_near) {
+            Place::Bucket
+        } else if self.refetch.is_irreplaceable(view, digest, &record)? {
+            Place::Cache
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Kept { digest: *digest, len, keepers: on_disks, place }))
     }
+}
+
+/// A blob that this node's region must keep.
+struct Kept {
+    digest: Digest,
+    len: ByteLen,
+    /// The nodes that must keep it, in all regions.
+    keepers: Vec<NodeId>,
+    place: Place,
+}
+
+/// Says where a region keeps a blob.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Disks,
+    Bucket,
+    /// The blob cannot be fetched again, but the region has it only if a client there has pulled it.
+    Cache,
 }
 
 /// Returns whether the nodes are in one region, or were until they left.

@@ -59,6 +59,8 @@ impl Replicas {
 
     /// Returns whether every copy succeeded.
     async fn copy_from_other_regions(&self) -> Result<bool, RunError> {
+        // A change of the ring starts this pass before the repair run has measured the room.
+        self.measure_spare_room().await?;
         let (mut walk, mut is_complete) = (Walk::new(), true);
         while let Some(mut page) = self.next_missing(&mut walk).await? {
             page.retain(|missing| {
@@ -74,10 +76,10 @@ impl Replicas {
                 {
                     continue;
                 }
-                if !self.admits_copy(&copy) {
+                let Some(_admission) = self.admit_copy(&copy) else {
                     is_complete = false;
                     continue;
-                }
+                };
                 let Some(bytes_per_second) = self.limiter.acquire(copy.len, &copy.holders).await else { continue };
                 let (digest, len) = (&copy.digest, copy.len);
                 match self.transfer.store_throttled_on(self.node, digest, len, &copy.holders, bytes_per_second).await {

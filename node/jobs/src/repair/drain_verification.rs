@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::atomic::Ordering};
 use flotilla_base::{NodeId, causes};
 use flotilla_registry::NodeState;
 use flotilla_runtime::Throttle;
+use flotilla_state::{Cluster, ClusterNode};
 use flotilla_transfer::OBJECT_PATIENCE;
 
 use crate::{
@@ -73,10 +74,47 @@ impl Replicas {
         }
     }
 
+    /// Marks those `lacked` cached blobs as durable that cannot be fetched again, and that a draining node may have.
+    /// Another region's node counts only if that region has no node left to take them.
+    pub(super) async fn require_irreplaceable_copies(&self, lacked: &mut [MissingBlob]) -> Result<(), RunError> {
+        let view = self.view.load();
+        let (cluster, own_region) = (&view.cluster, view.cluster.map.region_of(self.node));
+        let hands_over_here = |node: &&ClusterNode| {
+            let region = node.record.region.as_str();
+            node.is_draining() && (Some(region) == own_region || has_no_successor(cluster, region))
+        };
+        let draining = cluster.present().filter(hands_over_here).filter(|node| !cluster.has_handed_over(node));
+        let draining = BTreeSet::from_iter(draining.map(ClusterNode::id));
+        if draining.is_empty() {
+            return Ok(());
+        }
+        let mut precious = Vec::new();
+        for missing in lacked.iter_mut().filter(|missing| !missing.is_durable) {
+            if let Some(record) = view.tables().blob(&missing.digest)?
+                && self.refetch.is_irreplaceable(&view, &missing.digest, &record)?
+            {
+                precious.push(missing);
+            }
+        }
+        drop(view);
+        let asked = Vec::from_iter(precious.iter().map(|missing| (missing.digest, Some(missing.len))));
+        let mut answering = draining.clone();
+        let holders = self.transfer.census(&mut answering, &asked).await;
+        for (missing, holders) in precious.into_iter().zip(holders) {
+            missing.is_durable = !holders.is_empty() || answering != draining;
+        }
+        Ok(())
+    }
+
     /// Returns the nodes that are giving up their blobs, because they are being drained or their weight was set to 0.
     fn leaving_nodes(&self) -> BTreeSet<NodeId> {
         let cluster = &self.view.load().cluster;
         let leaving = cluster.present().filter(|node| node.weight() == 0 && node.record.state != NodeState::Joining);
         leaving.map(|node| node.id()).collect()
     }
+}
+
+/// Returns whether no node of `region` has a share of the ring, so that a draining node's blobs must leave the region.
+pub(super) fn has_no_successor(cluster: &Cluster, region: &str) -> bool {
+    cluster.active(Some(region)).all(|node| node.weight() == 0)
 }

@@ -2,10 +2,13 @@
 //! its drain does not have to wait for a region that is full or silent.
 
 use flotilla_oci::Digest;
-use flotilla_state::{BlobRecord, Op, View};
+use flotilla_state::{BlobRecord, ClusterNode, Op, View};
 use flotilla_transfer::{OBJECT_PATIENCE, keepers};
 
-use super::walk::{PAGE_SIZE, is_needed};
+use super::{
+    drain_verification::has_no_successor,
+    walk::{PAGE_SIZE, is_needed},
+};
 use crate::{Replicas, run_error::RunError};
 
 /// The number of copies in the draining node's own region that make those elsewhere irrelevant.
@@ -51,7 +54,18 @@ impl Replicas {
             let doubtful =
                 page.iter().filter(|(digest, record)| relies_on_other_regions(&view, region, digest, record));
             let doubtful = Vec::from_iter(doubtful.map(|(digest, record)| (*digest, record.size.unwrap_or_default())));
+            let mut irreplaceable = Vec::new();
+            for (digest, record) in page.iter().filter(|_| has_no_successor(&view.cluster, region)) {
+                if self.refetch.is_irreplaceable(&view, digest, record)? && self.transfer.holds(digest).await? {
+                    irreplaceable.push((*digest, record.size));
+                }
+            }
+            let mut staying = view.cluster.active(None).filter(|node| node.weight() > 0).map(ClusterNode::id).collect();
             drop(view);
+            if self.transfer.census(&mut staying, &irreplaceable).await.iter().any(Vec::is_empty) {
+                tracing::info!("the drain waits: no other node has a cached blob that cannot be fetched again");
+                return Ok(false);
+            }
             let (mut held, mut lens) = (Vec::new(), Vec::new());
             for (digest, len) in doubtful {
                 if self.transfer.holds(&digest).await? {

@@ -17,11 +17,16 @@ use std::{
 use flotilla_base::NodeId;
 use flotilla_runtime::{Backoff, Host, Periodic, Published, Publisher, Throttle};
 use flotilla_state::View;
-use flotilla_transfer::Transfer;
+use flotilla_transfer::{Refetch, Transfer};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
-use crate::{CrossRegionLimiter, Propose, RepairConfig, RepairProgress, metrics::Metrics, repair::damage::DamageLog};
+use crate::{
+    CrossRegionLimiter, Propose, RepairConfig, RepairProgress,
+    metrics::Metrics,
+    repair::{damage::DamageLog, takeover::SpareRoom},
+};
 
 /// The delay between a change of the hash ring and the repair run that it triggers, so that several changes in quick
 /// succession share one run.
@@ -53,10 +58,10 @@ pub struct Replicas {
     progress: Published<RepairProgress>,
     wake: Notify,
     pub(crate) wake_immediate: Notify,
-    /// The bytes that the current repair run may still give to another region's blobs.
-    pub(super) spare_room: AtomicU64,
+    pub(super) spare_room: Arc<Mutex<SpareRoom>>,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
+    pub(super) refetch: Refetch,
     /// The last version (epoch) of the hash ring for which this node re-verified its copies.
     ///
     /// When another node leaves, this node verifies the blobs that both of them kept. That is slow, so it is done only
@@ -85,9 +90,10 @@ impl Replicas {
             progress,
             wake: Notify::new(),
             wake_immediate: Notify::new(),
-            spare_room: AtomicU64::new(0),
+            spare_room: Arc::default(),
             wake_cross_region: Notify::new(),
             damage: DamageLog::new(metrics.clone()),
+            refetch: Refetch::default(),
             verified_epoch: AtomicU64::new(0),
             metrics,
         });
@@ -163,7 +169,7 @@ impl Replicas {
                 tracing::warn!(error, "failed to fetch this node's required replicas");
                 true
             });
-            if !has_work_left {
+            if !has_work_left && self.progress.load().lost_blobs == 0 {
                 job.succeeded();
             }
             let interval = Duration::from_secs(self.config.every_seconds.max(1));

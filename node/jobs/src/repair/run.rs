@@ -88,7 +88,8 @@ impl Replicas {
         self.update_progress(|progress| progress.phase = RepairPhase::Counting);
         self.measure_spare_room().await?;
         let mut walk = Walk::new();
-        let (tiers, mut has_left_out) = (self.count(&mut walk).await?, false);
+        let mut has_left_out = false;
+        let tiers = self.count(&mut walk, &mut has_left_out).await?;
         let copying_since = self.host.clock.now();
         self.update_progress(|progress| {
             progress.phase = RepairPhase::Copying;
@@ -97,9 +98,7 @@ impl Replicas {
         for tier in tiers {
             walk.rewind();
             while let Some(missing) = self.next_missing(&mut walk).await? {
-                let mut copies = plan(missing, tier);
-                has_left_out |= copies.extract_if(.., |copy| !self.admits_copy(copy)).count() > 0;
-                if let Some(stop) = self.execute(copies, epoch).await? {
+                if let Some(stop) = self.execute(plan(missing, tier), epoch, &mut has_left_out).await? {
                     return Ok(Some(stop));
                 }
             }
@@ -138,8 +137,12 @@ impl Replicas {
             page.retain(|missing| missing.action() != RepairAction::Lost);
             let copies =
                 page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
-            if let Some(stop) = self.execute(copies, epoch).await? {
+            let mut has_left_out = false;
+            if let Some(stop) = self.execute(copies, epoch, &mut has_left_out).await? {
                 return Ok(Some(stop));
+            }
+            if has_left_out {
+                return Ok(Some(StopReason::DiskFull));
             }
             for missing in &page {
                 if !self.transfer.holds(&missing.digest).await? {
@@ -160,8 +163,9 @@ impl Replicas {
         self.wake_immediate.notify_one();
     }
 
-    /// Counts the blobs that this node lacks. Returns the urgency levels (tiers) that have blobs to copy.
-    async fn count(&self, walk: &mut Walk) -> Result<Vec<Tier>, RunError> {
+    /// Counts the blobs that this node lacks. Returns the urgency levels (tiers) that have blobs to copy. Sets
+    /// `has_left_out` if a throttled spare copy will find no room.
+    async fn count(&self, walk: &mut Walk, has_left_out: &mut bool) -> Result<Vec<Tier>, RunError> {
         let mut tiers = Vec::new();
         while let Some(page) = self.next_missing(walk).await? {
             let mut progress = (*self.progress().load()).clone();
@@ -175,7 +179,10 @@ impl Replicas {
                     }
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
-                    RepairAction::CopyThrottled => counts_for(&mut progress, &missing).add(missing.len.0),
+                    RepairAction::CopyThrottled => {
+                        *has_left_out |= self.needs_spare_room(&missing) && !self.has_spare_room(missing.len);
+                        counts_for(&mut progress, &missing).add(missing.len.0);
+                    }
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
                     RepairAction::Nowhere => progress.nowhere_blobs += 1,
                     RepairAction::Lost => {
@@ -193,16 +200,26 @@ impl Replicas {
         Ok(tiers)
     }
 
-    /// Copies the blobs in the given order, a few at a time.
-    async fn execute(&self, copies: Vec<MissingBlob>, epoch: u64) -> Result<Option<StopReason>, RunError> {
+    /// Copies the blobs in the given order, a few at a time. Sets `has_left_out` if a spare copy finds no room.
+    async fn execute(
+        &self,
+        copies: Vec<MissingBlob>,
+        epoch: u64,
+        has_left_out: &mut bool,
+    ) -> Result<Option<StopReason>, RunError> {
         let mut view = self.view.clone();
         let mut running = JoinSet::new();
         let mut copies = copies.into_iter();
         loop {
             while running.len() < self.config.concurrent.max(1) {
                 let Some(copy) = copies.next() else { break };
+                let Some(admission) = self.admit_copy(&copy) else {
+                    *has_left_out = true;
+                    continue;
+                };
                 let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
                 running.spawn(async move {
+                    let _admission = admission;
                     let has_room =
                         async || Ok::<_, TransferError>(copy.is_durable || transfer.has_room_for_copy(copy.len).await?);
                     if !has_room().await? {

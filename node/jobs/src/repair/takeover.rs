@@ -1,13 +1,33 @@
 //! Limits the room that a node gives to another region's blobs while that region waits for a lost node. Without the
 //! limit, one lost node of a large region would fill every smaller one, and end its pushes.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
-use flotilla_base::NodeId;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
+use parking_lot::Mutex;
 
 use super::{plan::MissingBlob, walk::PAGE_SIZE};
 use crate::{Replicas, run_error::RunError};
+
+/// The room for spare copies. Its counts only grow, so that a measurement cannot overlook a copy that is on its way.
+#[derive(Default)]
+pub(super) struct SpareRoom {
+    /// The bytes of all copies that have begun, and of those that have ended.
+    begun: u64,
+    ended: u64,
+    /// The value that `begun` may reach.
+    limit: u64,
+}
+
+/// Permits one copy. Drop it when the copy has ended.
+pub(super) struct Admission(Arc<Mutex<SpareRoom>>, u64);
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        self.0.lock().ended += self.1;
+    }
+}
 
 impl Replicas {
     /// Returns whether this region keeps the blob only in place of a lost node, and one of `holders` is elsewhere.
@@ -30,6 +50,7 @@ impl Replicas {
     /// Works out how many bytes of spare copies fit below the low watermark, beside this node's other durable blobs.
     pub(super) async fn measure_spare_room(&self) -> Result<(), RunError> {
         let (blobs, mut after, mut kept, mut stored) = (self.transfer.blobs(), None, 0, 0);
+        let ended = self.spare_room.lock().ended;
         while self.view.load().cluster.missing().next().is_some() {
             let view = self.view.load();
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
@@ -45,15 +66,27 @@ impl Replicas {
             tokio::task::yield_now().await;
         }
         let limit = blobs.usage().max.0 / 100 * u64::from(blobs.watermarks().low_percent);
-        self.spare_room.store(limit.saturating_sub(kept + stored), Ordering::Relaxed);
+        self.spare_room.lock().limit = ended + limit.saturating_sub(kept + stored);
         Ok(())
     }
 
-    /// Returns whether the blob may be copied. A spare copy uses up some of the room for such copies.
-    pub(super) fn admits_copy(&self, copy: &MissingBlob) -> bool {
-        let take = |room: u64| room.checked_sub(copy.len.0);
-        !copy.is_durable
-            || !self.is_spare_copy(&copy.digest, &copy.holders)
-            || self.spare_room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    /// Returns `None` if the blob must not be copied. A spare copy uses up some of the room for such copies.
+    pub(super) fn admit_copy(&self, copy: &MissingBlob) -> Option<Admission> {
+        let bytes = if self.needs_spare_room(copy) { copy.len.0 } else { 0 };
+        let mut room = self.spare_room.lock();
+        if bytes > 0 && room.begun + bytes > room.limit {
+            return None;
+        }
+        room.begun += bytes;
+        Some(Admission(self.spare_room.clone(), bytes))
+    }
+
+    pub(super) fn needs_spare_room(&self, copy: &MissingBlob) -> bool {
+        copy.is_durable && self.is_spare_copy(&copy.digest, &copy.holders)
+    }
+
+    pub(super) fn has_spare_room(&self, len: ByteLen) -> bool {
+        let room = self.spare_room.lock();
+        room.begun + len.0 <= room.limit
     }
 }

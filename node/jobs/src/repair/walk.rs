@@ -165,6 +165,8 @@ impl Replicas {
                 lacked.push(missing);
             }
         }
+        drop(view);
+        self.require_irreplaceable_copies(&mut lacked).await?;
         page.owned = lacked;
         Ok(Some(page))
     }

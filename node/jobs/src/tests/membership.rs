@@ -1,6 +1,8 @@
 //! Tests that no blob loses its copies while nodes are replaced, drained or lost.
 
 use flotilla_oci::Digest;
+use flotilla_registry::document::{CacheRuleContent, Document, OnUpstreamMissing};
+use flotilla_state::Op;
 use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
 
@@ -28,6 +30,13 @@ impl Fleet {
         }
         self.wait_for_placement(&blobs, &Placement::Placed).await;
         blobs
+    }
+
+    fn take_rule_offline(&self) {
+        let (prefix, on_upstream_missing) = ("hub".parse().unwrap(), OnUpstreamMissing::Serve);
+        let content =
+            CacheRuleContent { prefix, allow_push: false, offline: true, on_upstream_missing, max_bytes: None };
+        self.run(Op::PutDocument { expect_revision: 0, document: Box::new(Document::CacheRuleContent(content)) });
     }
 }
 
@@ -188,18 +197,65 @@ async fn a_second_copy_in_another_region_is_replaced_when_its_node_is_removed() 
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
-    let mut fleet = Fleet::founded(RepairConfig::default()).await;
-    fleet.set_capacity(FAR[0], ByteLen(10 * LEN));
-    for (region, node) in [("r", N2), ("far", FAR[0])] {
-        fleet.join_in(region, node).await;
-        fleet.wait_until_settled().await;
+    for (far, bandwidth) in [(1, None), (1, Some(100 * LEN)), (2, Some(4 * LEN))] {
+        let mut fleet = Fleet::founded(RepairConfig::default()).await;
+        bandwidth.into_iter().for_each(|rate| fleet.set_bandwidth(ByteLen(rate)));
+        FAR.into_iter().for_each(|node| fleet.set_capacity(node, ByteLen(10 * LEN)));
+        for (region, node) in [("r", N2)].into_iter().chain(FAR.map(|node| ("far", node))).take(1 + far) {
+            fleet.join_in(region, node).await;
+            fleet.wait_until_settled().await;
+        }
+        fleet.add_placed_blobs(&["r"]).await;
+        fleet.kill(N2);
+        fleet.set_state(N2, NodeState::Lost);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        for node in &FAR[..far] {
+            assert_eq!(fleet.node(*node).blobs.usage().blobs, 8, "{bandwidth:?}");
+            assert!(!fleet.node(*node).waits_for_copies().await, "{bandwidth:?}");
+        }
     }
-    fleet.add_placed_blobs(&["r"]).await;
-    fleet.kill(N2);
-    fleet.set_state(N2, NodeState::Lost);
-    tokio::time::sleep(Duration::from_secs(120)).await;
-    assert_eq!(fleet.node(FAR[0]).blobs.usage().blobs, 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drain_of_a_region_moves_the_cached_blobs_that_cannot_be_fetched_again() {
+    for (is_offline, is_limited) in [(false, false), (true, false), (true, true)] {
+        let mut fleet = Fleet::founded(RepairConfig::default()).await;
+        if is_limited {
+            fleet.set_bandwidth(ByteLen(LEN / 5));
+        }
+        for (region, node) in [("r", N2), ("far", FAR[0])] {
+            fleet.join_in(region, node).await;
+            fleet.wait_until_settled().await;
+        }
+        let blobs = fleet.add_cached_blobs(FAR[0], 6).await;
+        if is_offline {
+            fleet.take_rule_offline();
+        }
+        fleet.set_state(FAR[0], NodeState::Draining);
+        let mut views = fleet.world().views.clone();
+        let drained = views.wait_until(|view| view.cluster.has_handed_over(view.cluster.get(FAR[0]).unwrap()));
+        tokio::time::timeout(TEST_TIMEOUT, drained).await.expect("the drain must end");
+        for digest in &blobs {
+            assert_eq!(fleet.holders(digest).await.len() > 1, is_offline, "{:?}", (is_offline, is_limited));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_waits_for_a_second_copy_of_a_cached_blob_that_cannot_be_fetched_again() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.add_cached_blobs(N1, 3).await;
+    fleet.set_capacity(N2, ByteLen(LEN / 2));
+    fleet.join(N2).await;
+    assert!(!fleet.node(N2).waits_for_copies().await);
+    fleet.take_rule_offline();
+    assert!(fleet.node(N2).waits_for_copies().await);
+    fleet.join_in("far", FAR[0]).await;
     assert!(!fleet.node(FAR[0]).waits_for_copies().await);
+    assert_eq!(fleet.node(FAR[0]).blobs.usage().blobs, 0, "another region's cache must stay there");
+    fleet.join(N3).await;
+    assert!(!fleet.node(N3).waits_for_copies().await);
+    assert!(!fleet.node(N2).waits_for_copies().await);
 }
 
 #[tokio::test(start_paused = true)]

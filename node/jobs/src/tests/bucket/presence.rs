@@ -74,3 +74,22 @@ async fn a_drain_waits_while_neither_the_bucket_nor_another_disk_can_take_its_bl
     fleet.bucket.fail_with(None);
     fleet.wait_until("the node is drained", is_drained).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_takes_a_second_copy_unless_the_bucket_delivers_the_object() {
+    for (is_lost, has_room) in [(false, false), (true, false), (true, true)] {
+        let mut fleet = Fleet::with_bucket(&[N2]).await;
+        let blobs = fleet.add_evictable_blobs(N1, 3).await;
+        fleet.node(N2).host.tasks.begin_drain();
+        for digest in &blobs {
+            fleet.node(N2).blobs.remove(digest).await.unwrap();
+        }
+        fleet.set_capacity(N2, ByteLen(if has_room { 100 * LEN } else { LEN / 2 }));
+        fleet.restart(N2).await;
+        if is_lost {
+            fleet.bucket.fail_with(Some(BucketError::Unavailable("it does not exist".into())));
+        }
+        assert_eq!(fleet.node(N2).waits_for_copies().await, is_lost && !has_room, "{:?}", (is_lost, has_room));
+        assert_eq!(fleet.holders(&blobs[1]).await.len(), 1 + usize::from(has_room));
+    }
+}

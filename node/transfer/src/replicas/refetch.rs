@@ -1,0 +1,99 @@
+//! Decides whether a cached blob could be fetched again. If it could not, its copies are as precious as a pushed blob's.
+
+use std::sync::Arc;
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{Repository, Settings, cache_rule::CacheRules, document::Documents};
+use flotilla_state::{BlobRecord, View};
+use parking_lot::Mutex;
+
+/// Number of repositories read per page.
+const PAGE_SIZE: usize = 1_000;
+
+/// Knows which repositories have lost their upstream, because their cache rule is deleted, is offline or excludes them.
+///
+/// The state knows whose images name a blob, but has no index of other links. For those, this keeps a list of the caches
+/// without an upstream, and rebuilds it only when the cluster's configuration changes. Pulls cannot make the list
+/// outdated, because they add cached blobs only to repositories that have an upstream.
+#[derive(Default)]
+pub struct Refetch {
+    without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
+}
+
+/// The cached list of repositories that have no upstream, with the inputs that it was computed from.
+#[derive(Clone)]
+struct RepositoriesWithoutUpstream {
+    rules: Arc<CacheRules>,
+    documents: Arc<Documents>,
+    settings: Arc<Settings>,
+    repositories: Arc<[Name]>,
+}
+
+impl RepositoriesWithoutUpstream {
+    fn is_current_for(&self, view: &View) -> bool {
+        Arc::ptr_eq(&self.rules, &view.rules)
+            && Arc::ptr_eq(&self.documents, &view.documents)
+            && Arc::ptr_eq(&self.settings, &view.settings)
+    }
+}
+
+impl Refetch {
+    /// Returns whether the blob is merely cached, and a repository that links it has no upstream to fetch it from.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn is_irreplaceable(&self, view: &View, digest: &Digest, record: &BlobRecord) -> Result<bool, StoreError> {
+        if record.is_durable() || record.links == 0 {
+            return Ok(false);
+        }
+        if view.settings.is_offline() {
+            return Ok(true);
+        }
+        let tables = view.tables();
+        let caching = tables.repositories_caching(digest)?;
+        let can_fetch = caching.iter().all(|repository| has_upstream(view, repository));
+        if !can_fetch || caching.len() as u64 == record.links {
+            return Ok(!can_fetch);
+        }
+        for repository in &*self.without_upstream(view)? {
+            if tables.link(repository, digest)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn without_upstream(&self, view: &View) -> Result<Arc<[Name]>, StoreError> {
+        let mut without_upstream = self.without_upstream.lock();
+        if let Some(known) = without_upstream.as_ref().filter(|known| known.is_current_for(view)) {
+            return Ok(known.repositories.clone());
+        }
+        // Below level 14, the list must also stand in for the missing index of images.
+        let is_cache = |it: &Repository| {
+            it.cached_by.is_some() || view.rules.rule_of(&it.name).is_some() || !view.meta.knows_teams()
+        };
+        let mut repositories = Vec::new();
+        let mut after: Option<Name> = None;
+        loop {
+            let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            let names = page.into_iter().filter(is_cache).map(|repository| repository.name);
+            repositories.extend(names.filter(|name| !has_upstream(view, name)));
+        }
+        let repositories: Arc<[Name]> = repositories.into();
+        *without_upstream = Some(RepositoriesWithoutUpstream {
+            rules: view.rules.clone(),
+            documents: view.documents.clone(),
+            settings: view.settings.clone(),
+            repositories: repositories.clone(),
+        });
+        Ok(repositories)
+    }
+}
+
+fn has_upstream(view: &View, repository: &Name) -> bool {
+    let origin = view.rules.resolve(repository).origin;
+    origin.is_some_and(|origin| !view.is_offline(&origin.rule))
+}
