@@ -148,8 +148,8 @@ pub async fn assemble(
     let refetch =
         Arc::new(EvictionPolicy::new(view.clone()).for_node(folder.record.node).with_caught_up(consensus.caught_up()));
     let handovers = refetch.handovers();
-    let mark = if port.is_some() { settling_in::mark_if_empty(host, folder.path()).await } else { Ok(None) };
-    let mark = mark.map_err(|source| StartError::Disk { path: folder.path().to_owned(), source })?;
+    let marked = if port.is_some() { settling_in::mark_if_empty(host, folder.path()).await } else { Ok(false) };
+    let is_marked = marked.map_err(|source| StartError::Disk { path: folder.path().to_owned(), source })?;
     let blobs = BlobStore::open_with_background_scan(host.clone(), blob_config, refetch, &mut registry).await?;
     blobs.watch_disk();
     let keys = DataKeys::start(host, view.clone(), keyring.clone(), &blobs, external_keys);
@@ -303,7 +303,19 @@ pub async fn assemble(
     admin.reports.set_integrity_source(Scrub::start(replicas.clone(), folder.join("scrub.json")).await);
     let rejoin = port.as_ref().map(|port| {
         let (health, local, reports) = (port.health(), admin.local.clone(), admin.reports.clone());
-        SettlingIn { mark, node, consensus: consensus.clone(), health, replicas, local, reports }.start(host);
+        let (path, refusals) = (folder.path().to_owned(), port.refusals());
+        SettlingIn {
+            folder: path,
+            is_marked,
+            node,
+            consensus: consensus.clone(),
+            health,
+            refusals,
+            replicas,
+            local,
+            reports,
+        }
+        .start(host);
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());

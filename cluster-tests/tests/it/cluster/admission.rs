@@ -6,8 +6,10 @@ use cluster_tests::{Image, Upstream, clients::run, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
-    cluster::{cluster_with_hub, wait_until_all_recorded, wait_until_lost, with_image},
-    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, create_rule, pull},
+    cluster::{cluster_with_hub, start_with_image, wait_until_all_recorded, wait_until_lost, with_image},
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
+    damage::{blob_file_in, is_intact},
+    push,
 };
 
 #[test]
@@ -113,11 +115,12 @@ fn garbage_on_the_peer_port_is_harmless() {
 }
 
 /// A node restored from an old copy of its disk lacks log entries that it had acknowledged. It must rejoin under a new
-/// id, keeping its name and blobs.
+/// id, keeping its name and blobs, and be ready only when it has the blobs that were pushed since.
 #[test]
 fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     let image = Image::oci(643, &[100_000]);
-    let (mut hub, mut cluster) = with_image(&image, 3);
+    let (slow_repair, pushed) = ("[repair]\nbytes_per_second = 1048576", Image::oci(642, &[MIB; 5]));
+    let (mut hub, mut cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 3).config(slow_repair));
     pull(&cluster.client(2), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
     let old = node_id(&cluster, "n3");
@@ -129,6 +132,7 @@ fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     for number in 0..30 {
         cluster.aws(number % 3).ecr("CreateRepository", &json!({"repositoryName": format!("own/r{number}")}));
     }
+    push::image(&push::root(&cluster, 0), "own/r0", "v1", &pushed);
     // The other nodes learn what a node has acknowledged within a ping or two.
     wait_for("the third node to have applied all", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
@@ -145,6 +149,12 @@ fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     copy(&yesterday.path().join("data"), &today);
     hub.off();
     cluster.restart(2);
+    wait_for("it to be ready", WAIT_TIMEOUT, || {
+        cluster.client(2).try_request("GET", "/readyz", &[], b"").is_ok_and(|answer| answer.status == 200)
+    });
+    for blob in &pushed.blobs {
+        assert_eq!(is_intact(&blob_file_in(&today, blob), blob), Some(true), "a ready node lacks a pushed blob");
+    }
     wait_for("it to come back under another id", WAIT_TIMEOUT, || {
         let seen = cluster.nodes_seen_by(0).unwrap_or_default();
         let is_new = |node: &serde_json::Value| node["nodeName"] == "n3" && node["nodeId"] != old.as_str();

@@ -269,6 +269,20 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
 }
 
 #[test]
+fn a_drained_recovery_node_stays_drained_after_it_was_lost_and_sync_warns() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST).start();
+    cluster.node(0).run(&["dr", "update", "--sync"]);
+    cluster.node(0).run(&["node", "drain", "n2", "--wait"]);
+    assert!(warnings(&cluster).contains("`--sync` does not protect them"), "{}", warnings(&cluster));
+    cluster.node(0).run(&["dr", "update", "--sync=false"]);
+    let drained = listed(&cluster, "n2")["state"].take();
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    cluster.restart(1);
+    wait_for("the node to be drained again", WAIT_TIMEOUT, || listed(&cluster, "n2")["state"] == drained);
+}
+
+#[test]
 fn a_push_to_a_full_disk_waits_until_copies_from_another_region_may_go() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "far"]));
     let token = cluster.token(&json!({}));
@@ -330,8 +344,8 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
     wait_for("the first node to know of the new voter", WAIT_TIMEOUT, || listed(&cluster, "n3")["role"] != "LEARNER");
 }
 
-#[test]
-fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
+/// Gives the third node a new blob disk of 2 MiB while there is no leader, and then stops its only neighbour.
+fn isolate_new_blob_disk(pushed: Option<&Image>) -> Cluster {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]));
     let token = cluster.token(&json!({}));
     let third = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
@@ -341,15 +355,13 @@ fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves
         let status = cluster.aws(2).flotilla("GetStatus", &json!({}));
         status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(1))
     });
-    // The third node can never copy this layer.
-    let image = Image::oci(914, &[3 * MIB]);
-    push::image(&push::root(&cluster, 1), OWN, "v1", &image);
-    wait_for("the third node to know the image", WAIT_TIMEOUT, || {
-        cluster
-            .aws(2)
-            .try_ecr("DescribeImages", &json!({"repositoryName": OWN, "imageIds": [{"imageTag": "v1"}]}))
-            .is_ok()
-    });
+    if let Some(image) = pushed {
+        push::image(&push::root(&cluster, 1), OWN, "v1", image);
+        let input = json!({"repositoryName": OWN, "imageIds": [{"imageTag": "v1"}]});
+        wait_for("the third node to know the image", WAIT_TIMEOUT, || {
+            cluster.aws(2).try_ecr("DescribeImages", &input).is_ok()
+        });
+    }
     [0, 2].into_iter().for_each(|node| cluster.kill(node));
     fs::remove_dir_all(cluster.node(2).folder().join("blobs")).unwrap();
     cluster.restart(2);
@@ -358,7 +370,24 @@ fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves
         warnings.contains("isolated") && cluster.client(2).get("/readyz").text().contains("this new node")
     });
     cluster.kill(1);
+    cluster
+}
+
+#[test]
+fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
+    let cluster = isolate_new_blob_disk(None);
     wait_for("the region's last node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
+}
+
+/// The silent neighbour may merely be cut off, and would be replaced next.
+#[test]
+fn an_isolated_node_is_not_ready_while_a_silent_neighbour_has_the_blobs_that_it_lacks() {
+    let cluster = isolate_new_blob_disk(Some(&Image::oci(914, &[3 * MIB])));
+    wait_for("the node to miss its neighbour", WAIT_TIMEOUT, || {
+        let answer = cluster.client(2).get("/readyz");
+        assert_eq!(answer.status, 503, "a ready node lacks a pushed blob");
+        answer.text().contains("a silent node may have")
+    });
 }
 
 #[test]
@@ -405,6 +434,20 @@ fn a_replacement_under_a_new_name_is_not_ready_while_a_dead_node_keeps_its_vote(
     assert!(!is_ready(&client), "the loss of the next machine would end the majority");
     wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n3"})).is_ok());
     wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&client));
+}
+
+#[test]
+fn a_new_node_beside_a_dead_region_is_ready_only_when_another_voter_can_be_spared() {
+    let builder = Builder::new(crate::FLOTILLA, 5).regions(&["home", "home", "home", "far", "far", "home"]);
+    let mut cluster = builder.config("[raft]\nlost_after_seconds = 10").start();
+    cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": OWN}));
+    let token = cluster.token(&json!({}));
+    [3, 4].into_iter().for_each(|node| cluster.kill(node));
+    let new = cluster.newcomer(&token).1.start();
+    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&new.client()));
+    cluster.kill(2);
+    let policy = json!({"repositoryName": OWN, "imageTagMutability": "IMMUTABLE"});
+    wait_for("a change", WAIT_TIMEOUT, || cluster.aws(0).try_ecr("PutImageTagMutability", &policy).is_ok());
 }
 
 #[test]

@@ -142,6 +142,10 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
              with `flotilla dr update`"
                 .to_owned(),
         );
+    } else if recovery.sync && view.cluster.for_recovery().all(|node| node.weight() == 0) {
+        let text = "no disaster recovery node stores blobs any more, so `--sync` does not protect them: add one, or turn \
+                    it off with `flotilla dr update`";
+        warnings.push(text.to_owned());
     }
     if recovery.sync {
         let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();

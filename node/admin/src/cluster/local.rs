@@ -32,7 +32,7 @@ impl LocalNode {
     /// After starting, a node becomes ready when it has caught up with the cluster. If it is cut off from the leader,
     /// it becomes ready anyway and serves what it has.
     ///
-    /// A new node also waits until it has [settled in](Self::set_settling_in).
+    /// A node with a new or rolled-back disk also waits until it has [settled in](Self::set_settling_in).
     ///
     /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
     /// stops, because its state would then silently go stale, or while its blob disk cannot be used.
@@ -48,10 +48,11 @@ impl LocalNode {
         }
         let status = self.consensus.status();
         match status.health {
-            ConsensusHealth::Stopped(_) if self.consensus.is_left_behind() => Ok(()),
-            ConsensusHealth::Stopped(_) => Err("the state machine has stopped; see the log"),
+            ConsensusHealth::Stopped(_) if !self.consensus.is_left_behind() => {
+                Err("the state machine has stopped; see the log")
+            }
             ConsensusHealth::Healthy if !self.consensus.is_ready() => Err("catching up with the cluster"),
-            ConsensusHealth::Healthy => self.settling_in.lock().map_or(Ok(()), Err),
+            _ => self.settling_in.lock().map_or(Ok(()), Err),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Keeps a node that has started with an empty blob disk from being ready until the cluster can spare another node.
+//! Keeps a node that has started with an empty or rolled-back disk from being ready until the cluster can spare another
+//! node.
 //!
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
 //! node serves all requests meanwhile. A node that returns with its own blobs does not wait, and a wait that has
@@ -13,117 +14,178 @@ use std::{
 };
 
 use flotilla_admin::{LocalNode, Reports};
-use flotilla_base::{NodeId, Timestamp};
+use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
 use flotilla_jobs::{OtherNodes, Replicas};
-use flotilla_peer::Health;
+use flotilla_peer::{Health, PeerRefusal};
 use flotilla_placement::voters_for;
 use flotilla_runtime::{Host, Published, Publisher, write_file};
 use flotilla_state::{Cluster, ClusterNode};
+use parking_lot::Mutex;
 use tokio::time::sleep;
+
+use crate::assemble::peer_port::Refusals;
 
 /// The file in the data folder that makes the wait outlast a restart.
 const MARK: &str = "settling-in";
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a node that waits for copies asks its neighbours whether they have room for them.
-const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a waiting node looks at its neighbours: whether they serve, and whether they have room for copies.
+const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOINING: &str = "this new node serves, but waits until it is active and the cluster has its voters";
 const COPYING: &str = "this new node serves, but waits until the pushed blobs of its region have their copies";
+const ISOLATED: &str = "this new node serves, but is isolated and lacks pushed blobs that a silent node may have";
+const ROLLED_BACK: &str = "this node serves, but its disk was rolled back and it must join again";
 
-/// Marks the data folder if its blob store has yet to be created. Returns the mark's path if the folder has it.
+/// Marks the data folder if its blob store has yet to be created, or has lost all its blobs. Returns whether the folder
+/// has the mark.
 ///
 /// # Errors
 /// Fails if the folder cannot be read or written.
-pub(crate) async fn mark_if_empty(host: &Host, folder: &Path) -> io::Result<Option<PathBuf>> {
+pub(crate) async fn mark_if_empty(host: &Host, folder: &Path) -> io::Result<bool> {
     let (disk, store, mark) = (host.disk.clone(), folder.join("blobs/sealed"), folder.join(MARK));
     let write = move || {
         // The store reports its own errors.
-        if matches!(store.try_exists(), Ok(false)) {
+        if matches!(store.try_exists(), Ok(false)) || was_emptied(&store).unwrap_or(false) {
             write_file(&*disk, &mark, b"")?;
         }
-        Ok(mark.try_exists()?.then_some(mark))
+        mark.try_exists()
     };
     host.blocking.run(write).await
 }
 
+/// Returns whether the store has subfolders, which it creates for blobs, and all of them are empty.
+fn was_emptied(store: &Path) -> io::Result<bool> {
+    let mut has_subfolders = false;
+    for subfolder in store.read_dir()? {
+        if subfolder?.path().read_dir()?.next().is_some() {
+            return Ok(false);
+        }
+        has_subfolders = true;
+    }
+    Ok(has_subfolders)
+}
+
 pub(crate) struct SettlingIn {
-    pub mark: Option<PathBuf>,
+    pub folder: PathBuf,
+    pub is_marked: bool,
     pub node: NodeId,
     pub consensus: Arc<Consensus>,
     pub health: Published<Health>,
+    pub refusals: Refusals,
     pub replicas: Arc<Replicas>,
     pub local: Arc<LocalNode>,
     pub reports: Arc<Reports>,
 }
 
 impl SettlingIn {
-    /// Spawns the task that ends the wait, unless this node need not wait.
+    /// Spawns the task that ends the wait, and that marks the folder if its disk turns out to be rolled back.
     pub(crate) fn start(self, host: &Host) {
         let cluster = self.cluster();
-        let is_known = cluster.get(self.node).is_some();
-        let must_wait = !is_known || self.mark.is_some() && cluster.nodes.len() > 1;
+        let must_wait = cluster.get(self.node).is_none() || self.is_marked && cluster.nodes.len() > 1;
         self.local.set_settling_in(must_wait.then_some(JOINING));
         let (drain, disk, blocking) = (host.tasks.drain(), host.disk.clone(), host.blocking);
+        let mark = self.folder.join(MARK);
         host.tasks.spawn("settle in", async move {
-            if must_wait && drain.unless_begun(self.wait()).await.is_none() {
-                return;
+            let has_settled = tokio::select! {
+                biased;
+                () = self.wait_for_rollback() => false,
+                () = async { if must_wait { self.wait().await } } => true,
+                () = drain.begun() => return,
+            };
+            if has_settled {
+                if self.is_marked {
+                    let (disk, mark) = (disk.clone(), mark.clone());
+                    // A mark that stays only makes the next start count the copies again.
+                    let _may_fail = blocking.run(move || disk.remove(&mark)).await;
+                }
+                self.local.set_settling_in(None);
+                let Some(()) = drain.unless_begun(self.wait_for_rollback()).await else { return };
             }
-            if let Some(mark) = self.mark {
-                // A mark that stays only makes the next start count the copies again.
-                let _may_fail = blocking.run(move || disk.remove(&mark)).await;
+            // Rejoining can take as long as a link is down, and a region must not be without a ready node meanwhile.
+            let has_neighbours = self.neighbours(&self.cluster()).next().is_some();
+            self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
+            if let Err(error) = blocking.run(move || write_file(&*disk, &mark, b"")).await {
+                tracing::warn!(error = causes(&error), "failed to save that this node's disk may lack blobs");
             }
-            self.local.set_settling_in(None);
         });
+    }
+
+    async fn wait_for_rollback(&self) {
+        self.refusals.wait().await;
+        if self.refusals.current() != Some(PeerRefusal::RolledBack) {
+            std::future::pending::<()>().await;
+        }
     }
 
     async fn wait(&self) {
         super::wait_for_state(&self.consensus, self.node).await;
-        if self.mark.is_none() && has_rejoined(&self.cluster(), self.node) {
+        if !self.is_marked && has_rejoined(&self.cluster(), self.node) {
             return;
         }
-        while !self.has_its_place() {
-            self.report(JOINING);
-            sleep(CHECK_INTERVAL).await;
-        }
         let (publisher, full) = Publisher::new(BTreeSet::new());
-        let others = OtherNodes { health: self.health.clone(), full };
+        let (others, reason) = (OtherNodes { health: self.health.clone(), full }, Mutex::new(JOINING));
+        let settle = async {
+            while !self.has_its_place() {
+                sleep(CHECK_INTERVAL).await;
+            }
+            *reason.lock() = COPYING;
+            self.replicas.wait_for_copies(&others).await;
+        };
         let watch = async {
+            let mut is_last_resort = false;
             loop {
-                self.report(COPYING);
-                sleep(ROOM_CHECK_INTERVAL).await;
+                let reason = *reason.lock();
+                let reason = self.reason_unless_last_resort(reason, is_last_resort).await;
+                is_last_resort = reason.is_none();
+                self.local.set_settling_in(reason);
+                sleep(NEIGHBOUR_CHECK_INTERVAL).await;
                 publisher.publish(self.reports.full_neighbours().await.into_iter().collect());
             }
         };
         tokio::select! {
-            () = self.replicas.wait_for_copies(&others) => {}
+            biased;
+            () = settle => {}
             () = watch => {}
         }
     }
 
-    /// Keeps the node unready, unless it is isolated and its region's clients have no established node to turn to.
-    fn report(&self, reason: &'static str) {
+    /// Returns `None` if this node is isolated, and its region's clients have no established node to turn to.
+    ///
+    /// A silent neighbour may be well, and be the next to be replaced. So this node must have its own blobs, which it
+    /// need not count again if it `was_last_resort` a moment ago.
+    async fn reason_unless_last_resort(&self, reason: &'static str, was_last_resort: bool) -> Option<&'static str> {
         let (cluster, health) = (self.cluster(), self.health.load());
-        let region = cluster.get(self.node).map(|own| own.record.region.as_str());
-        let serves = |node: &ClusterNode| node.id() != self.node && node.placed() > 0 && !health.is_suspect(node.id());
-        let is_last_resort = self.consensus.is_isolated() && !cluster.active(region).any(serves);
-        self.local.set_settling_in((!is_last_resort).then_some(reason));
+        let neighbours = Vec::from_iter(self.neighbours(&cluster));
+        if !self.consensus.is_isolated() || neighbours.iter().any(|it| it.takes_part() && !health.is_suspect(it.id())) {
+            return Some(reason);
+        }
+        let is_harmless = was_last_resort || neighbours.is_empty() || self.replicas.has_durable_blobs().await;
+        (!is_harmless).then_some(ISOLATED)
+    }
+
+    /// Returns the other established nodes of this node's region, including the lost ones that may resume.
+    fn neighbours<'a>(&self, cluster: &'a Cluster) -> impl Iterator<Item = &'a ClusterNode> + use<'a> {
+        let (own, region) = (self.node, cluster.get(self.node).map(|own| &own.record.region));
+        let others = cluster.nodes.values().filter(move |node| node.id() != own && Some(&node.record.region) == region);
+        others.filter(|node| node.placed() > 0 && cluster.admits(node.id()))
     }
 
     /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
-    /// silent voter counts only if the majority would survive the loss of another.
+    /// silent voter counts only if the majority would survive the loss of another, or if no node could take its
+    /// vote.
     fn has_its_place(&self) -> bool {
         let (cluster, health) = (self.cluster(), self.health.load());
         let Some(voters) = self.consensus.settled_voters() else { return false };
         let can_vote = |node: &&ClusterNode| !node.is_for_recovery() && !health.is_suspect(node.id());
-        let wanted = voters_for(cluster.active(None).filter(can_vote).count());
+        let candidates = cluster.active(None).filter(can_vote).count();
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
         // A node that has just started suspects nobody yet.
         let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
         let answering = voters.iter().filter(|voter| **voter == self.node || has_answered(**voter)).count();
         let can_spare_one = answering.saturating_sub(1) * 2 > voters.len();
         cluster.get(self.node).is_some_and(ClusterNode::takes_part)
-            && (working >= wanted || voters.contains(&self.node))
-            && (can_spare_one || answering >= wanted.min(voters.len()))
+            && (working >= voters_for(candidates) || voters.contains(&self.node))
+            && (can_spare_one || answering >= candidates.min(voters.len()))
     }
 
     fn cluster(&self) -> Arc<Cluster> {
@@ -136,4 +198,24 @@ fn has_rejoined(cluster: &Cluster, node: NodeId) -> bool {
     let key_of = |node: &ClusterNode| node.member.as_ref().map(|member| member.spki);
     let own_key = cluster.get(node).and_then(key_of);
     own_key.is_some() && cluster.nodes.values().any(|other| other.id() != node && key_of(other) == own_key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_store_that_has_lost_all_its_files_counts_as_new() {
+        let (host, folder) = (Host::system(), tempfile::tempdir().unwrap());
+        let store = folder.path().join("blobs/sealed");
+        fs::create_dir_all(&store).unwrap();
+        assert!(!mark_if_empty(&host, folder.path()).await.unwrap(), "a store that never had a blob has lost none");
+        ["00", "01"].into_iter().for_each(|name| fs::create_dir(store.join(name)).unwrap());
+        fs::write(store.join("01/blob"), "").unwrap();
+        assert!(!mark_if_empty(&host, folder.path()).await.unwrap());
+        fs::remove_file(store.join("01/blob")).unwrap();
+        assert!(mark_if_empty(&host, folder.path()).await.unwrap());
+    }
 }
