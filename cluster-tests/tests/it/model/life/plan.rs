@@ -134,6 +134,8 @@ pub enum Step {
         old: usize,
         new: usize,
     },
+    /// Starts the node on its snapshot, and continues as soon as it is ready.
+    Revert(usize),
     /// Removes a node whose machine is gone.
     Remove(usize),
     /// Takes the next step of a rotation of the nodes' authority, if a node can.
@@ -244,6 +246,7 @@ impl Chooser {
             7 if has_regions => self.full_region(),
             8 => self.restarts(),
             9 if self.members.len() >= 3 => self.relay(),
+            10 if self.members.len() >= 3 => self.revert_disks(),
             2..=6 => self.restarts(),
             _ => self.outage(),
         }
@@ -304,6 +307,16 @@ impl Chooser {
         }
         // Each of the other names has been taken again, which removes its former node.
         self.steps.push(Step::Remove(self.spare(region)));
+    }
+
+    /// Moves a region to older snapshots of its volumes, one node after the other.
+    fn revert_disks(&mut self) {
+        let region = self.region();
+        let machines = self.members_of(region);
+        self.steps.push(Step::Snapshot(machines.clone()));
+        // A rollback by less goes unnoticed, and no timer shortens that.
+        self.wait(25_000, 30_000);
+        self.steps.extend(machines.into_iter().map(Step::Revert));
     }
 
     /// Ends a fault at once, or after it has flapped, or with an interruption of a node's return.

@@ -147,6 +147,7 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
         Step::Finish => world.finish_procedure()?,
         Step::Replace(node) => world.replace(*node)?,
         Step::Exchange { old, new } => world.exchange(*old, *new)?,
+        Step::Revert(node) => world.revert(*node)?,
         Step::Remove(node) => world.remove(*node)?,
         Step::RotateAuthority => world.rotate_authority(),
         Step::LoseDisk(node) => world.lose_disk(*node)?,

@@ -154,6 +154,14 @@ impl World<'_> {
         });
     }
 
+    /// Starts the node on its snapshot, and waits until it is ready.
+    pub fn revert(&mut self, node: usize) -> Attempt {
+        self.destroy(node, Signal::TERM);
+        copy(&self.site.path(&format!("snapshot-{node}")), &self.site.machines[node].data());
+        self.enforce();
+        self.within(IN_THE_END, |world| world.is_ready(node))
+    }
+
     /// Switches `survivor` off once its region is safe, and rolls all other nodes back to their snapshots.
     pub fn roll_back(&mut self, survivor: usize) -> Attempt {
         let clients = self.clients.clone();
