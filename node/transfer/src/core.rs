@@ -23,6 +23,7 @@ use crate::{
     },
     progress::FillLog,
     ranges::Ranges,
+    reader::feeding::Feeds,
     reader::verified_stream::{OnStreamEnd, VerifiedStream},
     replicas::handover::Verifier,
     stored_delivery::StoredDelivery,
@@ -45,7 +46,7 @@ pub(crate) struct Core {
     /// The fills for which a client waits.
     pub client_fills: FillCount,
     /// The streams that this node is sending to agents.
-    pub feeds: FillCount,
+    pub feeds: Feeds,
     pub failures: FailureCache,
     /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
     /// replicated state has recorded them.
