@@ -111,8 +111,6 @@ pub struct Plan {
     limit: u32,
     hashed: u32,
     feed: Option<Feed>,
-    /// Number of feeds that were replaced because they fell behind.
-    slow_feeds: usize,
     relief: Relief,
     /// The mean seconds that a request takes, and those between two blocks.
     latency: Option<f64>,

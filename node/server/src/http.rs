@@ -18,7 +18,6 @@ mod serve_connection;
 mod server;
 mod shared;
 mod socket;
-mod stream;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_client;
 #[cfg(test)]
@@ -36,7 +35,6 @@ pub(crate) use ns::Ns;
 pub use public_url::{InvalidHost, PublicUrl};
 pub use server::Server;
 pub(crate) use shared::RequestHandler;
-pub(crate) use stream::ShortQueue;
 pub use tls::config::{TlsConfig, TlsFiles};
 
 /// The kind of listener on which a request arrived.

@@ -23,7 +23,6 @@ use crate::{
     },
     progress::FillLog,
     ranges::Ranges,
-    reader::feeding::Feeds,
     reader::verified_stream::{OnStreamEnd, VerifiedStream},
     replicas::handover::Verifier,
     stored_delivery::StoredDelivery,
@@ -46,7 +45,7 @@ pub(crate) struct Core {
     /// The fills for which a client waits.
     pub client_fills: FillCount,
     /// The streams that this node is sending to agents.
-    pub feeds: Feeds,
+    pub feeds: FillCount,
     pub failures: FailureCache,
     /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
     /// replicated state has recorded them.

@@ -24,8 +24,9 @@ pub(super) async fn run(fill: &Fill) -> AskError {
         };
         tracing::debug!(digest = %fill.blob.digest, ?selection, is_optional, "starting a feed");
         let feed = async {
-            let (before, skipped) = (level(), fill.state.lock().plan.skipped_endpoints());
-            match read(fill, selection, is_optional, retries.attempt + skipped).await {
+            // The importers of one blob spread over the nodes.
+            let (before, turn) = (level(), fill.state.lock().plan.turn_among_importers());
+            match read(fill, selection, is_optional, retries.attempt + turn).await {
                 Err(_) if is_optional => retries.attempt += 1,
                 // An endpoint may allow fewer connections than a fill needs, and without partners a plain download is
                 // as good.

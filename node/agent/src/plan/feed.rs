@@ -17,8 +17,6 @@ use super::{Exchange, Intake, Plan, WINDOW};
 const MIN_LIFE: (Duration, u32) = (Duration::from_millis(100), 4);
 /// An importer that falls this many blocks behind gives its stripes up, before its window holds up the others.
 const MAX_LAG: u32 = 48;
-/// A feed moves to the next node once it has lost this many blocks to the other stripes. The whole zone waits for it.
-const MAX_FEED_LAG: u32 = 24;
 /// How long a silent feed keeps its blocks from being asked of partners.
 const MAX_SILENCE: Duration = Duration::from_secs(1);
 
@@ -38,8 +36,6 @@ pub(super) struct Feed {
     pub stripes: u64,
     active_at: Duration,
     pub blocks: u32,
-    /// How far its stripes were behind at its start.
-    first_lag: u32,
 }
 
 impl Feed {
@@ -63,16 +59,15 @@ impl Plan {
         self.relief.was_served = self.feed.take().is_some_and(|feed| feed.blocks > 0);
     }
 
-    /// Returns how many endpoints the next feed skips. The importers spread over the nodes, and leave the slow ones.
-    pub fn skipped_endpoints(&self) -> usize {
-        let is_earlier = |it: &Member| it.is_importer && it.zone == self.own.zone && it.number < self.own.number;
-        self.companions().filter(|exchange| is_earlier(&exchange.member)).count() + self.slow_feeds
-    }
-
-    /// Returns by how many blocks the fill as a whole is ahead of the first missing block of `selection`.
-    fn lag_of(&self, selection: &Selection) -> u32 {
-        let is_due = |block: &u32| selection.contains(*block) && !self.here.contains(*block);
-        self.window().find(is_due).map_or(0, |due| self.progress.level.saturating_sub(due))
+    /// Returns the number of importers that were there before this agent.
+    pub fn turn_among_importers(&self) -> usize {
+        self.companions()
+            .filter(|exchange| {
+                exchange.member.is_importer
+                    && exchange.member.zone == self.own.zone
+                    && exchange.member.number < self.own.number
+            })
+            .count()
     }
 
     /// Returns the partners that will get the missing blocks too, and have not already passed and dropped them.
@@ -113,10 +108,7 @@ impl Plan {
         let earlier = self.companions().filter(|exchange| exchange.member.zone < self.own.zone);
         let follows_zone = earlier.filter_map(|it| it.progress).any(|it| it.level + MAX_LAG >= self.progress.level);
         let stripes = if follows_zone { 0 } else { self.progress.stripes };
-        let is_slow = |feed: &Feed| feed.stripes != 0 && self.lag_of(&feed.selection) > feed.first_lag + MAX_FEED_LAG;
-        if self.feed.as_ref().is_some_and(is_slow) {
-            self.slow_feeds += 1;
-        } else if self.relief.is_running() || self.feed.as_ref().is_some_and(|feed| self.keeps(feed, stripes, now)) {
+        if self.relief.is_running() || self.feed.as_ref().is_some_and(|feed| self.keeps(feed, stripes, now)) {
             return None;
         }
         let is_wanted = |block: &u32| {
@@ -148,8 +140,7 @@ impl Plan {
     }
 
     fn start(&mut self, selection: Selection, stripes: u64, is_optional: bool, now: Duration) -> FeedOrder {
-        let first_lag = self.lag_of(&selection);
-        self.feed = Some(Feed { selection: selection.clone(), stripes, active_at: now, blocks: 0, first_lag });
+        self.feed = Some(Feed { selection: selection.clone(), stripes, active_at: now, blocks: 0 });
         FeedOrder::Start { selection, is_optional }
     }
 }

@@ -116,22 +116,3 @@ fn an_importer_takes_over_from_a_silent_partner_and_from_a_zone_that_lags() {
         assert!(selection.into_blocks().eq(own_blocks + 1..BLOCKS), "zone {zone}");
     }
 }
-
-#[test]
-fn a_feed_moves_to_another_node_each_time_it_falls_further_behind() {
-    for (delivers, moves) in [(true, 0), (false, 3)] {
-        let mut plan = plan_of(member(0, 0));
-        let partner = meet(&mut plan, member(1, 0), importing_at(0), 0..0);
-        let (own, mut orders) = (fed(&mut plan), 0);
-        for block in (0..).filter(|block| delivers || !own.contains(block)).take(80) {
-            let from = (!own.contains(&block)).then_some(partner);
-            plan.heard(partner, importing_at(0), from.map(|_| block));
-            plan.requests(START);
-            assert!(plan.received(block, from, START));
-            let order = fed(&mut plan);
-            assert!(order.is_empty() || order == own, "the new feed must bring all missing blocks of the old one");
-            orders += usize::from(!order.is_empty());
-        }
-        assert_eq!((orders, plan.skipped_endpoints()), (moves, moves));
-    }
-}

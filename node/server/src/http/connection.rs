@@ -21,7 +21,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{reloadable::Timeouts, stream::Stream};
+use super::reloadable::Timeouts;
 
 /// The activity of one connection, shared by its socket, its requests and its watchdog.
 pub(super) struct Activity {
@@ -38,8 +38,6 @@ pub(super) struct Activity {
     /// Whether the connection is HTTP/2. An idle HTTP/2 connection also receives control frames such as pings, so
     /// incoming bytes do not mean that a request has begun.
     multiplexed: AtomicBool,
-    /// Whether the next write must shorten the socket's queue.
-    wants_short_queue: AtomicBool,
     flushes: AtomicU64,
     flushed: AtomicWaker,
 }
@@ -66,7 +64,6 @@ impl Activity {
             head_since_ms: AtomicU64::new(NEVER),
             blocked_since_ms: AtomicU64::new(NEVER),
             multiplexed: AtomicBool::new(false),
-            wants_short_queue: AtomicBool::new(false),
             flushes: AtomicU64::new(0),
             flushed: AtomicWaker::new(),
         })
@@ -81,10 +78,6 @@ impl Activity {
         self.head_since_ms.store(NEVER, Ordering::Relaxed);
         self.multiplexed.store(multiplexed, Ordering::Relaxed);
         InFlight(self.clone())
-    }
-
-    pub(super) fn ask_for_short_queue(&self) {
-        self.wants_short_queue.store(true, Ordering::Relaxed);
     }
 
     fn record_read(&self) {
@@ -162,25 +155,18 @@ impl Drop for InFlight {
 }
 
 /// A socket wrapper that records its reads and writes in the connection's [`Activity`].
-pub(super) struct TrackedStream {
-    stream: Box<dyn Stream>,
+pub(super) struct TrackedStream<S> {
+    stream: S,
     activity: Arc<Activity>,
 }
 
-impl TrackedStream {
-    pub(super) fn new(stream: Box<dyn Stream>, activity: Arc<Activity>) -> Self {
+impl<S> TrackedStream<S> {
+    pub(super) fn new(stream: S, activity: Arc<Activity>) -> Self {
         Self { stream, activity }
-    }
-
-    fn record_write(&self, blocked: bool) {
-        self.activity.record_write(blocked);
-        if self.activity.wants_short_queue.swap(false, Ordering::Relaxed) {
-            self.stream.shorten_queue();
-        }
     }
 }
 
-impl AsyncRead for TrackedStream {
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
@@ -191,10 +177,10 @@ impl AsyncRead for TrackedStream {
     }
 }
 
-impl AsyncWrite for TrackedStream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.record_write(written.is_pending());
+        self.activity.record_write(written.is_pending());
         written
     }
 
@@ -204,7 +190,7 @@ impl AsyncWrite for TrackedStream {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.record_write(written.is_pending());
+        self.activity.record_write(written.is_pending());
         written
     }
 
@@ -234,19 +220,6 @@ mod tests {
     const HEAD: Duration = Duration::from_secs(10);
     const TIMEOUTS: Timeouts = Timeouts { idle: IDLE, head: HEAD, stall: Duration::from_secs(40) };
 
-    #[tokio::test]
-    async fn a_socket_gets_a_short_queue_only_on_request() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let ours = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, activity) = (socket2::SockRef::from(&ours).try_clone().unwrap(), Activity::new());
-        let mut stream = TrackedStream::new(Box::new(ours), activity.clone());
-        for limit in [0, 64 << 10] {
-            stream.write_all(b"x").await.unwrap();
-            assert_eq!(socket.tcp_notsent_lowat().unwrap(), limit);
-            activity.ask_for_short_queue();
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn idle_connections_and_slow_heads_time_out_but_active_requests_do_not() {
         let activity = Activity::new();
@@ -273,7 +246,7 @@ mod tests {
     async fn a_stalled_reader_times_out_but_a_slow_one_does_not() {
         let activity = Activity::new();
         let (ours, mut theirs) = tokio::io::duplex(8);
-        let mut stream = TrackedStream::new(Box::new(ours), activity.clone());
+        let mut stream = TrackedStream::new(ours, activity.clone());
         let _request = activity.begin_request(false);
         let writing = async {
             loop {

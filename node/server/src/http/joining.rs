@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{BoundListeners, ListenerKind, shared::ACCEPT_PAUSE, stream::Stream, tls::handshake};
+use super::{BoundListeners, ListenerKind, serve_connection::Stream, shared::ACCEPT_PAUSE, tls::handshake};
 
 /// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 64;

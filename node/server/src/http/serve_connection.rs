@@ -17,17 +17,19 @@ use http::{Request, Version};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
 
 use super::{
-    ListenerKind, RequestHandler, ShortQueue,
+    ListenerKind, RequestHandler,
     connection::{Activity, TimeoutKind, TrackedStream},
     observe::Observation,
     proxy::{forwarded, proxy_protocol},
     reloadable::ReloadableSettings,
     respond::{finish, respond, restore_host},
     shared::{ConnectionInfo, ServerState, ShutdownStage, wait_for_stage},
-    stream::Stream,
     tls::handshake,
 };
 
@@ -35,6 +37,11 @@ use super::{
 /// The time is long enough for a healthy client that pauses to unpack a layer.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+
+/// A TCP, TLS or Unix socket connection. It is passed as a trait object, so that hyper is compiled once for all three.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// Serves a TCP connection until it closes.
 pub(super) async fn connection<A: RequestHandler>(
@@ -133,9 +140,6 @@ pub(super) async fn serve<A: RequestHandler>(
             let observation = Observation::new(shared.observer.clone(), in_flight, id, sender.client, &head);
             let request = Request::from_parts(head, body);
             let response = respond(&shared, &settings, peer, sender, &observation, request).await;
-            if response.extensions().get::<ShortQueue>().is_some() {
-                observation.in_flight.activity().ask_for_short_queue();
-            }
             Ok::<_, std::convert::Infallible>(finish(
                 response,
                 id,

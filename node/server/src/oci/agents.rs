@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     AppState,
-    http::{Body, RequestContext, ShortQueue},
+    http::{Body, RequestContext},
 };
 
 /// Returns the request's ask. One that this release does not understand is ignored, so that a newer agent gets the blob
@@ -68,8 +68,7 @@ pub(super) async fn get(
         (Reply::Stream(body), _) => {
             // nginx would otherwise hold back hashes until its buffer is full.
             let response = response.header(header::CONTENT_TYPE, FEED_TYPE).header("x-accel-buffering", "no");
-            // Background copies make way only until the feed's last piece has been read.
-            reply::finish(response.extension(ShortQueue), Body::Stream(body))
+            reply::finish(response, Body::Stream(body))
         }
         (Reply::Empty | Reply::Plain, _) => reply::finish(response.status(StatusCode::NO_CONTENT), Body::Empty),
     })

@@ -36,8 +36,6 @@ impl Reader {
     /// the blob. Cancel safe.
     pub async fn feed(self, selection: Selection, from: u64) -> Option<ByteStream> {
         let (stored, core) = (self.stored()?, self.fallback.core.clone());
-        // This node's background copies make way. That also discards what their sources have already buffered.
-        let counted = core.client_fills.add();
         let (fill, mut relayed) = (self.follow.as_ref().map(|follow| follow.fill().clone()), None);
         if let Some(fill) = fill.filter(|fill| fill.urgency() == Urgency::Nobody)
             && let Some(head) = core.cluster.region_head(&fill.digest, &[])
@@ -47,7 +45,7 @@ impl Reader {
         }
         let mut body = relayed.map_or_else(|| encode(&core, stored, selection, from), |answer| answer.body);
         Some(ByteStream::new(stream::poll_fn(move |cx| {
-            let (_follower, _counted) = (&self, &counted);
+            let _follower = &self;
             body.poll_chunk(cx)
         })))
     }
@@ -69,12 +67,10 @@ impl Serve<ReadFeed> for Transfer {
 
 fn encode(core: &Core, stored: BlobReader, mut selection: Selection, from: u64) -> ByteStream {
     core.fill_of(stored.digest()).inspect(|fill| fill.raise_urgency(Urgency::Client));
-    let (blocks, blocking, feeds) = (Blocks::of(stored.len()), core.host.blocking, core.feeds.clone());
-    let feeding = feeds.running.add();
+    let (blocks, blocking, feeding) = (Blocks::of(stored.len()), core.host.blocking, core.feeds.add());
     selection.span.end = selection.span.end.min(blocks.count());
     let mut selected = selection.into_blocks().peekable();
     let pieces = std::iter::from_fn(move || {
-        feeds.record_activity();
         let (_feeding, piece) = (&feeding, blocks.piece(*selected.peek()?));
         let wanted = Vec::from_iter(std::iter::from_fn(|| selected.next_if(|block| blocks.piece(*block) == piece)));
         let mut reader = stored.reopen().range(piece.range);

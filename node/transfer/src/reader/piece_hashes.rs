@@ -79,7 +79,6 @@ impl Reader {
     /// fails. The last piece's hash is included only after the digest has matched. Cancel safe.
     pub fn piece_hashes(&self, count: usize) -> BoxFuture<'static, Vec<Hash>> {
         let (reader, core) = (self.stored(), self.fallback.core.clone());
-        core.feeds.record_activity();
         let fill = self.follow.as_ref().map(|follow| follow.fill().clone());
         Box::pin(async move {
             let Some(reader) = reader else { return Vec::new() };
