@@ -344,47 +344,50 @@ fn a_replacement_serves_at_once_and_is_ready_when_the_blobs_have_their_copies() 
     wait_for("the first node to know of the new voter", WAIT_TIMEOUT, || listed(&cluster, "n3")["role"] != "LEARNER");
 }
 
-/// Gives the third node a new blob disk of 2 MiB while there is no leader, and then stops its only neighbour.
-fn isolate_new_blob_disk(pushed: Option<&Image>) -> Cluster {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]));
+/// Gives the last node a new blob disk while the home region is down, and then stops its only neighbour.
+fn isolate_new_blob_disk(regions: &[&str], pushed: Option<&Image>) -> (Cluster, Client) {
+    let (neighbour, last) = (regions.len() - 2, regions.len() - 1);
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, last).regions(regions));
     let token = cluster.token(&json!({}));
-    let third = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
-    cluster.adopt(third);
-    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
+    let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
+    cluster.adopt(small);
+    wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(last)));
     wait_for("settled nodes", WAIT_TIMEOUT, || {
-        let status = cluster.aws(2).flotilla("GetStatus", &json!({}));
-        status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(1))
+        let status = cluster.aws(last).flotilla("GetStatus", &json!({}));
+        status["cluster"]["unsettledEpochs"] == json!([]) && is_ready(&cluster.client(neighbour))
     });
     if let Some(image) = pushed {
-        push::image(&push::root(&cluster, 1), OWN, "v1", image);
+        push::image(&push::root(&cluster, neighbour), OWN, "v1", image);
         let input = json!({"repositoryName": OWN, "imageIds": [{"imageTag": "v1"}]});
-        wait_for("the third node to know the image", WAIT_TIMEOUT, || {
-            cluster.aws(2).try_ecr("DescribeImages", &input).is_ok()
+        wait_for("the last node to know the image", WAIT_TIMEOUT, || {
+            cluster.aws(last).try_ecr("DescribeImages", &input).is_ok()
         });
     }
-    [0, 2].into_iter().for_each(|node| cluster.kill(node));
-    fs::remove_dir_all(cluster.node(2).folder().join("blobs")).unwrap();
-    cluster.restart(2);
+    (0..neighbour).chain([last]).for_each(|node| cluster.kill(node));
+    fs::remove_dir_all(cluster.node(last).folder().join("blobs")).unwrap();
+    cluster.restart(last);
+    let client = cluster.client(last);
     wait_for("an isolated node that is not ready", WAIT_TIMEOUT, || {
-        let warnings = cluster.aws(2).flotilla("GetStatus", &json!({}))["warnings"].to_string();
-        warnings.contains("isolated") && cluster.client(2).get("/readyz").text().contains("this new node")
+        let warnings = cluster.aws(last).flotilla("GetStatus", &json!({}))["warnings"].to_string();
+        warnings.contains("isolated") && client.get("/readyz").text().contains("this new node")
     });
-    cluster.kill(1);
-    cluster
+    cluster.kill(neighbour);
+    (cluster, client)
 }
 
+/// The fourth node has no vote, and waits for the silent voters.
 #[test]
 fn an_isolated_node_with_a_new_blob_disk_is_ready_only_while_no_neighbour_serves() {
-    let cluster = isolate_new_blob_disk(None);
-    wait_for("the region's last node to be ready", WAIT_TIMEOUT, || is_ready(&cluster.client(2)));
+    let (_cluster, last) = isolate_new_blob_disk(&["home", "home", "far", "far"], None);
+    wait_for("the region's last node to be ready", WAIT_TIMEOUT, || is_ready(&last));
 }
 
-/// The silent neighbour may merely be cut off, and would be replaced next.
+/// The layer is too large for the node. Its silent neighbour may merely be cut off, and would be replaced next.
 #[test]
 fn an_isolated_node_is_not_ready_while_a_silent_neighbour_has_the_blobs_that_it_lacks() {
-    let cluster = isolate_new_blob_disk(Some(&Image::oci(914, &[3 * MIB])));
+    let (_cluster, last) = isolate_new_blob_disk(&["home", "dr", "dr"], Some(&Image::oci(914, &[3 * MIB])));
     wait_for("the node to miss its neighbour", WAIT_TIMEOUT, || {
-        let answer = cluster.client(2).get("/readyz");
+        let answer = last.get("/readyz");
         assert_eq!(answer.status, 503, "a ready node lacks a pushed blob");
         answer.text().contains("a silent node may have")
     });
