@@ -55,7 +55,8 @@ pub(crate) enum FillRole {
 
 /// A fill's current role, with the state that only this role needs.
 enum Role {
-    Attached(NodeId),
+    /// Names the node to follow, until it has refused.
+    Attached(Option<NodeId>),
     /// Lists the nodes that have not been tried yet.
     Replica(Vec<NodeId>),
     Requester(Requester),
@@ -205,7 +206,7 @@ impl Plan {
         let role = match role {
             FillRole::Fetcher if is_proof => Role::Proof(Proof::FETCHING),
             _ if is_proof => Role::Proof(Proof::REQUESTING),
-            FillRole::Attached(node) => Role::Attached(node),
+            FillRole::Attached(node) => Role::Attached(Some(node)),
             FillRole::Replica(holders) => Role::Replica(holders.as_slice().to_vec()),
             FillRole::Requester => Role::Requester(Requester::default()),
             FillRole::Fetcher => Role::Fetcher(Fetcher::default()),
@@ -256,7 +257,8 @@ impl Plan {
             _ if facts.is_taken_over => None,
             Role::Requester(requester) => requester.choose(history, facts),
             Role::Attached(node) => history.ask_parent(WantMode::Follow, facts).or_else(|| {
-                (!history.avoided.contains(node)).then(|| history.join_rollout(*node, WantMode::Follow, facts))
+                let node = node.filter(|node| !history.avoided.contains(node))?;
+                Some(history.join_rollout(node, WantMode::Follow, facts))
             }),
             Role::Replica(holders) => {
                 holders.retain(|node| !history.is_corrupt(*node));

@@ -95,7 +95,8 @@ impl Plan {
 
     fn on_failure(&mut self, read: &Read, failure: &SourceFailure, facts: &Facts) {
         let (&Source::Peer(node), SourceFailure::Peer(error)) = (&read.source, failure) else { return };
-        let (is_adopted, is_parent) = (self.adopts_failures(read, error), self.asks_head() && !read.mode.is_lead());
+        let is_adopted = self.adopts_failures(read, error);
+        let is_parent = matches!(self.role, Role::Attached(_)) || self.asks_head() && !read.mode.is_lead();
         let history = &mut self.history;
         if let PeerDownloadError::Failed { reasons, .. } = error {
             history.has_heard_of_mismatch |= reasons.iter().any(|(_, reason)| *reason == FailureReason::Mismatch);
@@ -123,7 +124,12 @@ impl Plan {
             }
             // A parent that does not forward the blob may still be fit to fetch it for the region.
             PeerDownloadError::NotHere(_) | PeerDownloadError::Declined(_) | PeerDownloadError::Failed { .. }
-                if is_parent => {}
+                if is_parent =>
+            {
+                if let Role::Attached(followed) = &mut self.role {
+                    followed.take_if(|followed| *followed == node);
+                }
+            }
             _ if read.mode != WantMode::Copy => history.avoid(node),
             _ => {}
         }

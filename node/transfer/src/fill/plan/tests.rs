@@ -371,6 +371,19 @@ fn an_owners_copy_goes_further_only_for_a_client() {
 }
 
 #[test]
+fn a_head_whose_fill_has_ended_is_not_passed_over_by_the_owner_that_followed_it() {
+    let ended = || Ends(Interruption::Refused(SourceFailure::Peer(PeerDownloadError::NotHere(HEAD))));
+    let start = || (Ready, join(HEAD, Follow));
+    let rows = vec![
+        ("a client's fill asks the head", vec![start(), (ended(), join(HEAD, Lead))]),
+        ("the head decides about a retry", vec![start(), (head_reports(FailureReason::Mismatch), join(HEAD, Lead))]),
+        ("a silent head is checked", vec![start(), (Silence, CheckHead)]),
+        ("the fill ends without a client", vec![start(), (ended().with(|it| it.origins = Origins::None), NO_SOURCE)]),
+    ];
+    check(FillRole::Attached(HEAD), false, rows);
+}
+
+#[test]
 fn a_proof_fill_takes_bytes_only_from_its_origin() {
     let (lead, held) = (|| join(HEAD, LeadFromOrigin), || Claimed(Claim::HeldBy(OTHER), vec![]));
     let unproven = || Action::GiveUp(GiveUp::Unproven);
