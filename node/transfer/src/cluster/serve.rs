@@ -75,6 +75,7 @@ impl Serve<Have> for Transfer {
         if request.len() > MAX_HAVE_DIGESTS {
             return Err(malformed("too many digests in one request"));
         }
+        self.core.blobs.check_files_of(&request).await.map_err(|error| Fault::failed(&error))?;
         let mut answers = Vec::with_capacity(request.len());
         for digest in &request {
             // Hashing a large blob takes longer than the requester waits. Zeros stand for the unknown root.

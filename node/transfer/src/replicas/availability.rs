@@ -93,8 +93,9 @@ impl Transfer {
     async fn search(&self, digests: &[Digest], enough: Availability) -> Vec<Availability> {
         let quorum = if self.is_only_node() { 1 } else { WRITE_QUORUM };
         let mut found = Vec::with_capacity(digests.len());
+        let does_disk_answer = self.core.blobs.check_files_of(digests).await.is_ok();
         for digest in digests {
-            let is_here = self.holds(digest).await.unwrap_or(false);
+            let is_here = does_disk_answer && self.holds(digest).await.unwrap_or(false);
             found.push(Found { nodes: usize::from(is_here), is_here, has_object: false });
         }
         let is_open = |found: &Found| found.availability(quorum) < enough;

@@ -5,7 +5,7 @@ use flotilla_oci::Digest;
 use tokio::time::Instant;
 
 use super::{
-    fake::{digest_of, store_blob},
+    fake::{data_path, digest_of, store_blob},
     fleet::Fleet,
     *,
 };
@@ -79,4 +79,20 @@ async fn a_blob_that_has_not_reached_its_owners_takes_one_round_trip() {
     fleet.set_delay(delay);
     let (found, took) = search(&fleet, nodes[3], &[digest]).await;
     assert!(found == [RedundantHere] && took <= 2 * delay, "{found:?} after {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_deleted_while_its_node_has_it_open_does_not_count() {
+    let (fleet, nodes) = (Fleet::new(2).await, [NodeId(1), NodeId(2)]);
+    for (seed, deleted_on, expected) in
+        [(1, &nodes[..1], Readable), (2, &nodes[1..], Readable), (3, &nodes, Unreadable)]
+    {
+        let digest = stored_on(&fleet, seed, &nodes).await;
+        assert_eq!(search(&fleet, nodes[0], &[digest]).await.0, [RedundantHere]);
+        for node in deleted_on {
+            let path = data_path("/blobs".as_ref(), digest.to_string().trim_start_matches("sha256:"));
+            fleet.node(*node).host.disk.remove(&path).unwrap();
+        }
+        assert_eq!(search(&fleet, nodes[0], &[digest]).await.0, [expected], "deleted on {deleted_on:?}");
+    }
 }

@@ -76,6 +76,29 @@ impl BlobStore {
         }
     }
 
+    /// Like [`BlobStore::check_files`], but for `digests` alone. Call it before vouching for copies, because lookups
+    /// answer from the index and from open files, which outlast a deletion. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the disk hangs.
+    pub async fn check_files_of(&self, digests: &[Digest]) -> Result<(), StorageError> {
+        let known = Vec::from_iter(digests.iter().filter_map(|digest| Some((*digest, self.indexed_len(digest)?))));
+        if known.is_empty() {
+            return Ok(());
+        }
+        let check = move |inner: &Arc<Inner>| {
+            for (digest, len) in &known {
+                // Writers hold the lock while they sync, so it is taken only for a suspect file.
+                if !inner.layout.stat_complete(digest).is_ok_and(|stat| stat.len_bytes == len.0) {
+                    let _stripe = inner.lock_stripe(digest);
+                    inner.check_file(digest);
+                }
+            }
+            Ok(())
+        };
+        self.unless_hung(self.0.clone().run_on_disk(check)).await?
+    }
+
     async fn verify_with(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<bool, StorageError> {
         let was_open = self.0.table().get(digest).is_some();
         // Holding the reader keeps the blob from being evicted meanwhile.
