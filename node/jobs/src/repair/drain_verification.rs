@@ -107,7 +107,7 @@ impl Replicas {
     }
 
     /// Returns the nodes that are giving up their blobs, because they are being drained or their weight was set to 0.
-    fn leaving_nodes(&self) -> BTreeSet<NodeId> {
+    pub(super) fn leaving_nodes(&self) -> BTreeSet<NodeId> {
         let cluster = &self.view.load().cluster;
         let leaving = cluster.present().filter(|node| node.weight() == 0 && node.record.state != NodeState::Joining);
         leaving.map(|node| node.id()).collect()

@@ -203,7 +203,7 @@ impl Replicas {
     }
 
     /// Returns whether `node` is another node of this region.
-    fn is_regional_peer(&self, node: NodeId) -> bool {
+    pub(super) fn is_regional_peer(&self, node: NodeId) -> bool {
         let map = &self.view.load().cluster.map;
         node != self.node && map.region_of(node) == map.region_of(self.node)
     }

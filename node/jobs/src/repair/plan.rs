@@ -34,6 +34,10 @@ pub(crate) enum Tier {
     Cached,
 }
 
+impl Tier {
+    pub(crate) const ALL: [Self; 3] = [Self::Endangered, Self::Durable, Self::Cached];
+}
+
 /// The available remedy for a missing blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairAction {

@@ -95,10 +95,14 @@ impl Replicas {
             progress.phase = RepairPhase::Copying;
             progress.copying_since = copying_since;
         });
-        for tier in tiers {
+        for tier in &tiers {
+            // A blob changes its tier when a neighbour copies it, so the last scan also takes the tiers that had none.
+            let is_due = |it: &Tier| it == tier || Some(tier) == tiers.last() && !tiers.contains(it);
             walk.rewind();
             while let Some(missing) = self.next_missing(&mut walk).await? {
-                if let Some(stop) = self.execute(plan(missing, tier), epoch, &mut has_left_out).await? {
+                let copies =
+                    Tier::ALL.into_iter().filter(is_due).flat_map(|tier| plan(missing.clone(), tier)).collect();
+                if let Some(stop) = self.execute(copies, epoch, &mut has_left_out).await? {
                     return Ok(Some(stop));
                 }
             }
@@ -109,17 +113,15 @@ impl Replicas {
         if let Some(error) = walk.unrecorded {
             return Err(error);
         }
-        if has_left_out {
-            return Ok(Some(StopReason::DiskFull));
-        }
+        let shortage = has_left_out.then_some(StopReason::DiskFull);
         let progress = self.progress().load();
         let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0;
         if !self.is_awaited(epoch) {
             self.update_progress(|progress| progress.placed = epoch);
         } else if (!is_incomplete || tries + 1 >= MAX_RUNS_FOR_CACHED) && self.verify_before_drain(epoch).await? {
-            return self.finish(epoch).await;
+            return Ok(self.finish(epoch).await?.or(shortage));
         }
-        Ok(None)
+        Ok(shortage)
     }
 
     /// Ends a repair run in two steps:
@@ -134,7 +136,7 @@ impl Replicas {
             self.find_holders(&mut page, false).await;
             // Ignore blobs that no node has. Waiting for them would keep the change of the hash ring from ever
             // completing.
-            page.retain(|missing| missing.action() != RepairAction::Lost);
+            page.retain(|missing| missing.action() != RepairAction::Lost && self.holds_up_ring(missing));
             let copies =
                 page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
             let mut has_left_out = false;
@@ -218,6 +220,7 @@ impl Replicas {
                     continue;
                 };
                 let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
+                let is_spare = self.needs_spare_room(&copy);
                 running.spawn(async move {
                     let _admission = admission;
                     let has_room =
@@ -230,7 +233,11 @@ impl Replicas {
                     if !has_room().await? {
                         return Ok((copy, Err(None)));
                     }
-                    let taken = transfer.replicate(&copy.digest, copy.len, &copy.holders).await;
+                    let taken = if is_spare {
+                        transfer.replicate_directly(&copy.digest, copy.len, &copy.holders).await
+                    } else {
+                        transfer.replicate(&copy.digest, copy.len, &copy.holders).await
+                    };
                     Ok::<_, TransferError>((copy, taken.map_err(Some)))
                 });
             }

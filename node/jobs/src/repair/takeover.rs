@@ -1,5 +1,7 @@
 //! Limits the room that a node gives to another region's blobs while that region waits for a lost node. Without the
 //! limit, one lost node of a large region would fill every smaller one, and end its pushes.
+//!
+//! Such *spare copies* hold up no change of the ring, unless a leaving node would take a blob's second copy with it.
 
 use std::sync::Arc;
 
@@ -7,7 +9,7 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use parking_lot::Mutex;
 
-use super::{plan::MissingBlob, walk::PAGE_SIZE};
+use super::{copy_check::MIN_COPIES, plan::MissingBlob, walk::PAGE_SIZE};
 use crate::{Replicas, run_error::RunError};
 
 /// The room for spare copies. Its counts only grow, so that a measurement cannot overlook a copy that is on its way.
@@ -37,7 +39,7 @@ impl Replicas {
         holders.iter().any(|holder| region(*holder) != region(self.node)) && self.stands_in(digest)
     }
 
-    fn stands_in(&self, digest: &Digest) -> bool {
+    pub(super) fn stands_in(&self, digest: &Digest) -> bool {
         let view = self.view.load();
         let (Some(own), Ok(Some(record))) = (view.cluster.get(self.node), view.tables().blob(digest)) else {
             return false;
@@ -81,8 +83,27 @@ impl Replicas {
         Some(Admission(self.spare_room.clone(), bytes))
     }
 
+    /// Returns whether the copy counts against the limit. A second copy that only moves within this region does not, so
+    /// that a drain can end. The region head alone takes it.
     pub(super) fn needs_spare_room(&self, copy: &MissingBlob) -> bool {
-        copy.is_durable && self.is_spare_copy(&copy.digest, &copy.holders)
+        let moves_here = || {
+            let leaving = self.leaving_nodes();
+            copy.holders.iter().any(|holder| leaving.contains(holder) && self.is_regional_peer(*holder))
+                && self.may_lose_second_copy(copy)
+                && self.transfer.is_region_head(&copy.digest)
+        };
+        copy.is_durable && self.is_spare_copy(&copy.digest, &copy.holders) && !moves_here()
+    }
+
+    /// Returns whether this node must have the blob before it reports that it has its share of the ring.
+    pub(super) fn holds_up_ring(&self, copy: &MissingBlob) -> bool {
+        !self.is_spare_copy(&copy.digest, &copy.holders) || self.may_lose_second_copy(copy)
+    }
+
+    fn may_lose_second_copy(&self, copy: &MissingBlob) -> bool {
+        let leaving = self.leaving_nodes();
+        let staying = copy.holders.iter().filter(|holder| !leaving.contains(holder)).count();
+        !leaving.is_empty() && staying < MIN_COPIES && (staying < copy.holders.len() || !copy.is_complete)
     }
 
     pub(super) fn has_spare_room(&self, len: ByteLen) -> bool {

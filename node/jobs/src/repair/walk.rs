@@ -80,6 +80,8 @@ impl Replicas {
     /// First asks the nodes that should have the blob. If none has it, asks all nodes, but only in two cases:
     /// - The blob must be kept permanently.
     /// - `is_damaged` is set, which means that this node's own copy was damaged.
+    ///
+    /// A spare copy need not have followed earlier changes of the ring, so all nodes are asked for it while one leaves.
     pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
         let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
@@ -88,11 +90,13 @@ impl Replicas {
         fill_in(required, surveyed);
         // As a last resort, ask all nodes about the blobs that are still not found, because any node may happen to have
         // a copy. Do this only for blobs that must be kept permanently, or whose local copy was damaged.
-        let without_holders =
-            lacked.iter_mut().filter(|missing| (missing.is_durable || is_damaged) && missing.holders.is_empty());
-        let without_holders: Vec<&mut MissingBlob> = without_holders.collect();
-        let surveyed = self.transfer.survey_all_nodes(&digests_of(&without_holders)).await;
-        fill_in(without_holders, surveyed);
+        let is_node_leaving = !self.leaving_nodes().is_empty();
+        let doubtful = Vec::from_iter(lacked.iter_mut().filter(|missing| {
+            (missing.is_durable || is_damaged) && missing.holders.is_empty()
+                || is_node_leaving && missing.is_durable && self.stands_in(&missing.digest)
+        }));
+        let surveyed = self.transfer.survey_all_nodes(&digests_of(&doubtful)).await;
+        fill_in(doubtful, surveyed);
         for missing in lacked {
             missing.is_throttled = self.limiter.is_throttled(&missing.holders);
         }

@@ -216,6 +216,58 @@ async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
     }
 }
 
+/// Starts two nodes with pushed blobs and a far region of small nodes, and loses one of the two.
+async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Vec<NodeId>) {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.join(N2).await;
+    let small = Vec::from_iter((11..).map(NodeId).take(rooms.len()));
+    for (node, room) in small.iter().zip(rooms) {
+        fleet.set_capacity(*node, ByteLen(room * LEN));
+        fleet.join_in("far", *node).await;
+        fleet.wait_until_settled().await;
+    }
+    let blobs = fleet.add_placed_blobs(&["r"]).await;
+    fleet.kill(N2);
+    fleet.set_state(N2, NodeState::Lost);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    (fleet, blobs, small)
+}
+
+async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
+    fleet.set_state(node, NodeState::Draining);
+    let mut views = fleet.world().views.clone();
+    let drained = views.wait_until(|view| view.cluster.has_handed_over(view.cluster.get(node).unwrap()));
+    tokio::time::timeout(Duration::from_secs(600), drained).await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drain_costs_no_second_copy() {
+    for rooms in [&[20, 20, 20, 20][..], &[100, 100, 5], &[20, 20, 20, 30]] {
+        let (fleet, blobs, small) = lose_node_beside_small_region(rooms).await;
+        let (leaving, mut had_two) = (*small.last().unwrap(), Vec::new());
+        for digest in &blobs {
+            had_two.push(fleet.holders(digest).await.len() > 1);
+        }
+        assert!(is_drained_in_time(&fleet, leaving).await, "{rooms:?}");
+        for (digest, _) in blobs.iter().zip(had_two).filter(|(_, had_two)| *had_two) {
+            let staying = fleet.holders(digest).await.into_iter().filter(|node| *node != leaving);
+            assert!(staying.count() > 1, "{rooms:?}: {digest}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no_room() {
+    let (fleet, ..) = lose_node_beside_small_region(&[20, 20]).await;
+    assert!(!is_drained_in_time(&fleet, N1).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_head_stores_no_spare_copy_for_a_neighbour_with_more_room() {
+    let (fleet, _, small) = lose_node_beside_small_region(&[10, 100]).await;
+    assert_eq!(Vec::from_iter(small.iter().map(|node| fleet.node(*node).blobs.usage().blobs)), [8, 60]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_drain_of_a_region_moves_the_cached_blobs_that_cannot_be_fetched_again() {
     for (is_offline, is_limited) in [(false, false), (true, false), (true, true)] {

@@ -123,6 +123,19 @@ impl Transfer {
         self.copy_from_holders(digest, len, holders, false, None).await
     }
 
+    /// Like [`Transfer::replicate`], but leaves no copy on the region head, which may have no room for one.
+    ///
+    /// # Errors
+    /// As [`Transfer::replicate`].
+    pub async fn replicate_directly(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        holders: &[NodeId],
+    ) -> Result<(), TransferError> {
+        self.copy_from_holders(digest, len, holders, false, None).await
+    }
+
     /// Copies the blob directly from one of `holders`. Unlike [`Transfer::replicate`], this may copy from another
     /// region.
     ///
