@@ -66,15 +66,27 @@ impl Cluster {
     /// Returns the lost nodes that the operator still counts on, because no later node has taken their names in
     /// their regions.
     pub fn missing(&self) -> impl Iterator<Item = &ClusterNode> {
-        let is_replaced = |lost: &NodeRecord| {
-            let mut namesakes = self
-                .nodes
-                .values()
-                .map(|node| &node.record)
-                .filter(|other| other.name == lost.name && other.region == lost.region);
-            namesakes.any(|other| !other.state.is_gone() || other.joined_at > lost.joined_at)
+        self.lost_without_successor(|_, _| true)
+    }
+
+    /// Like [`Cluster::missing`], but includes a recovery node whose name an ordinary node has taken. Its disk is not
+    /// expected back, but only its removal shows that the operator has given up the recovery copies.
+    pub fn unreplaced(&self) -> impl Iterator<Item = &ClusterNode> {
+        let is_marked = |node: &ClusterNode| node.member.as_ref().is_some_and(|member| member.dr);
+        self.lost_without_successor(move |lost, namesake| is_marked(namesake) || !is_marked(lost))
+    }
+
+    fn lost_without_successor(
+        &self,
+        can_replace: impl Fn(&ClusterNode, &ClusterNode) -> bool,
+    ) -> impl Iterator<Item = &ClusterNode> {
+        let is_replaced = move |lost: &ClusterNode| {
+            let NodeRecord { name, region, joined_at, .. } = &lost.record;
+            let mut namesakes = self.nodes.values().filter(|it| it.record.name == *name && it.record.region == *region);
+            namesakes
+                .any(|it| (!it.record.state.is_gone() || it.record.joined_at > *joined_at) && can_replace(lost, it))
         };
-        self.nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(&node.record))
+        self.nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(node))
     }
 
     /// Returns whether every node with a share in `region`, or in all regions, has reported that it has its blobs for

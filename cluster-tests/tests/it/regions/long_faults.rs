@@ -264,8 +264,17 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
     let token = cluster.token(&json!({}));
     let _unmarked = cluster.replacement(1, &token).env("FLOTILLA_NODE_DR", "false").start();
     assert!(warnings(&cluster).contains(&format!("`flotilla node delete {id}`")), "{}", warnings(&cluster));
+    assert_eq!((lost_nodes(&cluster), is_recovery_safe(&cluster, 0)), (Some(1.0), Some(false)));
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
     assert!(!warnings(&cluster).contains("node.dr"), "{}", warnings(&cluster));
+    assert_eq!(lost_nodes(&cluster), Some(0.0));
+}
+
+#[test]
+fn a_region_whose_nodes_were_all_stopped_cleanly_is_missed() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
+    assert!(cluster.node_mut(1).terminate().success());
+    wait_for("a warning", WAIT_TIMEOUT, || warnings(&cluster).contains("no node in 'dr' is reachable"));
 }
 
 #[test]

@@ -27,7 +27,7 @@ impl Collector for StateGauges {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let view = self.view.load();
         let mut lost = BTreeMap::from_iter(view.cluster.present().map(|node| (&node.record.region, 0u64)));
-        view.cluster.missing().for_each(|node| *lost.entry(&node.record.region).or_default() += 1);
+        view.cluster.unreplaced().for_each(|node| *lost.entry(&node.record.region).or_default() += 1);
         let help = "Lost nodes that an operator has neither removed nor replaced";
         let mut family = encoder.encode_descriptor("flotilla_nodes_lost", help, None, MetricType::Gauge)?;
         for (region, count) in lost {

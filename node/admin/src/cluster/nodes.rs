@@ -243,7 +243,7 @@ impl Nodes {
 
     /// Returns the lost nodes that an operator has neither removed nor replaced, ordered by name.
     pub(super) fn missing(&self) -> Vec<NodeView> {
-        let missing: BTreeSet<NodeId> = self.view.load().cluster.missing().map(ClusterNode::id).collect();
+        let missing: BTreeSet<NodeId> = self.view.load().cluster.unreplaced().map(ClusterNode::id).collect();
         self.all().into_iter().filter(|node| missing.contains(&node.record.id)).collect()
     }
 

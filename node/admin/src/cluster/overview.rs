@@ -1,7 +1,7 @@
 //! Builds the cluster overview: Raft membership, the progress of moving blobs between nodes, and warnings for the
 //! operator.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, count};
 use flotilla_registry::{NodeRecord, NodeState};
@@ -114,6 +114,7 @@ impl Reports {
         let may_rejoin = promotion.is_some_and(|promotion| self.host.clock.now().since(promotion.at) < REJOIN_TIME);
         warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
         warnings.extend(unmarked_warnings(&cluster));
+        warnings.extend(self.stopped_region_warnings(nodes));
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
         }
@@ -140,11 +141,23 @@ impl Reports {
         warnings
     }
 
+    /// Returns a warning for each region that is silent as a whole, because maintenance excuses only single nodes.
+    fn stopped_region_warnings(&self, nodes: &[NodeView]) -> Vec<String> {
+        let excused =
+            nodes.iter().filter(|node| node.record.state != NodeState::Draining && self.is_in_maintenance(node));
+        let mut regions = BTreeSet::from_iter(excused.map(|node| &node.record.region));
+        regions.retain(|region| nodes.iter().all(|node| node.suspect || node.record.region != **region));
+        let warning = |region| format!("no node in '{region}' is reachable: that region serves and copies nothing");
+        regions.into_iter().map(warning).collect()
+    }
+
+    fn is_in_maintenance(&self, node: &NodeView) -> bool {
+        node.member.as_ref().and_then(|member| member.maintenance_until) > Some(self.host.clock.now())
+    }
+
     fn add_node_warnings(&self, node: &NodeView, warnings: &mut Vec<String>) {
         let (name, now) = (&node.record.name, self.host.clock.now());
-        let in_maintenance =
-            node.member.as_ref().and_then(|member| member.maintenance_until).is_some_and(|until| until > now);
-        if node.suspect && !in_maintenance {
+        if node.suspect && !self.is_in_maintenance(node) {
             warnings.push(format!("node '{name}' is unreachable"));
         }
         // A lost node that reaches only some nodes resumes again and again.
@@ -206,9 +219,7 @@ fn missing_warning(cluster: &Cluster, lost: &NodeRecord, may_rejoin: bool) -> St
 /// Returns a warning for each node of a disaster recovery region that has joined without `node.dr`.
 fn unmarked_warnings(cluster: &Cluster) -> Vec<String> {
     let is_marked = |node: &&ClusterNode| node.member.as_ref().is_some_and(|member| member.dr);
-    // A lost node counts although another has taken its name, because only its removal shows that the change is meant.
-    let lost = cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost);
-    let marked: Vec<&ClusterNode> = cluster.present().chain(lost).filter(is_marked).collect();
+    let marked: Vec<&ClusterNode> = cluster.present().chain(cluster.unreplaced()).filter(is_marked).collect();
     let warning = |node: &ClusterNode| {
         let NodeRecord { name, region, .. } = &node.record;
         let other = &marked.iter().find(|other| other.record.region == *region)?.record;
