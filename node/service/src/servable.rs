@@ -14,7 +14,7 @@ use flotilla_runtime::{Clock, Published, TtlCache};
 use flotilla_state::View;
 use flotilla_transfer::Transfer;
 
-pub(crate) use self::copies::refuse_unreadable;
+pub(crate) use self::copies::{DR_SYNC_TIMEOUT, refuse_unreadable, wait_for_dr_sync};
 use crate::{DataKeys, Gates, Parts, ServiceError, blocks::Blocks};
 
 const NAMED_LINKS_CAPACITY: usize = 16_384;

@@ -434,6 +434,31 @@ fn a_full_recovery_region_holds_up_no_drain_elsewhere() {
 }
 
 #[test]
+fn with_sync_a_restore_and_an_index_wait_for_the_layers_of_earlier_pushes() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "dr"]));
+    let (node, deleted, child) = (push::root(&cluster, 0), Image::oci(909, &[3 * MIB]), Image::oci(910, &[3 * MIB]));
+    push::image(&node, OWN, "deleted", &deleted);
+    push::image(&node, OWN, "child", &child);
+    let token = cluster.token(&json!({}));
+    let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
+    cluster.adopt(small);
+    wait_for("a full node", WAIT_TIMEOUT, || warnings(&cluster).contains("node 'n3' has no room"));
+    // A rule makes deleted images restorable.
+    let rules = json!([{"destinations": [{"region": "dr", "registryId": "000000000000"}]}]);
+    cluster.aws(0).ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}}));
+    cluster.aws(0).ecr("BatchDeleteImage", &json!({"repositoryName": OWN, "imageIds": [{"imageTag": "deleted"}]}));
+    let (input, index) = (json!({"repositoryName": OWN, "imageDigest": deleted.digest()}), Image::index(vec![child]));
+    let is_restored = || cluster.aws(0).try_flotilla("RestoreImage", &input).is_ok();
+    let is_index_pushed = || push::manifest(&node, OWN, "index", &index).status == 201;
+
+    cluster.node(0).run(&["dr", "update", "--sync"]);
+    assert_eq!([is_restored(), is_index_pushed()], [false; 2]);
+    cluster.node(0).run(&["dr", "update", "--sync=false"]);
+    wait_for("the restore", WAIT_TIMEOUT, is_restored);
+    wait_for("the push", WAIT_TIMEOUT, is_index_pushed);
+}
+
+#[test]
 fn a_replacement_under_a_new_name_is_not_ready_while_a_dead_node_keeps_its_vote() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3));
     cluster.kill(2);

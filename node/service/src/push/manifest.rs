@@ -302,17 +302,10 @@ impl Push {
     ///
     /// Blobs from earlier pushes are checked too, because the setting may have been off when they were pushed.
     async fn sync_blobs(&self, repository: &Name, manifest: &Manifest) -> Result<(), ServiceError> {
-        let view = self.view.load();
-        if !view.recovery().sync {
+        if !self.view.load().recovery().sync {
             return Ok(());
         }
-        let mut blobs = Vec::with_capacity(manifest.blobs.len());
-        for blob in manifest.named_blobs() {
-            // Skip blobs without a link. The push will fail later, when the manifest is stored, with one error that
-            // lists all missing blobs.
-            blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));
-        }
-        Ok(self.owner.wait_for_dr_sync(&blobs).await?)
+        self.servable.sync_linked(repository, &self.servable.blobs_of(repository, manifest).await?).await
     }
 }
 

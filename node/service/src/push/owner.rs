@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, causes};
-use flotilla_consensus::DisasterRecoveryError;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::{Refusal, kms::PublicKey};
@@ -19,7 +18,10 @@ use super::{
     quota::check_layer,
     second_copy::{SEGMENT_BYTES, SecondCopies},
 };
-use crate::{Parts, Proposer, ServiceError};
+use crate::{
+    Parts, Proposer, ServiceError,
+    servable::{DR_SYNC_TIMEOUT, wait_for_dr_sync},
+};
 
 /// Maximum number of request bodies received at once. Each may buffer 2 MiB.
 const MAX_CONCURRENT_BODIES: usize = 64;
@@ -34,10 +36,6 @@ const MAX_PARTS: u64 = 4_200;
 const PART_SIZES_TTL: Duration = Duration::from_secs(3_600);
 /// How long a completed upload is remembered, in case the client repeats its final request.
 const COMPLETED_TTL: Duration = Duration::from_secs(600);
-
-/// How long a push waits while none of its bytes reach the disaster recovery regions. This must be less than the minute
-/// after which AWS SDKs time out. Copies that have started continue after the push stops waiting.
-const DR_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) struct Upload;
 
@@ -319,7 +317,9 @@ impl UploadOwner {
             Ok(_) => {
                 // Wait until the disaster recovery regions have the blob, if that is configured. A timeout can be
                 // ignored here, because the push of the manifest waits for the same blob again.
-                let _ = tokio::time::timeout(DR_SYNC_TIMEOUT, self.wait_for_dr_sync(&[(*digest, size)])).await;
+                let blobs = [(*digest, size)];
+                let _ =
+                    tokio::time::timeout(DR_SYNC_TIMEOUT, wait_for_dr_sync(&self.view, &self.transfer, &blobs)).await;
                 Ok(())
             }
             // The push conflicts with what is already recorded. For example, this digest is known with a different
@@ -332,17 +332,6 @@ impl UploadOwner {
     /// Returns the region that keeps the blobs that this node links.
     pub(super) fn home(&self) -> String {
         self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned()
-    }
-
-    /// With `dr.sync` (synchronous disaster recovery), waits until the recovery regions have these blobs.
-    pub(super) async fn wait_for_dr_sync(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
-        if !self.view.load().recovery().sync {
-            return Ok(());
-        }
-        match self.transfer.sync_regions_unless_stalled(blobs, DR_SYNC_TIMEOUT).await {
-            true => Ok(()),
-            false => Err(PushError::Apart(DisasterRecoveryError::Behind)),
-        }
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
     manifest::digest_of,
     owner::{UploadRequest, UploadStep},
 };
-use crate::{Permit, Profiles, ServiceError, signing_profiles::SignError};
+use crate::{Permit, Profiles, ServiceError, servable::wait_for_dr_sync, signing_profiles::SignError};
 
 /// The manifests of one profile's signatures with their digests, or the lasting reason why there are none.
 type Signed = Result<Vec<(Digest, Bytes)>, SigningFailure>;
@@ -155,7 +155,7 @@ impl ManagedSigning {
         let sizes: Vec<_> = blobs.iter().map(|(digest, bytes)| (*digest, ByteLen(bytes.len() as u64))).collect();
         let stores = blobs.into_iter().map(|(digest, bytes)| self.store_blob(repository, incarnation, digest, bytes));
         join_all(stores).await.into_iter().collect::<Result<(), _>>()?;
-        self.push.owner.wait_for_dr_sync(&sizes).await?;
+        wait_for_dr_sync(&self.push.view, &self.push.owner.transfer, &sizes).await?;
         Ok(Ok(manifests))
     }
 

@@ -1,12 +1,15 @@
 //! Decides which linked blobs a push may rely on. A link alone proves nothing, because it stays when the blob is
 //! evicted or its nodes fail. See `docs/protocols.md#skipped-blobs`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_consensus::DisasterRecoveryError;
 use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::{Refusal, image::Provenance};
-use flotilla_transfer::Availability;
+use flotilla_runtime::Published;
+use flotilla_state::View;
+use flotilla_transfer::{Availability, Transfer};
 
 use super::Servable;
 use crate::{PushError, ServiceError, settings::rules::content::allows_push};
@@ -15,6 +18,9 @@ use crate::{PushError, ServiceError, settings::rules::content::allows_push};
 const MANIFESTS_PER_TURN: usize = 50;
 /// Maximum number of blobs that a refusal lists.
 const MAX_LISTED: usize = 100;
+/// How long a push waits while none of its bytes reach the disaster recovery regions. This must be less than the minute
+/// after which AWS SDKs time out. Copies that have started continue after the push stops waiting.
+pub(crate) const DR_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Servable {
     /// Returns the length of a linked blob that is at least as available as `wanted`. A blob that is only cached need
@@ -59,7 +65,8 @@ impl Servable {
     /// Makes sure that the blobs of a deleted image can be read and have their copies. They stay in their regions.
     ///
     /// # Errors
-    /// `Refused(Unlinked)` if a blob cannot be read. [`PushError::OneCopy`] if no node can take a second copy.
+    /// `Refused(Unlinked)` if a blob cannot be read. [`PushError::OneCopy`] if no node can take a second copy,
+    /// and [`PushError::Apart`] as [`wait_for_dr_sync`].
     pub(crate) async fn secure_deleted(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
         if self.view.load().tables().deleted_image(repository, image)?.is_none() {
             return Ok(());
@@ -77,7 +84,16 @@ impl Servable {
             let copies = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await;
             copies.map_err(|error| PushError::from(&error))?.ok_or(PushError::OneCopy)?;
         }
-        Ok(())
+        self.sync_linked(repository, &digests).await
+    }
+
+    /// Calls [`wait_for_dr_sync`] for those of `digests` that the repository has. The change itself refuses the others.
+    pub(crate) async fn sync_linked(&self, repository: &Name, digests: &[Digest]) -> Result<(), ServiceError> {
+        let mut blobs = Vec::with_capacity(digests.len());
+        for digest in digests {
+            blobs.extend(self.view.load().tables().link(repository, digest)?.map(|link| (*digest, link.size)));
+        }
+        Ok(Box::pin(wait_for_dr_sync(&self.view, &self.transfer, &blobs)).await?)
     }
 
     /// Returns the blobs that a pull of `manifest` needs: its own, and those of the pushed images that it lists.
@@ -127,6 +143,19 @@ impl Servable {
     pub(crate) fn is_durable(&self, digest: &Digest) -> Result<bool, StoreError> {
         Ok(self.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable()))
     }
+}
+
+/// With `dr.sync`, waits until the recovery regions have these blobs. Fails with [`PushError::Apart`] if they cannot.
+pub(crate) async fn wait_for_dr_sync(
+    view: &Published<View>,
+    transfer: &Transfer,
+    blobs: &[(Digest, ByteLen)],
+) -> Result<(), PushError> {
+    let is_on = view.load().recovery().sync;
+    if is_on && !transfer.sync_regions_unless_stalled(blobs, DR_SYNC_TIMEOUT).await {
+        return Err(PushError::Apart(DisasterRecoveryError::Behind));
+    }
+    Ok(())
 }
 
 /// Returns the refusal of an image whose blobs are linked but cannot be read. It is the one for blobs that were never
