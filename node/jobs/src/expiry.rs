@@ -3,7 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_runtime::{Host, Published};
+use flotilla_base::causes;
+use flotilla_runtime::{Host, Period, Periodic, Published};
 use flotilla_state::{Op, View};
 use tokio::time::{Instant, sleep};
 
@@ -15,17 +16,21 @@ const PAUSE_FACTOR: u32 = 3;
 
 /// Starts the job, which runs until the node stops. It only does work on the leader.
 pub fn spawn_expiry_job(host: &Host, group: Arc<dyn RaftGroup>, view: Published<View>) {
-    spawn_leader_job(host, group.clone(), "expiry", (group, view), |(group, view)| async move {
+    spawn_leader_job(host, group.clone(), "expiry", (host.clone(), group, view), |(host, group, view)| async move {
+        let mut job = Periodic::begin(&host, "expiry", Period::of(CHECK_INTERVAL));
         loop {
-            if let Err(error) = catch_up(&*group, &view).await {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to expire deleted images");
+            match catch_up(&*group, &view).await {
+                Ok(true) => job.succeeded(),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(error = causes(&error), "failed to expire deleted images"),
             }
             sleep(CHECK_INTERVAL).await;
         }
     });
 }
 
-async fn catch_up(group: &dyn RaftGroup, view: &Published<View>) -> Result<(), RunError> {
+/// Returns whether no expired image is left.
+async fn catch_up(group: &dyn RaftGroup, view: &Published<View>) -> Result<bool, RunError> {
     // Images that expire later wait for the next run, so that a steady trickle does not cause a tick for each.
     let now = view.load().meta.time;
     let is_behind = |view: &View| view.tables().has_expired_images(now.min(view.meta.time));
@@ -34,5 +39,5 @@ async fn catch_up(group: &dyn RaftGroup, view: &Published<View>) -> Result<(), R
         group.propose(Op::Tick).await?;
         sleep(began.elapsed() * PAUSE_FACTOR).await;
     }
-    Ok(())
+    Ok(!is_behind(&view.load())?)
 }

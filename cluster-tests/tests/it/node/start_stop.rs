@@ -58,6 +58,8 @@ fn a_job_that_came_due_while_the_node_was_off_runs_at_its_start() {
     fs::write(file, json!({"first_start": an_hour_earlier}).to_string()).unwrap();
     flotilla.start_again();
     wait_for("a success of each job", WAIT_TIMEOUT, || count_successes(&flotilla) == tasks.len());
+    let expiry = || flotilla.metrics().sum("flotilla_job_last_success_timestamp_seconds", &["task=\"expiry\""]);
+    wait_for("a success of the expiry", WAIT_TIMEOUT, || expiry() > Some(0.0));
 }
 
 #[test]
