@@ -224,4 +224,12 @@ async fn lost_blobs_are_reported_and_the_epoch_settles() {
     fleet.wait_until_settled().await;
     fleet.node(N2).wait_for_runs(1).await;
     assert_eq!(fleet.node(N2).job.progress().load().lost_blobs, 5);
+
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let mut writer = fleet.node(N1).blobs.begin(&blobs[0], ByteLen(LEN)).await.unwrap();
+    writer.write(fleet::content(1)).await.unwrap();
+    writer.publish().await.unwrap();
+    fleet.run(fleet.link("again", blobs[0], &[N1]));
+    let is_recounted = fleet.node(N2).progress_until(|it| it.lost_blobs == 4 && it.phase == RepairPhase::Idle);
+    tokio::time::timeout(Duration::from_secs(60), is_recounted).await.expect("a blob that is back must not stay lost");
 }

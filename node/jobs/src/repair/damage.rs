@@ -106,14 +106,15 @@ impl DamageLog {
     }
 
     /// Records how the repair of a damaged blob ended. A blob that is not on the list of damaged blobs is ignored,
-    /// unless its outcome is `Unrecoverable`.
-    pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
+    /// unless its outcome is `Unrecoverable`. Returns whether an unrecoverable blob is no longer missed.
+    pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) -> bool {
         let mut state = self.state.lock();
         let before = state.open.get(&digest).map(|open| open.blob.state);
         if before != Some(outcome) && (before.is_some() || outcome == CopyState::Unrecoverable) {
             self.metrics.repaired.inc_by(u64::from(outcome == CopyState::Repaired));
             self.change(&mut state, digest, outcome);
         }
+        before == Some(CopyState::Unrecoverable) && outcome != CopyState::Unrecoverable
     }
 
     /// Returns an integrity report with only the damage fields filled in.

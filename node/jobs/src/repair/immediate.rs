@@ -122,7 +122,10 @@ impl Replicas {
     async fn attempt(&self, digest: Digest, failures: u32) -> bool {
         match self.repair(digest, failures).await {
             Ok(Some(outcome)) => {
-                self.damage.record_outcome(digest, outcome);
+                if self.damage.record_outcome(digest, outcome) {
+                    // Only a run counts the lost blobs, of which `flotilla status` warns.
+                    self.run_now();
+                }
                 // Keep retrying an unrecoverable blob: a push or a returning node may bring it back.
                 outcome != CopyState::Unrecoverable
             }
