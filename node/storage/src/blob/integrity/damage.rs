@@ -126,14 +126,18 @@ impl Inner {
         }
     }
 
+    /// Returns the length of a complete blob that is open or in the index. Does not access the disk.
+    pub(super) fn known_len(&self, digest: &Digest) -> Option<u64> {
+        let open = self.table().get(digest).filter(|blob| blob.is_complete()).map(|blob| blob.len);
+        open.or_else(|| self.lru().entry(digest).map(|indexed| indexed.len))
+    }
+
     /// Checks that a complete blob's file still exists and has the expected length, without reading it. If the check
     /// fails, the blob is treated as absent from then on.
     ///
     /// The caller must hold the lock from `lock_stripe` for this blob.
     pub(in crate::blob) fn check_file(&self, digest: &Digest) {
-        let open = self.table().get(digest).filter(|blob| blob.is_complete()).cloned();
-        let indexed = self.lru().entry(digest).map(|indexed| indexed.len);
-        let Some(len) = open.as_ref().map(|blob| blob.len).or(indexed) else { return };
+        let Some(len) = self.known_len(digest) else { return };
         let cause = match self.layout.stat_complete(digest) {
             Ok(stat) if stat.len_bytes != len => "the length of its file has changed",
             Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",

@@ -80,18 +80,24 @@ impl BlobStore {
     /// answer from the index and from open files, which outlast a deletion. Cancel safe.
     ///
     /// # Errors
-    /// Fails if the disk hangs.
+    /// Fails if the disk hangs, or cannot say whether one of the files exists.
     pub async fn check_files_of(&self, digests: &[Digest]) -> Result<(), StorageError> {
-        let known = Vec::from_iter(digests.iter().filter_map(|digest| Some((*digest, self.indexed_len(digest)?))));
+        let known = Vec::from_iter(digests.iter().filter_map(|digest| Some((*digest, self.0.known_len(digest)?))));
         if known.is_empty() {
             return Ok(());
         }
         let check = move |inner: &Arc<Inner>| {
             for (digest, len) in &known {
-                // Writers hold the lock while they sync, so it is taken only for a suspect file.
-                if !inner.layout.stat_complete(digest).is_ok_and(|stat| stat.len_bytes == len.0) {
-                    let _stripe = inner.lock_stripe(digest);
-                    inner.check_file(digest);
+                match inner.layout.stat_complete(digest) {
+                    Ok(stat) if stat.len_bytes == *len => {}
+                    Err(error) if error.kind() != ErrorKind::NotFound => {
+                        return Err(io_error("read", &inner.layout.complete(digest).data)(error));
+                    }
+                    // Writers hold the lock while they sync, so it is taken only for a suspect file.
+                    _ => {
+                        let _stripe = inner.lock_stripe(digest);
+                        inner.check_file(digest);
+                    }
                 }
             }
             Ok(())

@@ -116,6 +116,22 @@ async fn missing_and_truncated_files_are_found_without_a_read() {
 }
 
 #[tokio::test]
+async fn an_open_file_that_the_disk_cannot_find_again_is_not_vouched_for() {
+    let (folder, bytes) = (tempfile::tempdir().unwrap(), content(5_000, 8));
+    let (config, digest) = (BlobConfig { dir: folder.path().into(), ..config() }, sha256(&bytes));
+    let mut metrics = Registry::default();
+    let store = BlobStore::open(Host::system(), config, Arc::new(AlwaysEvictable), &mut metrics).await.unwrap();
+    let _reader = fill(&store, &bytes).await.unwrap();
+    store.check_files_of(&[digest]).await.unwrap();
+    // With a file in place of its folder, the path fails with another error than "not found".
+    let shard = folder.path().join("sealed").join(&digest.hex()[..2]);
+    std::fs::rename(&shard, folder.path().join("moved")).unwrap();
+    std::fs::write(&shard, "").unwrap();
+    let error = store.check_files_of(&[digest]).await.unwrap_err();
+    assert!(error.to_string().contains(&digest.hex()[..]), "{error}");
+}
+
+#[tokio::test]
 async fn an_upload_replaces_a_damaged_copy() {
     let (disk, bytes) = (MemoryDisk::default(), content(LEN, 7));
     let (store, digest) = (warm(&disk, &bytes).await, sha256(&bytes));
