@@ -264,6 +264,7 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
     let token = cluster.token(&json!({}));
     let _unmarked = cluster.replacement(1, &token).env("FLOTILLA_NODE_DR", "false").start();
     assert!(warnings(&cluster).contains(&format!("`flotilla node delete {id}`")), "{}", warnings(&cluster));
+    assert!(!warnings(&cluster).contains("bring it back"), "one cause has two warnings: {}", warnings(&cluster));
     assert_eq!((lost_nodes(&cluster), is_recovery_safe(&cluster, 0)), (Some(1.0), Some(false)));
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": id}));
     assert!(!warnings(&cluster).contains("node.dr"), "{}", warnings(&cluster));

@@ -242,9 +242,9 @@ impl Nodes {
     }
 
     /// Returns the lost nodes that an operator has neither removed nor replaced, ordered by name.
-    pub(super) fn missing(&self) -> Vec<NodeView> {
-        let missing: BTreeSet<NodeId> = self.view.load().cluster.unreplaced().map(ClusterNode::id).collect();
-        self.all().into_iter().filter(|node| missing.contains(&node.record.id)).collect()
+    pub(super) fn unreplaced(&self) -> Vec<NodeView> {
+        let lost: BTreeSet<NodeId> = self.view.load().cluster.unreplaced().map(ClusterNode::id).collect();
+        self.all().into_iter().filter(|node| lost.contains(&node.record.id)).collect()
     }
 
     fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {

@@ -112,7 +112,11 @@ impl Reports {
         let cluster = self.view.load().cluster.clone();
         let promotion = self.view.load().tables().promotion().ok().flatten();
         let may_rejoin = promotion.is_some_and(|promotion| self.host.clock.now().since(promotion.at) < REJOIN_TIME);
-        warnings.extend(self.nodes.missing().iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
+        let mut missing = self.nodes.unreplaced();
+        // `unmarked_warnings` reports a lost node whose place an ordinary node has taken.
+        let is_namesake = |a: &NodeRecord, b: &NodeRecord| a.name == b.name && a.region == b.region;
+        missing.retain(|lost| !cluster.present().any(|node| is_namesake(&node.record, &lost.record)));
+        warnings.extend(missing.iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
         warnings.extend(unmarked_warnings(&cluster));
         warnings.extend(self.stopped_region_warnings(nodes));
         for node in nodes {

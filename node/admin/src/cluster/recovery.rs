@@ -205,7 +205,7 @@ impl DisasterRecovery {
             self.reports.bucket()
         );
         // A region is measured against the nodes that the operator gave it, however long they have been silent.
-        nodes.extend(self.reports.nodes.missing());
+        nodes.extend(self.reports.nodes.unreplaced());
         let deadline = has_leader.then(|| Instant::now() + time);
         let survey = self.survey_durable_blobs(&view, &nodes, bucket.as_ref(), earlier, deadline).await?;
         let raft = self.consensus.status();
