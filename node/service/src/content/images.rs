@@ -245,6 +245,7 @@ impl Images {
     /// - `Refused(Unlinked)` if something that the image references cannot be restored, or cannot be read now.
     /// - `Refused(FrozenTag)` if `tag` already exists and is immutable.
     /// - `Blocked` if an operator has blocked the image or tag.
+    /// - `Push` if its blobs cannot get their second copies, or with `dr.sync` cannot reach the recovery regions.
     pub async fn restore(
         &self,
         permit: Permit<'_>,
