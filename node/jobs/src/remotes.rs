@@ -64,7 +64,9 @@ impl Remotes {
         let RemotesParts { host, view, group, outbound, bandwidth } = parts;
         let throttle = bandwidth.map(|bandwidth| Arc::new(Throttle::new(bandwidth)));
         let job = Arc::new(Self { host, view, group, outbound, throttle, metrics: Metrics::register(registry) });
-        spawn_leader_job(&job.host, job.group.clone(), "remotes", job.clone(), Self::lead);
+        spawn_leader_job(&job.host, job.group.clone(), "remotes", job.clone(), |job| async move {
+            tokio::join!(job.clone().lead(), job.watch_comparisons());
+        });
         job.host.tasks.spawn_job("remote metrics", job.clone(), |job| async move {
             job.host.tasks.drain().unless_begun(job.export_counters()).await;
         });

@@ -116,6 +116,8 @@ fn a_comparison_repairs_losses_and_reports_what_may_have_expired() {
     assert!(has(&registry, APP, "v0", oldest) && main.compare("plain").is_empty());
     sites.links[2].close();
     assert!(main.compare("plain").contains_key("failure"));
+    let metrics = main.cluster.node(0).metrics();
+    assert!(metrics.sum("flotilla_job_last_success_timestamp_seconds", &["task=\"remote_comparison\""]) > Some(0.0));
 }
 
 /// Follows "Fail over and return" in `docs/remotes.md`.

@@ -14,13 +14,13 @@ use flotilla_registry::{
     document::{DocumentId, Remote},
     replica::{InventoryQuery, Received},
 };
-use flotilla_runtime::BoxFuture;
+use flotilla_runtime::{BoxFuture, Period, Periodic};
 use flotilla_state::{Comparison, ComparisonStep, Difference, Op, RemoteDeletion};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{CHECK_INTERVAL, fault::Fault, inventory::unfit_answer, sender::Sender};
+use super::{CHECK_INTERVAL, Remotes, fault::Fault, inventory::unfit_answer, sender::Sender};
 
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// The interval for a new remote, and after a comparison that has found lasting differences.
@@ -29,6 +29,8 @@ const SHORT_INTERVAL: Duration = Duration::from_secs(300);
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 /// The least pause after a comparison, as a multiple of its duration.
 const REST_FACTOR: u32 = 20;
+/// How long comparisons may stay due before the job is overdue. One of a million images can take hours.
+const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 /// Number of repositories that are compared at once: with a cluster, and with any other registry.
 const REPOSITORIES_AT_ONCE: (usize, usize) = (16, 2);
 /// Maximum number of pages of one repository at a cluster. Its quota allows half as many pushed images.
@@ -43,6 +45,45 @@ struct Run<'a> {
     follows_promotion: bool,
 }
 
+impl Remotes {
+    /// Reports a success whenever no comparison is due. One that never ends would otherwise leave its remote's last
+    /// verdict standing without an alert.
+    pub(super) async fn watch_comparisons(&self) {
+        let period = Period { patience: PATIENCE, ..Period::of(MIN_INTERVAL) };
+        let mut job = Periodic::begin(&self.host, "remote_comparison", period);
+        loop {
+            let documents = self.view.load().documents.clone();
+            if documents.all::<Remote>().all(|(_, remote)| matches!(self.is_comparison_due(remote, false), Ok(false))) {
+                job.succeeded();
+            }
+            sleep(MIN_INTERVAL).await;
+        }
+    }
+
+    fn is_comparison_due(&self, remote: &Remote, has_doubts: bool) -> Result<bool, StoreError> {
+        let (view, to) = (self.view.load(), &remote.destination);
+        let stored = view.tables().comparisons(to)?;
+        if stored.is_requested() || !view.meta.compares_remotes() || !view.wanted_remotes(None).contains(&remote) {
+            return Ok(stored.is_requested());
+        }
+        let added_at = view.documents.record(&DocumentId::of::<Remote>(&remote.name)).map(|it| it.created_at);
+        let last = stored.last.as_ref();
+        let rest = last.map(|last| last.ended_at.since(last.started_at) * REST_FACTOR).unwrap_or_default();
+        let has_doubts = has_doubts && view.tables().waiting_page(&to.queue_name(), None, 1)?.is_empty();
+        let pause = match last {
+            _ if stored.predates(view.meta.cluster_epoch) => {
+                last.and_then(|it| it.failure.as_ref()).map_or(Duration::ZERO, |_| MIN_INTERVAL)
+            }
+            _ if has_doubts => MIN_INTERVAL.max(rest),
+            Some(last) if last.lasting() == 0 => INTERVAL.max(rest),
+            _ => SHORT_INTERVAL.max(rest),
+        };
+        // The distance counts in both directions, because an earlier leader's clock may have been far ahead.
+        let since = last.map(|last| last.ended_at).or(added_at).unwrap_or_default();
+        Ok(Duration::from_millis(self.host.clock.now().0.abs_diff(since.0)) >= pause)
+    }
+}
+
 impl Sender {
     /// Compares the remote whenever that is due, until it is cancelled.
     pub(super) async fn keep_comparing(&self) {
@@ -55,33 +96,8 @@ impl Sender {
         }
     }
 
-    fn is_due(&self) -> Result<bool, StoreError> {
-        let (view, to) = (self.job.view.load(), &self.remote.destination);
-        let stored = view.tables().comparisons(to)?;
-        if stored.is_requested() || !view.meta.compares_remotes() || !view.wanted_remotes(None).contains(&&self.remote)
-        {
-            return Ok(stored.is_requested());
-        }
-        let added_at = view.documents.record(&DocumentId::of::<Remote>(&self.remote.name)).map(|it| it.created_at);
-        let last = stored.last.as_ref();
-        let rest = last.map(|last| last.ended_at.since(last.started_at) * REST_FACTOR).unwrap_or_default();
-        let has_doubts = self.has_doubts.load(Ordering::Relaxed)
-            && view.tables().waiting_page(&to.queue_name(), None, 1)?.is_empty();
-        let pause = match last {
-            _ if stored.predates(view.meta.cluster_epoch) => {
-                last.and_then(|it| it.failure.as_ref()).map_or(Duration::ZERO, |_| MIN_INTERVAL)
-            }
-            _ if has_doubts => MIN_INTERVAL.max(rest),
-            Some(last) if last.lasting() == 0 => INTERVAL.max(rest),
-            _ => SHORT_INTERVAL.max(rest),
-        };
-        // The distance counts in both directions, because an earlier leader's clock may have been far ahead.
-        let since = last.map(|last| last.ended_at).or(added_at).unwrap_or_default();
-        Ok(Duration::from_millis(self.job.host.clock.now().0.abs_diff(since.0)) >= pause)
-    }
-
     async fn compare_if_due(&self) -> Result<(), Fault> {
-        if !self.is_due()? {
+        if !self.job.is_comparison_due(&self.remote, self.has_doubts.load(Ordering::Relaxed))? {
             return Ok(());
         }
         self.has_doubts.store(false, Ordering::Relaxed);
