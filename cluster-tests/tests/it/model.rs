@@ -6,6 +6,7 @@
 //!
 //! [`life`] uses the same site for faults that last long and overlap, beside clients that never stop.
 
+mod access;
 mod bucket;
 mod catalogue;
 mod client;
@@ -65,6 +66,16 @@ fn the_quick_seeds_set_replace_and_remove_a_prefix_policy_beside_an_own_one() {
         }
     }
     assert_eq!(changes, BTreeSet::from([(false, true), (true, true), (true, false)]));
+}
+
+#[test]
+fn the_quick_seeds_store_and_remove_a_deny_in_both_kinds_of_policy() {
+    let steps = QUICK_SEEDS.concat().into_iter().flat_map(|seed| Plan::new(seed, QUICK_STEPS).steps);
+    let changes = BTreeSet::from_iter(steps.filter_map(|step| match step {
+        Step::Do(Operation::Deny { holder, is_on, .. }) => Some((holder, is_on)),
+        _ => None,
+    }));
+    assert_eq!(changes.len(), 4, "{changes:?}");
 }
 
 /// Runs two short seeds side by side, because each mostly waits for grace periods. The seeds in CI were chosen to cover

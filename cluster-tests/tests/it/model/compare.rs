@@ -12,6 +12,7 @@ use cluster_tests::{Content, Image};
 use serde_json::{Value, json};
 
 use super::{
+    access,
     catalogue::{Item, ItemId, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, send},
     faults::blob_files,
@@ -32,6 +33,7 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     }
     let listings = (0..REPOSITORIES.len()).map(|at| listing(node, model, at)).collect::<Attempt<Vec<_>>>()?;
     policies(node, model)?;
+    access::compare(site, node, model)?;
     signing::compare(node, model)?;
     usage(node, model, &listings)?;
     remote_queue(node, model)?;

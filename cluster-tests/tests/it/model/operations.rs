@@ -10,6 +10,7 @@ use cluster_tests::{
 use serde_json::json;
 
 use super::{
+    access,
     catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
     compare,
@@ -56,6 +57,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
         }
     }
     signing::prepare(&node);
+    site.reader = Some(access::prepare(site, &node));
     node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
     if site.scans {
         let database = "flotilla-scanning/trivy-db";
@@ -146,6 +148,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::PrefixPolicy { prefix, keep: None } => {
             done_if("LifecyclePolicyNotFound", node.flotilla("DeletePrefixLifecyclePolicy", &json!({"prefix": prefix})))
         }
+        O::Deny { repository, holder, is_on } => access::deny(site, node, repository, holder, is_on),
         O::Use { repository, item } => {
             let workloads = json!([{"namespace": "model", "kind": "Pod", "name": "app"}]);
             let used = format!("localhost/{}@{}", name(repository), image(item).digest());

@@ -3,6 +3,7 @@
 use cluster_tests::Rng;
 
 use super::{
+    access::Holder,
     catalogue::{Catalogue, ItemId, KEYS, KeyId, REPOSITORIES, RepositoryId},
     reference::{KeyState, Model},
 };
@@ -91,6 +92,12 @@ pub enum Operation {
     PrefixPolicy {
         prefix: &'static str,
         keep: Option<usize>,
+    },
+    /// Stores or removes a statement that keeps a user out of the repository.
+    Deny {
+        repository: RepositoryId,
+        holder: Holder,
+        is_on: bool,
     },
     /// Reports that a pod runs the image. No report ends that.
     Use {
@@ -220,6 +227,14 @@ impl Step {
         Some(Self::Do(Operation::PrefixPolicy { prefix, keep }))
     }
 
+    /// Returns the change of a Deny that follows a push or a new tag.
+    fn deny_after(&self, model: &Model<'_>) -> Option<Self> {
+        use Operation::{Deny, Push, Tag};
+        let Self::Do(Push { repository, item, .. } | Tag { repository, item, .. }) = *self else { return None };
+        let holder = if item.is_multiple_of(2) { Holder::User } else { Holder::Repository };
+        Some(Self::Do(Deny { repository, holder, is_on: !model.state.denies.contains(&(repository, holder)) }))
+    }
+
     /// Returns the name of the step's variant.
     pub fn kind(&self) -> String {
         let text = match self {
@@ -253,7 +268,7 @@ impl Plan {
                 }
                 model.apply(&step);
                 // These steps draw no random number and do not count, so that a seed keeps its faults.
-                let followers = [step.use_after(), step.policy_after(&model)];
+                let followers = [step.use_after(), step.policy_after(&model), step.deny_after(&model)];
                 steps.push(step);
                 drawn += 1;
                 for follower in followers.into_iter().flatten() {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    access::Holder,
     catalogue::{Catalogue, ItemId, KEYS, Kind, REPOSITORIES, RepositoryId},
     plan::{Fault, Layout, Operation, Step},
 };
@@ -44,6 +45,8 @@ pub struct State {
     pub blocked: BTreeSet<ItemId>,
     /// The images that were reported as in use. A mark outlives its image and its repository.
     pub marked: BTreeSet<(RepositoryId, ItemId)>,
+    /// The repositories that a policy keeps from the user of [`super::access`].
+    pub denies: BTreeSet<(RepositoryId, Holder)>,
     pub is_aes256_on: bool,
     has_replication_rule: bool,
     prefix_policies: BTreeMap<&'static str, Option<usize>>,
@@ -260,7 +263,7 @@ impl<'a> Model<'a> {
             O::DeleteImage { repository, item } => state.holds(repository, item) && !self.is_child(repository, item),
             O::Recreate { repository } => state.is_open(repository) && REPOSITORIES[repository].upstream_name.is_none(),
             O::Lifecycle { repository, .. } => !state.repositories[repository].images.is_empty(),
-            O::OwnPolicy { repository, .. } => !REPOSITORIES[repository].is_private,
+            O::OwnPolicy { repository, .. } | O::Deny { repository, .. } => !REPOSITORIES[repository].is_private,
             O::PrefixPolicy { prefix, keep } => keep != state.prefix_policy(prefix),
             O::Gate { repository, is_on } => {
                 let Contents { images, has_gate, .. } = &state.repositories[repository];
@@ -335,9 +338,12 @@ impl<'a> Model<'a> {
                 let old = std::mem::take(&mut self.state.repositories[repository]);
                 let all = old.images.into_iter().chain(old.leftovers).chain(old.uncollected).chain(old.restorable);
                 self.state.repositories[repository].uncollected = all.collect();
+                self.state.denies.remove(&(repository, Holder::Repository));
                 self.state.repositories[repository].policy =
                     self.state.prefix_policy(REPOSITORIES[repository].prefix());
             }
+            O::Deny { repository, holder, is_on: true } => _ = self.state.denies.insert((repository, holder)),
+            O::Deny { repository, holder, is_on: false } => _ = self.state.denies.remove(&(repository, holder)),
             O::Use { repository, item } => _ = self.state.marked.insert((repository, item)),
             O::Lifecycle { repository, keep } => {
                 self.keep_newest(repository, keep);

@@ -14,6 +14,7 @@ use cluster_tests::Rng;
 use flotilla_base::Timestamp;
 
 use super::{
+    access,
     catalogue::{Catalogue, REPOSITORIES},
     client::Node,
     compare,
@@ -100,7 +101,9 @@ impl Run<'_> {
         self.model.apply(step);
         match step {
             // These steps are frequent, so the slow comparison of images and disks is left to the next one.
-            Step::Do(Operation::OwnPolicy { .. } | Operation::PrefixPolicy { .. }) => self.compare_policies(),
+            Step::Do(Operation::OwnPolicy { .. } | Operation::PrefixPolicy { .. } | Operation::Deny { .. }) => {
+                self.compare_policies();
+            }
             Step::Mend | Step::Do(Operation::Restore | Operation::Drain { .. }) => self.compare(true),
             _ => self.compare(false),
         }
@@ -168,7 +171,9 @@ impl Run<'_> {
 
     fn compare_policies(&self) {
         if let Some(&node) = self.healthy_nodes().last() {
-            eventually(|| compare::policies(&self.site.node(node), &self.model));
+            let node = self.site.node(node);
+            eventually(|| compare::policies(&node, &self.model));
+            eventually(|| access::compare(&self.site, &node, &self.model));
         }
     }
 

@@ -105,6 +105,8 @@ pub struct Site<'a> {
     /// The folder or URL of the newest backup.
     newest_backup: String,
     root: Option<Aws>,
+    /// The keys of the user of [`super::access`].
+    pub reader: Option<Aws>,
     pub scans: bool,
     pub fakes_clocks: bool,
     pub folder: TempDir,
@@ -141,6 +143,7 @@ impl<'a> Site<'a> {
             restores: 0,
             newest_backup: String::new(),
             root: None,
+            reader: None,
             scans: false,
             fakes_clocks: false,
             folder: TempDir::new().unwrap(),
