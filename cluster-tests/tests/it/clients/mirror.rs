@@ -228,6 +228,33 @@ fn mirror_check_reports_configuration_problems_and_successful_pulls() {
     assert!(code == Some(1) && printed.contains("no cache rule of this registry mirrors"), "{printed}");
 }
 
+#[test]
+fn mirror_check_reads_the_same_config_path_as_containerd() {
+    let Some(containerd) = required(find("containerd"), "containerd") else { return };
+    let folder = TempDir::new().unwrap();
+    let (config, import) = (folder.path().join("config.toml"), folder.path().join("more.toml"));
+    let table = |plugin: &str| format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"/wanted\"\n");
+    let (old, new) = (table("io.containerd.grpc.v1.cri"), table("io.containerd.cri.v1.images"));
+    let runtime = "[plugins.\"io.containerd.grpc.v1.cri\".containerd]\nsnapshotter = \"native\"\n";
+    let imports = format!("version = 2\nimports = [\"{}/m*.toml\"]\n", folder.path().display());
+    for (text, imported) in [
+        (table("cri"), ""),
+        (old.clone(), ""),
+        (format!("version = 2\n{old}"), ""),
+        (format!("version = 2\n{new}"), ""),
+        (imports.clone(), &old),
+        (format!("{imports}{old}"), runtime),
+    ] {
+        fs::write(&config, &text).unwrap();
+        fs::write(&import, format!("version = 2\n{imported}")).unwrap();
+        let dump = run(Command::new(&containerd.0).arg("--config").arg(&config).args(["config", "dump"]));
+        let mut check = Command::new(crate::FLOTILLA);
+        let output = check.args(["mirror", "check", "--containerd-config"]).arg(&config).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(printed.contains("config_path is '/wanted'"), dump.contains("/wanted"), "{text}{imported}{printed}");
+    }
+}
+
 /// Returns the shell block that follows the marker `<!-- ci: NAME -->` in `docs/clients.md`.
 fn block(name: &str) -> String {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/clients.md");

@@ -2,6 +2,7 @@
 //! node.
 
 mod config;
+mod config_path;
 mod pull;
 
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use self::config::Target;
+use self::{config::Target, config_path::Found};
 use crate::{
     error::CliError,
     options::ClientOptions,
@@ -122,16 +123,17 @@ fn containerd(check: &CheckOptions, environment: &Environment, host: &str, resul
         None => None,
     };
     let configured = match &file {
-        Some(file) => match config::config_path(file) {
-            Ok(folders) => {
-                results.record(MirrorCheckStatus::Ok, format!("{}: config_path is '{folders}'", file.display()));
-                Some(folders)
-            }
-            Err(why) => {
-                results.record(MirrorCheckStatus::Failed, format!("{}: {why}", file.display()));
-                None
-            }
-        },
+        Some(file) => {
+            let (status, text, folders) = match config_path::find(file, config_path::installed) {
+                Ok(Found { folders, doubt: None }) => {
+                    (MirrorCheckStatus::Ok, format!("config_path is '{folders}'"), Some(folders))
+                }
+                Ok(Found { folders, doubt: Some(doubt) }) => (MirrorCheckStatus::Skipped, doubt, Some(folders)),
+                Err(why) => (MirrorCheckStatus::Failed, why, None),
+            };
+            results.record(status, format!("{}: {text}", file.display()));
+            folders
+        }
         None => None,
     };
     let folders: Vec<PathBuf> = match (&check.certs_dir, configured) {

@@ -1,4 +1,4 @@
-//! Reads containerd's `config_path` setting and the hosts.toml files below that path.
+//! Reads the hosts.toml files below containerd's `config_path`.
 
 use std::path::{Path, PathBuf};
 
@@ -7,44 +7,12 @@ use toml::{Table, Value};
 
 use crate::{client::transport::Endpoint, files::input};
 
-/// The names of the CRI plugin that has the registry settings. The first is used up to containerd 1.7, and the second
-/// from 2.0 on.
-const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
-
 /// How containerd connects to one node: the endpoint, the certificate authority to trust, and the login.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) endpoint: Endpoint,
     pub(super) ca_file: Option<PathBuf>,
     pub(super) authorization: Option<Secret>,
-}
-
-/// Returns the `config_path` setting from containerd's configuration `file`. Also searches the files listed in its
-/// `imports`, but does not expand wildcards in their names.
-pub(super) fn config_path(file: &Path) -> Result<String, String> {
-    let config = read(file)?;
-    if let Some(found) = in_config(&config) {
-        return Ok(found);
-    }
-    let imports = config.get("imports").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
-    for import in imports {
-        let import = file.parent().unwrap_or(Path::new("/")).join(import);
-        if let Some(found) = read(&import).ok().as_ref().and_then(in_config) {
-            return Ok(found);
-        }
-    }
-    let version = config.get("version").and_then(Value::as_integer).unwrap_or(1);
-    let plugin = PLUGINS[usize::from(version >= 3)];
-    Err(format!(
-        "config_path is not set, so that no hosts.toml is read: add [plugins.\"{plugin}\".registry] with config_path = \
-         \"/etc/containerd/certs.d\" and restart containerd"
-    ))
-}
-
-fn in_config(config: &Table) -> Option<String> {
-    let plugins = config.get("plugins")?;
-    let path = |plugin: &&str| plugins.get(*plugin)?.get("registry")?.get("config_path")?.as_str();
-    PLUGINS.iter().filter_map(path).find(|path| !path.is_empty()).map(str::to_owned)
 }
 
 /// Returns the hosts.toml that containerd uses for `host`, and the nodes that it lists, in order.
@@ -106,7 +74,7 @@ fn target(url: &str, table: Option<&Table>, folder: &Path) -> Option<Target> {
     })
 }
 
-fn read(file: &Path) -> Result<Table, String> {
+pub(super) fn read(file: &Path) -> Result<Table, String> {
     let text = input::file(file, input::DOCUMENT_LIMIT).map_err(|error| format!("{}: {error}", file.display()))?;
     // Report only the error message, not the offending line, which may contain an authorization header.
     toml::from_str(&text).map_err(|error| format!("{} is not TOML: {}", file.display(), error.message()))
@@ -117,30 +85,6 @@ mod tests {
     use std::fs;
 
     use super::{super::super::write::tests::Folder, *};
-
-    #[test]
-    fn both_generations_of_containerd_are_read() {
-        let folder = Folder::new("config");
-        let file = folder.path("config.toml");
-        let path = |text: &str| {
-            fs::write(&file, text).unwrap();
-            config_path(&file)
-        };
-        for plugin in PLUGINS {
-            let text = format!(
-                "[plugins.\"{plugin}\".registry]\nconfig_path = \"/etc/containerd/certs.d:/etc/docker/certs.d\""
-            );
-            assert_eq!(path(&text).unwrap(), "/etc/containerd/certs.d:/etc/docker/certs.d");
-        }
-        fs::write(folder.path("more.toml"), "[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/x\"")
-            .unwrap();
-        assert_eq!(path("imports = [\"more.toml\"]").unwrap(), "/x");
-        let missing =
-            path("version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"\"").unwrap_err();
-        assert!(missing.contains("io.containerd.grpc.v1.cri"), "{missing}");
-        assert!(path("version = 3").unwrap_err().contains("io.containerd.cri.v1.images"));
-        assert!(path("no toml = [").unwrap_err().contains("not TOML"));
-    }
 
     #[test]
     fn the_registrys_own_file_comes_before_the_default() {
