@@ -15,7 +15,7 @@ use super::{
     mention::{Field, Mention},
     reference::Reference,
     rules::Rules,
-    yaml_images::image_fields,
+    yaml_images::{global_registry, image_fields},
 };
 use crate::files::{yaml, yaml::YamlError};
 
@@ -57,6 +57,8 @@ pub(super) enum SkipReason {
     Shared(usize),
     #[error("line {0}: an image reference spans several lines or contains escapes")]
     NotReplaceable(usize),
+    #[error("line {0}: these values name one registry for several images, so rewrite the output of `helm template`")]
+    GlobalRegistry(usize),
 }
 
 /// The byte ranges to replace and their replacements, keyed by start offset.
@@ -75,7 +77,7 @@ pub(super) fn edit(
 ) -> Result<Edited, SkipReason> {
     let text = text::decode(bytes).map_err(SkipReason::Encoding)?;
     let (yaml, dockerfile) = match format.unwrap_or_else(|| Format::of_text(&text)) {
-        Format::Yaml => (yaml_mentions(&text).map_err(SkipReason::Yaml)?, Dockerfile::default()),
+        Format::Yaml => (yaml_mentions(&text)?, Dockerfile::default()),
         Format::Dockerfile => (Vec::new(), Dockerfile::parse(&text).map_err(SkipReason::Dockerfile)?),
     };
     let mut edited = Edited::default();
@@ -120,8 +122,11 @@ pub(super) fn edit(
     Ok(edited)
 }
 
-fn yaml_mentions(text: &str) -> Result<Vec<Mention>, YamlError> {
-    let documents = yaml::parse(text)?;
+fn yaml_mentions(text: &str) -> Result<Vec<Mention>, SkipReason> {
+    let documents = yaml::parse(text).map_err(SkipReason::Yaml)?;
+    if let Some(line) = documents.iter().filter(|it| !image_fields(it).is_empty()).find_map(global_registry) {
+        return Err(SkipReason::GlobalRegistry(line));
+    }
     let field = |scalar| Field::of_scalar(text, scalar);
     let places = documents.iter().flat_map(image_fields).filter(|place| place.name.is_string());
     Ok(places
@@ -196,6 +201,23 @@ mod tests {
             assert_eq!(forward(&marked.replace('§', "")), marked.replace('§', "cache:5000/hub/library/"));
         }
         assert_eq!(forward(r#"{"image": "quay.io\/a\/b" }"#), r#"{"image": "cache:5000/quay/a/b" }"#);
+    }
+
+    #[test]
+    fn values_with_a_global_registry_are_left_alone() {
+        let image = "controller: {image: {image: ingress-nginx/controller, tag: v1}}";
+        for global in [
+            "global: {image: {registry: registry.k8s.io}}",
+            "global: {imageRegistry: 'corp:5000'}",
+            "global: {hub: docker.io/istio}",
+            "imageRegistry: quay.io",
+        ] {
+            let skipped = edit(&format!("{image}\n{global}"), &rules(), Direction::Forward);
+            assert!(matches!(skipped, Err(SkipReason::GlobalRegistry(2))), "{global}: {skipped:?}");
+        }
+        for unset in ["global: {imageRegistry: ''}", "global: {image: {registry: gcr.io, repository: a/b}}"] {
+            assert!(forward(&format!("{image}\n{unset}")).contains("cache:5000/hub/ingress-nginx"), "{unset}");
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ impl Format {
         let extension = name.rsplit('.').next().unwrap_or_default();
         let first_word = name.split(['.', '-', '_']).next().unwrap_or_default();
         let is_build_file = |word: &str| ["dockerfile", "containerfile"].contains(&word);
-        if name.contains('.') && ["yaml", "yml"].contains(&extension) {
+        if name.contains('.') && ["yaml", "yml"].contains(&extension) || name == "kustomization" {
             Some(Self::Yaml)
         } else if OTHER_EXTENSIONS.split(' ').any(|other| other == extension) {
             None
@@ -66,7 +66,7 @@ mod tests {
                 "Dockerfile a/Containerfile dockerfile Dockerfile.dev Dockerfile-arm x.Dockerfile",
                 Some(Format::Dockerfile),
             ),
-            ("a.yaml A.YML Dockerfile.yaml", Some(Format::Yaml)),
+            ("a.yaml A.YML Dockerfile.yaml Kustomization", Some(Format::Yaml)),
             ("Dockerfile.dockerignore dockerfile.go Dockerfiles yaml - a.json", None),
         ] {
             names.split(' ').for_each(|name| assert_eq!(Format::of_name(Path::new(name)), format, "{name}"));

@@ -19,15 +19,46 @@ const SKIPPED_KEYS: [&str; 7] = ["metadata", "labels", "annotations", "environme
 /// A map with a `repository` key counts as a container image if it also has one of these keys. `repository` alone is
 /// not enough, because it may name a Git or chart repository.
 const IMAGE_PART_KEYS: [&str; 5] = ["tag", "registry", "digest", "pullPolicy", "imagePullPolicy"];
+/// The keys with which charts name the registry of all their images.
+const GLOBAL_REGISTRY_KEYS: [&str; 3] = ["registry", "imageRegistry", "hub"];
+/// The keys below which Kustomize has its overrides of images.
+const OVERRIDE_LISTS: [&str; 3] = ["images", "imageTags", "imageTag"];
+/// The keys that only such an override has.
+const OVERRIDE_KEYS: [&str; 3] = ["newName", "newTag", "tagSuffix"];
 
 pub(super) fn image_fields(document: &Node) -> Vec<ImageFields<'_>> {
-    let mut walk = Walk { is_kubernetes: document.get("apiVersion").is_some(), image_fields: Vec::new() };
+    // A kustomization needs no `apiVersion`. It lists its resources, whereas those of Helm values are a map.
+    let is_list = |key: &str| document.get(key).is_some_and(|value| matches!(value.content, Content::List(_)));
+    let is_kubernetes = document.get("apiVersion").is_some();
+    let has_overrides = is_kubernetes || is_list("resources") || is_list("bases");
+    let mut walk = Walk { is_kubernetes, has_overrides, built: Vec::new(), image_fields: Vec::new() };
     walk.node(document, "");
+    // A Compose service with a `build` key gives a name to the image that it builds, so no service pulls that name.
+    walk.image_fields.retain(|place| !walk.built.contains(&without_latest(place.name)));
     walk.image_fields
+}
+
+/// Returns the line at which Helm values name one registry for all their images. Only the chart's templates know which
+/// names it precedes or overrides.
+pub(super) fn global_registry(document: &Node) -> Option<usize> {
+    // Flux's `HelmRelease` has the values below `spec`.
+    let values = document.get("spec").and_then(|spec| spec.get("values")).unwrap_or(document);
+    let scopes = [Some(values), values.get("global")].into_iter().flatten();
+    let maps = scopes.flat_map(|scope| [Some(scope), scope.get("image")]).flatten();
+    let mut unnamed = maps.filter(|map| scalar(map, "repository").or(scalar(map, "image")).is_none());
+    let is_set = |map: &Node, key: &str| scalar(map, key).is_some_and(|value| value.text.contains(['.', ':']));
+    unnamed.find_map(|map| Some(map.get(GLOBAL_REGISTRY_KEYS.iter().find(|key| is_set(map, key))?)?.line))
+}
+
+fn without_latest(name: &Scalar) -> &str {
+    name.text.strip_suffix(":latest").unwrap_or(&name.text)
 }
 
 struct Walk<'a> {
     is_kubernetes: bool,
+    /// Whether every entry of the [`OVERRIDE_LISTS`] names an image.
+    has_overrides: bool,
+    built: Vec<&'a str>,
     image_fields: Vec<ImageFields<'a>>,
 }
 
@@ -58,14 +89,16 @@ impl<'a> Walk<'a> {
             // machine image. Treat it as a container image if the value contains `:`, `/` or `@`, or if the same map
             // has a `name` field, as a container spec does.
             "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
-            // If a Compose service has a `build` key, `image` is the name for the image that it builds. That image is
-            // not pulled.
-            "image" => map.get("build").is_none(),
+            "image" if map.get("build").is_some() => return self.built.push(without_latest(scalar)),
+            "image" => true,
             // An image volume has its image in `image.reference`.
             "reference" => key == "image",
             // Also rewrite the names in Kustomize's `images` list. Otherwise they would no longer match the rewritten
             // image names in the other files.
-            "name" | "newName" => key == "images" && self.is_kubernetes,
+            "name" | "newName" => {
+                OVERRIDE_LISTS.contains(&key)
+                    && (self.has_overrides || OVERRIDE_KEYS.iter().any(|key| map.get(key).is_some()))
+            }
             _ => false,
         };
         if is_image {
@@ -130,8 +163,19 @@ mod tests {
                 "{apiVersion: kustomize.config.k8s.io/v1beta1, images: [{name: nginx, newName: quay.io/a/b, newTag: 1}]}",
                 "nginx,quay.io/a/b",
             ),
+            ("{resources: [../base], images: [{name: nginx, digest: d}]}", "nginx"),
+            (
+                "{images: [{name: app, newName: quay.io/a/b}], imageTags: [{name: redis, newTag: 7}]}",
+                "app,quay.io/a/b,redis",
+            ),
+            ("{apiVersion: builtin, kind: ImageTagTransformer, imageTag: {name: nginx, digest: d}}", "nginx"),
+            ("{resources: {limits: {cpu: 1}}, images: [{name: frontend, digest: d}]}", ""),
             ("{services: {web: {image: nginx, environment: {image: z}}}, x-base: {image: y}}", "nginx,y"),
             ("{services: {web: {image: our/web, build: web}, db: {image: postgres}}}", "postgres"),
+            (
+                "{services: {worker: {image: 'app:latest'}, web: {image: app, build: .}, old: {image: 'app:1'}}}",
+                "app:1",
+            ),
             ("{image: {repository: a, tag: 1}, sidecar: {image: {registry: quay.io, repository: b}}}", "a,quay.io b"),
             ("{image: {registry: , repository: a}, imageTwo: {repository: b}}", "a"),
             (
