@@ -34,7 +34,6 @@ fn replace(
     content: &[u8],
     create: impl FnOnce(&Path) -> io::Result<Arc<dyn File>>,
 ) -> io::Result<()> {
-    let folder = path.parent().ok_or_else(|| io::Error::other("the path has no parent folder"))?;
     let mut temp = path.as_os_str().to_owned();
     temp.push(".tmp");
     let temp = Path::new(&temp);
@@ -43,7 +42,12 @@ fn replace(
     // Sync before renaming, so that the name never refers to bytes that a power loss could lose.
     file.sync()?;
     disk.rename(temp, path)?;
-    disk.sync_dir(folder)
+    disk.sync_dir(folder_of(path))
+}
+
+/// Returns the folder that holds `path`. For a bare file name, that is the working directory.
+pub(crate) fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Reads an entire file, or returns `None` if it does not exist.

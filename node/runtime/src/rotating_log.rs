@@ -19,7 +19,7 @@ use std::{
 use flotilla_base::{ByteLen, Timestamp};
 
 pub use self::file::LogFile;
-use crate::{Disk, File};
+use crate::{Disk, File, durable::folder_of};
 
 /// Bytes read per disk access.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -209,10 +209,6 @@ impl RotatingLogSnapshot {
         }
         Ok(())
     }
-}
-
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn numbered(path: &Path, number: u64) -> PathBuf {
