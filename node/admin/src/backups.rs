@@ -18,12 +18,15 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, ByteRange, LogIndex, NodeId, Secret, Timestamp, causes, store::StoreError};
+use flotilla_base::{
+    ByteLen, ByteRange, LogIndex, NodeId, Secret, Timestamp, causes,
+    store::{PAGE_ROWS, StoreError},
+};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_peer::Peers;
 use flotilla_runtime::{ByteStream, File, Host, Published, TtlCache};
-use flotilla_service::{Audit, Parts, Permit, ServiceError};
+use flotilla_service::{ACCESS_KEY_PURPOSE, Audit, Parts, Permit, ServiceError};
 use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::{Evictable, Keyring};
 use flotilla_transfer::{Blob, BlobRequest, EvictionPolicy, Reader, Transfer, TransferError};
@@ -126,7 +129,8 @@ impl Backups {
     /// Exports the current state for a backup. Writes continue during the export.
     ///
     /// # Errors
-    /// - `NotNow` if another export is being written, the disk is full, or the cluster's key is being rotated.
+    /// - `NotNow` if another export is being written, the disk is full, or the cluster's key is being rotated. Also if
+    ///   keys are wanted, and the keyring belongs to another cluster.
     /// - `Unavailable` if so much is written during the export that a consistent copy cannot be made.
     pub async fn create(
         self: &Arc<Self>,
@@ -143,6 +147,11 @@ impl Backups {
         // reachable; the local state is then exported as it is.
         let lacks_majority = self.consensus.read_barrier().await.is_err();
         let keys = self.keyring.export();
+        if passphrase.is_some() && !self.does_keyring_fit()? {
+            return Err(not_now(
+                "this node's keyring opens none of the cluster's access keys: bring back the right one",
+            ));
+        }
         let exported = loop {
             match self.consensus.export().await {
                 Err(error) if is_disk_full(&error) && self.close_stalest() => {}
@@ -167,6 +176,20 @@ impl Backups {
         self.spawn_expiry(id.clone());
         self.bucket_faults.note_new_backup();
         Ok(NewBackup { id, len, applied, meta, keys, lacks_majority })
+    }
+
+    /// Returns whether the keyring opens one of the access keys, if there are any. A backup with another keyring would
+    /// count as good, and push out those that can be restored.
+    fn does_keyring_fit(&self) -> Result<bool, StoreError> {
+        let (view, mut after) = (self.view.load(), None::<String>);
+        loop {
+            let page = view.tables().access_keys(after.as_deref(), PAGE_ROWS)?;
+            let Some(last) = page.last() else { return Ok(after.is_none()) };
+            if page.iter().any(|key| self.keyring.decrypt(ACCESS_KEY_PURPOSE, &key.secret).is_ok()) {
+                return Ok(true);
+            }
+            after = Some(last.id.clone());
+        }
     }
 
     /// Reads one part of an export, starting at `first_byte`. Returns no bytes past the end.

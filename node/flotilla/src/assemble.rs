@@ -99,7 +99,6 @@ pub async fn assemble(
     let node = folder.record.node;
     host.tasks.timetable().open(host, folder.path()).await;
     register_job_metrics(host, &mut registry);
-    let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
     let StartOptions { credentials, init, membership: Membership { node_credentials, mut founded } } = start_options;
     let joined = node_credentials.as_ref().map(|node_credentials| node_credentials.identity.cluster);
     let reserve = reserve(config, host, folder.path())?;
@@ -118,6 +117,7 @@ pub async fn assemble(
     }
     let consensus = Consensus::start(parts, &mut registry).await?;
     let view = consensus.view();
+    let keyring = crate::keyring::open(host, folder, &view.load()).await?;
     let peers = port.as_ref().map_or_else(|| Peers::none(view.clone()), |port| port.peers(view.clone()));
     match &port {
         Some(port) => port.set_consensus(&consensus),

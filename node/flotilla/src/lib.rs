@@ -11,6 +11,7 @@ mod chart;
 mod config;
 mod dev;
 mod help;
+mod keyring;
 mod member;
 mod node;
 mod passphrase;

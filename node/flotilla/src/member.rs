@@ -281,7 +281,7 @@ impl LocalGroup {
         if !founds && view.load().cluster.present().count() > 1 {
             return Err(MemberError::NoCertificate(folder.path().to_owned()).into());
         }
-        let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
+        let keyring = crate::keyring::open(host, folder, &view.load()).await?;
         if founds {
             // Without `init`, the seeds have decided, and the addresses in `cluster.join` were probed with them.
             if options.init {

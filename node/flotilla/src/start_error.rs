@@ -12,6 +12,12 @@ pub enum StartError {
     Folder(#[from] FolderError),
     #[error("cannot open the keyring")]
     Keyring(#[from] flotilla_storage::KeyringError),
+    #[error(
+        "cannot open the keyring: {0} holds a cluster, but no keyring/keys. Bring that file back, or restore a backup. \
+         To give up the cluster's secrets and built-in KMS keys instead, create the file {0}/{mark}",
+        mark = crate::keyring::LOST_MARK
+    )]
+    NoKeyring(std::path::PathBuf),
     #[error("cannot open the replicated state")]
     Consensus(#[from] flotilla_consensus::StartError),
     #[error(

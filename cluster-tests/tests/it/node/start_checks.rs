@@ -58,6 +58,57 @@ fn roots_keys_can_go_to_a_bare_file_name() {
     init.args(["cluster", "init", "--credentials", "keys", "--config"]).arg(fixture.config());
     let output = init.current_dir(folder.path()).output().unwrap();
     assert!(output.status.success() && folder.path().join("keys").is_file(), "{output:?}");
+
+    let (flotilla, backups) = (fixture.builder().start(), folder.path().join("backups"));
+    flotilla.run(&[
+        "backup",
+        "create",
+        "--to",
+        backups.to_str().unwrap(),
+        "--data",
+        flotilla.folder().to_str().unwrap(),
+    ]);
+    let mut restore = Command::new(crate::FLOTILLA);
+    restore.args(["restore", "--from", "backups", "--data", "restored", "--credentials", "new-keys"]);
+    let output = restore.current_dir(folder.path()).output().unwrap();
+    assert!(output.status.success() && folder.path().join("new-keys").is_file(), "{output:?}");
+}
+
+#[test]
+fn a_lost_keyring_is_replaced_only_on_request_and_a_wrong_one_is_not_backed_up() {
+    for peer in ["", "[peer]\nlisten = ['127.0.0.1:0']"] {
+        let fixture = ServeFixture::new(peer);
+        let mut flotilla = fixture.builder().arg_once("--init").start();
+        let old_id = Aws::root(&flotilla).access_key_id;
+        assert!(flotilla.terminate().success());
+        let (data, backups) = (flotilla.folder().to_owned(), tempfile::tempdir().unwrap());
+        fs::remove_dir_all(data.join("keyring")).unwrap();
+        let refusal = flotilla.try_start_again().expect_err("the node must not start without its keyring");
+        assert!(refusal.contains("no keyring/keys") && !data.join("keyring").exists(), "{refusal}");
+
+        fs::write(data.join("keyring-lost"), "").unwrap();
+        flotilla.start_again();
+        assert!(!data.join("keyring-lost").exists());
+        fs::write(backups.path().join("phrase"), "a passphrase that is long enough").unwrap();
+        let (data, folder) = (data.display(), backups.path().display());
+        let run = |line: String| flotilla.command(&Vec::from_iter(line.split(' '))).output().unwrap();
+        let back_up =
+            || run(format!("backup create --data {data} --to {folder}/backups --passphrase-file {folder}/phrase"));
+        let refused = back_up();
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("keyring opens none"), "{refused:?}");
+        for output in [run(format!("admin --data {data} key rotate {old_id}")), back_up()] {
+            assert!(output.status.success(), "{output:?}");
+        }
+    }
+}
+
+#[test]
+fn a_node_that_lost_its_keyring_gets_the_keys_from_another() {
+    let mut cluster = cluster_tests::cluster::Builder::new(crate::FLOTILLA, 2).start();
+    assert!(cluster.node_mut(1).terminate().success());
+    fs::remove_dir_all(cluster.node(1).folder().join("keyring")).unwrap();
+    cluster.restart(1);
+    wait_for("a signed call", WAIT_TIMEOUT, || cluster.aws(1).try_ecr("DescribeRepositories", &json!({})).is_ok());
 }
 
 #[test]
