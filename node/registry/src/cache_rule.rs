@@ -224,7 +224,8 @@ impl CacheRules {
             .collect()
     }
 
-    fn other_spelling(&self, repository: &Name) -> Option<Name> {
+    /// Like [`CacheRules::alias_of`], whatever the rule's filters allow.
+    pub fn other_spelling(&self, repository: &Name) -> Option<Name> {
         let (rule, rest) = self.covering(repository)?;
         let short = rest.strip_prefix("library/").unwrap_or(rest);
         if !upstream::is_docker_hub(&rule.upstream_host) || short.contains('/') {

@@ -25,6 +25,7 @@ mod reach;
 mod request;
 mod review;
 mod service_keys;
+mod spellings;
 mod statement;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ pub use policies::{DecidingStatement, Policies};
 pub use policy_set::{Evaluation, PolicyDecision, PolicySet};
 pub use request::{CallKeys, ConditionContext, NO_KEYS, NO_TAGS, Request, ResourceScope, Subject, SubjectKind, Tags};
 pub use review::{IdleActions, TrustedIssuer};
+pub use spellings::CONTENT_READS;
 
 /// Three-valued logic, ordered so that "and" is the minimum and "or" the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

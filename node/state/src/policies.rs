@@ -103,21 +103,27 @@ impl View {
                 visit(&format!("permissions of signing profile {}", profile.name), inherited(arn));
             }
         }
-        let mut examine = |owner: String, kind: Kind, text: &str| {
-            let Ok(policy) = Policy::parse(text, kind) else { return };
-            policy.corrections(kind, &self.settings.account_id).into_iter().for_each(|it| visit(&owner, it));
+        let mut examine = |owner: String, kind: Kind, text: &str, repository: Option<&Name>| {
+            let (Ok(policy), account_id) = (Policy::parse(text, kind), &self.settings.account_id) else { return };
+            let denies = policy.one_sided_denies(repository, &self.rules, account_id);
+            policy.corrections(kind, account_id).into_iter().chain(denies).for_each(|it| visit(&owner, it));
             for arn in policy.admitted_arns().filter(|arn| self.lacks_principal(arn)) {
                 visit(&owner, inherited(arn));
             }
         };
-        self.for_each_policy_document(&mut examine);
+        self.for_each_policy_document(&mut |owner, kind, text| examine(owner, kind, text, None));
         for template in self.tables().templates()?.iter() {
             let text = template.settings.policy.as_deref().unwrap_or_default();
-            examine(format!("policy of template {}", template.prefix), Kind::Repository, text);
+            examine(format!("policy of template {}", template.prefix), Kind::Repository, text, None);
         }
         self.tables().for_each_with_policy(|repository| {
             let text = repository.settings.policy.unwrap_or_default();
-            examine(format!("policy of repository {}", repository.name), Kind::Repository, &text);
+            examine(
+                format!("policy of repository {}", repository.name),
+                Kind::Repository,
+                &text,
+                Some(&repository.name),
+            );
         })
     }
 

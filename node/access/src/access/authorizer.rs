@@ -10,8 +10,8 @@ use flotilla_registry::{
     document::SigningProfile,
     kms::KmsKey,
     policy::{
-        CallKeys, ConditionContext, DecidingStatement, Evaluation, NO_KEYS, NO_TAGS, PolicyDecision, PolicySet,
-        Request, ResourceScope, Subject, SubjectKind,
+        CONTENT_READS, CallKeys, ConditionContext, DecidingStatement, Evaluation, NO_KEYS, NO_TAGS, PolicyDecision,
+        PolicySet, Request, ResourceScope, Subject, SubjectKind,
     },
 };
 use flotilla_state::View;
@@ -167,10 +167,25 @@ impl Authorizer<'_> {
         if let Some(evaluation) = cache_key.and_then(|key| self.engine.evaluations.get(&key)).filter(is_current) {
             return Ok(evaluation);
         }
-        let mut is_cacheable = true;
-        let decisions = self.with_facts(actions, on, &mut |about| {
-            let results = actions.iter().map(|action| self.evaluate(action.0, &about, keys));
-            results.inspect(|result| is_cacheable &= result.is_cacheable).map(|result| result.decision).collect()
+        let (mut is_cacheable, other) = (true, self.other_spelling(on)?);
+        let decisions = self.with_facts(actions, on, &mut |mut about| {
+            let mut evaluate = |action: &Action, about: &ResourceFacts<'_>| {
+                let result = self.evaluate(action.0, about, keys);
+                is_cacheable &= result.is_cacheable;
+                result.decision
+            };
+            let mut decisions = Vec::from_iter(actions.iter().map(|action| evaluate(action, &about)));
+            let Some((name, repository)) = &other else { return decisions };
+            let other = self.repository_facts(name, repository.as_ref());
+            (about.other_arn, about.policy) = (Some(other.arn), other.policy);
+            for (action, decision) in actions.iter().zip(&mut decisions) {
+                if CONTENT_READS.contains(&action.0)
+                    && let denied @ PolicyDecision::Denied(_) = evaluate(action, &about)
+                {
+                    *decision = denied;
+                }
+            }
+            decisions
         })?;
         let evaluation = Arc::new(CachedEvaluation { snapshot, repositories_since, decisions });
         if let Some(cache_key) = cache_key.filter(|_| is_cacheable) {

@@ -108,6 +108,14 @@ impl Authorizer<'_> {
         ResourceFacts { policy, ..ResourceFacts::new(arn, settings.map(|settings| &settings.resource_tags)) }
     }
 
+    /// Returns `hub/library/nginx` for `hub/nginx`, and the reverse, with its record if it exists.
+    pub(super) fn other_spelling(&self, on: &Resource) -> Result<Option<(Name, Option<Repository>)>, StoreError> {
+        let Resource::Repository(name) = on else { return Ok(None) };
+        let Some(other) = self.view.rules.other_spelling(name) else { return Ok(None) };
+        let repository = self.view.tables().repository(&other)?;
+        Ok(Some((other, repository)))
+    }
+
     fn secret_facts<'s>(
         &self,
         name: String,

@@ -9,6 +9,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use flotilla_registry::{
     Settings,
     access::PrincipalArn,
+    cache_rule::CacheRules,
     document::{Documents, IdentityPolicies, ManagedPolicy, RegistryPolicy, Role, User},
     policy::{Kind, Policies, Policy, SubjectKind, Tags, managed},
 };
@@ -34,6 +35,8 @@ pub(super) struct PolicyCache {
 pub(super) struct PolicySnapshot {
     documents: Arc<Documents>,
     settings: Arc<Settings>,
+    /// The cache rules decide which repositories have a second spelling.
+    rules: Arc<CacheRules>,
     level: u16,
     /// A number that uniquely identifies this snapshot.
     pub(super) number: u64,
@@ -156,6 +159,7 @@ impl PolicySnapshot {
         Self {
             documents,
             settings,
+            rules: view.rules.clone(),
             level: view.meta.level,
             number,
             registry,
@@ -167,6 +171,7 @@ impl PolicySnapshot {
     fn matches_view(&self, view: &View) -> bool {
         Arc::ptr_eq(&self.documents, &view.documents)
             && Arc::ptr_eq(&self.settings, &view.settings)
+            && Arc::ptr_eq(&self.rules, &view.rules)
             && self.level == view.meta.level
     }
 

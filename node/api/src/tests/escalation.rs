@@ -136,6 +136,31 @@ async fn a_robot_assumes_only_a_role_that_names_it_and_its_successor_does_not() 
 }
 
 #[tokio::test]
+async fn an_upgrade_lists_the_denies_that_reach_a_second_spelling() {
+    let world = upgraded_from(17).await;
+    let rule = json!({"ecrRepositoryPrefix": "hub", "upstreamRegistryUrl": super::world::DOCKER_HUB});
+    as_root::<CreatePullThroughCacheRule>(&world, rule).await;
+    for (user, action, name) in [
+        ("long", "ecr:BatchGetImage", "hub/library/nginx"),
+        ("short", "ecr:List*", "hub/ng*"),
+        ("official", "ecr:BatchGetImage", "*/library/*"),
+        ("both", "ecr:BatchGetImage", "hub/*"),
+        ("vendor", "ecr:BatchGetImage", "hub/grafana/*"),
+        ("elsewhere", "ecr:BatchGetImage", "team/library/nginx"),
+        ("writes", "ecr:PutImage", "hub/nginx"),
+    ] {
+        holder(&world, user, &[on("Deny", action, &format!("arn:aws:ecr:*:*:repository/{name}"))]).await;
+    }
+    for name in ["hub/redis", "hub/grafana/loki"] {
+        repository_with(&world, name, to("Deny", "ecr:BatchGetImage", "*")).await;
+    }
+    let changes = as_root::<GetUpgradeStatus>(&world, json!({})).await.policy_changes;
+    let listed = changes.iter().filter(|it| it.change.contains("both spellings"));
+    let owners = Vec::from_iter(listed.map(|it| it.policy.rsplit(' ').next().unwrap()));
+    assert_eq!(owners, ["long", "official", "short", "hub/redis"], "{changes:?}");
+}
+
+#[tokio::test]
 async fn an_upgrade_lists_the_changed_policies_and_waits_for_an_operator() {
     let world = upgraded_from(17).await;
     let key = holder(&world, "dev", &[on("Allow", "secretsmanager:*", "*")]).await;

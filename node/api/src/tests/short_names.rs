@@ -80,20 +80,49 @@ async fn either_name_is_served_from_the_other_in_an_outage_and_offline() {
     .await;
 }
 
+/// Denies everybody the reads of the repository `name`. `element` is `Resource` or `NotResource`.
+async fn deny_reads(world: &World, element: &str, name: &str) {
+    let resource = format!("arn:aws:ecr:*:*:repository/{name}");
+    let actions = ["BatchGetImage", "GetDownloadUrlForLayer", "ListImages"].map(|action| format!("ecr:{action}"));
+    let statement = json!({ "Effect": "Deny", "Principal": "*", "Action": actions, element: resource });
+    let policy_text = Some(json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string());
+    world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
+}
+
 #[tokio::test]
-async fn a_deny_policy_on_either_name_prevents_the_fallback() {
-    for denied in [SHORT, LONG] {
-        let (world, image) = node_with_cached_image(LONG).await;
-        let resource = format!("arn:aws:ecr:*:*:repository/{denied}");
-        let actions = ["BatchGetImage", "GetDownloadUrlForLayer", "ListImages"].map(|action| format!("ecr:{action}"));
-        let statement = json!({ "Effect": "Deny", "Principal": "*", "Action": actions, "Resource": resource });
-        let policy_text = Some(json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string());
-        world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
-        world.upstream.fail();
-        for path in paths(&image) {
-            let status = world.get(&format!("/v2/{SHORT}/{path}"), &[]).await.status;
-            assert!(if denied == SHORT { status == 401 } else { status >= 500 }, "{denied} {path}: {status}");
+async fn a_deny_that_names_either_spelling_covers_both() {
+    let (world, image) = node_with_cached_image(LONG).await;
+    for denied in [SHORT, LONG, "hub/library/*"] {
+        deny_reads(&world, "Resource", denied).await;
+        for path in paths(&image).iter().flat_map(|path| [SHORT, LONG].map(|name| format!("/v2/{name}/{path}"))) {
+            assert_eq!(world.get(&path, &[]).await.status, 401, "{denied}: {path}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_deny_in_the_repository_policy_of_either_spelling_covers_both() {
+    for held in [SHORT, LONG] {
+        let (world, image) = node_with_cached_image(held).await;
+        let policy = json!({"Statement": [{"Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage"}]});
+        let input = json!({"repositoryName": held, "policyText": policy.to_string()});
+        world.call::<SetRepositoryPolicy>(&serde_json::from_value(input).unwrap()).await.unwrap();
+        for name in [SHORT, LONG] {
+            assert_eq!(world.get(&format!("/v2/{name}/manifests/{image}"), &[]).await.status, 401, "{held}: {name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_deny_that_spares_one_spelling_leaves_it_open_but_prevents_the_fallback() {
+    let (world, image) = node_with_cached_image(LONG).await;
+    world.upstream.fail();
+    for path in paths(&image) {
+        let status = async |name: &str| world.get(&format!("/v2/{name}/{path}"), &[]).await.status;
+        deny_reads(&world, "NotResource", LONG).await;
+        assert_eq!((status(LONG).await, status(SHORT).await), (200, 401), "{path}");
+        deny_reads(&world, "NotResource", SHORT).await;
+        assert!(status(SHORT).await >= 500, "{path}");
     }
 }
 

@@ -166,6 +166,11 @@ pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     pattern[p..].iter().all(|c| *c == ANY)
 }
 
+/// Returns whether `text` matches a [`Pattern::outline`].
+pub(super) fn matches_outline(outline: &str, text: &str) -> bool {
+    matches(&Vec::from_iter(outline.bytes().map(|c| if c == b'*' { ANY } else { c })), text.as_bytes(), false)
+}
+
 /// Returns whether `pattern` matches every ARN of a repository that begins with `start`.
 pub(super) fn matches_all_from(pattern: &[u8], start: &[u8]) -> bool {
     pattern.last() == Some(&ANY) && matches(pattern, start, false)
