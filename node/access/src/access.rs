@@ -338,8 +338,7 @@ impl Access {
     /// Returns the position stored by [`Access::page_token`], or `None` if the token is not valid for this caller and
     /// operation.
     pub fn open_page_token(&self, caller: &Caller, operation: &str, token: &str) -> Option<String> {
-        let cluster = self.view.load().meta.cluster?;
-        let claims = token::open(&self.keyring, Purpose::Page, cluster, token, self.clock.now()).ok()?;
+        let claims = self.open_token(Purpose::Page, token).ok()?;
         match claims.body {
             Body::Page { operation: of, after } if of == operation && claims.principal == caller.principal => {
                 Some(after)
@@ -441,18 +440,23 @@ impl Access {
         }
     }
 
+    fn open_token(&self, purpose: Purpose, token: &str) -> Result<Claims, SignInError> {
+        let view = self.view.load();
+        let (cluster, oldest_key) =
+            (view.meta.cluster.ok_or(SignInError::Wrong)?, token::oldest_key(&view, &self.keyring));
+        token::open(&self.keyring, oldest_key, purpose, cluster, token, self.clock.now()).map_err(|error| match error {
+            InvalidToken::Expired => SignInError::Expired,
+            InvalidToken::Foreign => SignInError::Wrong,
+        })
+    }
+
     async fn authenticate_token(
         &self,
         purpose: Purpose,
         token: &str,
         source: Option<IpAddr>,
     ) -> Result<SignedIn, SignInFailure> {
-        let cluster = self.view.load().meta.cluster.ok_or(SignInError::Wrong)?;
-        let claims =
-            token::open(&self.keyring, purpose, cluster, token, self.clock.now()).map_err(|error| match error {
-                InvalidToken::Expired => SignInError::Expired,
-                InvalidToken::Foreign => SignInError::Wrong,
-            })?;
+        let claims = self.open_token(purpose, token)?;
         let (session, body) = match claims.body {
             Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
             body => (None, body),

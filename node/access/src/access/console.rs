@@ -239,16 +239,14 @@ impl ConsoleSessions {
     }
 
     async fn open(&self, purpose: Purpose, token: &str) -> Result<Option<ValidToken>, ServiceError> {
-        let Access { view, keyring, clock, .. } = &*self.access;
-        let cluster = view.load().meta.cluster;
-        let opened = cluster.and_then(|cluster| token::open(keyring, purpose, cluster, token, clock.now()).ok());
-        let Some(token::Claims { principal, key, expires_at, body, .. }) = opened else { return Ok(None) };
+        let opened = self.access.open_token(purpose, token);
+        let Ok(token::Claims { principal, key, expires_at, body, .. }) = opened else { return Ok(None) };
         let (session, body) = match body {
             Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
             body => (None, body),
         };
         let Body::Console(claims) = body else { return Ok(None) };
-        if view.load().tables().is_token_used(claims.id, expires_at)? {
+        if self.access.view.load().tables().is_token_used(claims.id, expires_at)? {
             return Ok(None);
         }
         let signed_in = SignedIn { principal, scope: Scope::Everything, key, session, ends_at: claims.ends_at };

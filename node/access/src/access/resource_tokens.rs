@@ -9,10 +9,7 @@ use flotilla_oci::{Digest, Name};
 use super::{Access, Scope, SignedIn};
 use crate::{
     Caller, Permit, ServiceError,
-    iam::{
-        token,
-        token::{Body, Claims, Purpose},
-    },
+    iam::token::{Body, Purpose},
 };
 
 const UPLOAD_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -56,7 +53,7 @@ impl Access {
     /// Decrypts a token that [`Access::upload_token`] issued, and returns its contents. Returns `None` if the token is
     /// not valid for this caller and repository.
     pub fn open_upload(&self, caller: &Caller, repository: &Name, token: &str) -> Option<UploadClaims> {
-        let claims = self.decrypt_claims(Purpose::Upload, token)?;
+        let claims = self.open_token(Purpose::Upload, token).ok()?;
         let (node, session, of, incarnation) = match claims.body {
             Body::Upload { node, session, repository } => (node, session, repository, None),
             Body::BoundUpload { node, session, repository, incarnation } => {
@@ -113,7 +110,7 @@ impl Access {
         digest: &Digest,
         token: &str,
     ) -> Option<SignedIn> {
-        let claims = self.decrypt_claims(purpose, token)?;
+        let claims = self.open_token(purpose, token).ok()?;
         let (session, body) = match claims.body {
             Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
             body => (None, body),
@@ -122,11 +119,6 @@ impl Access {
         let (principal, ends_at) = (claims.principal, Some(claims.expires_at));
         let signed_in = SignedIn { principal, scope: Scope::Everything, key: claims.key, session, ends_at };
         if is_for_this_blob { self.revalidate(signed_in).await.ok()? } else { None }
-    }
-
-    fn decrypt_claims(&self, purpose: Purpose, token: &str) -> Option<Claims> {
-        let cluster = self.view.load().meta.cluster?;
-        token::open(&self.keyring, purpose, cluster, token, self.clock.now()).ok()
     }
 }
 

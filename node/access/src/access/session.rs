@@ -12,10 +12,7 @@ use flotilla_state::Op;
 use super::{Access, KeyLookup, SignInError, SignInFailure, SignedIn};
 use crate::{
     Caller, Permit, ServiceError,
-    iam::{
-        token,
-        token::{Body, InvalidToken, Purpose, SessionKey},
-    },
+    iam::token::{Body, Purpose, SessionKey},
 };
 
 /// The temporary credentials of a session. They are returned once and not stored.
@@ -47,12 +44,7 @@ impl Access {
     /// # Errors
     /// [`SignInFailure::Refused`] if the token is invalid or expired, or if its access key or role no longer exists.
     pub async fn session_key(&self, id: &str, token: &str) -> Result<(Arc<SignedIn>, Secret), SignInFailure> {
-        let cluster = self.view.load().meta.cluster.ok_or(SignInError::Wrong)?;
-        let claims = token::open(&self.keyring, Purpose::Session, cluster, token, self.clock.now());
-        let claims = claims.map_err(|error| match error {
-            InvalidToken::Expired => SignInError::Expired,
-            InvalidToken::Foreign => SignInError::Wrong,
-        })?;
+        let claims = self.open_token(Purpose::Session, token)?;
         let Body::OfSession(session, body) = claims.body else { return Err(SignInError::Wrong.into()) };
         let Body::Keys(SessionKey { id: token_key_id, secret }) = *body else { return Err(SignInError::Wrong.into()) };
         let secret = Secret::from(secret);

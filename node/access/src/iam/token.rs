@@ -6,9 +6,10 @@
 use std::{fmt, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp, codec};
+use flotilla_base::{ByteLen, ClusterId, NodeId, Secret, Timestamp, codec};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{Encrypted, access::PrincipalArn};
+use flotilla_state::View;
 use flotilla_storage::Keyring;
 use serde::{Deserialize, Serialize};
 
@@ -159,10 +160,26 @@ pub fn issue(keyring: &Keyring, purpose: Purpose, claims: &Claims) -> Result<Str
     Ok(URL_SAFE_NO_PAD.encode([&encrypted.key_id.to_be_bytes()[..], &encrypted.bytes].concat()))
 }
 
+/// Returns the id of the oldest key whose tokens count. Each rotation ends with an authority under its new key, whereas
+/// the old key stays in the keyring while a node is away. A node that lacks the new key must accept its own tokens.
+pub fn oldest_key(view: &View, keyring: &Keyring) -> u32 {
+    let rotated = view.cluster.authorities.iter().map(|authority| authority.key.key_id).max();
+    rotated.unwrap_or_default().min(keyring.active_key_id())
+}
+
+/// Decrypts the text of a token, unless its key is older than `oldest_key`.
+pub fn decrypt(keyring: &Keyring, oldest_key: u32, purpose: &str, token: &str) -> Option<Secret> {
+    let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+    let (key_id, bytes) = bytes.split_first_chunk::<4>()?;
+    let key_id = Some(u32::from_be_bytes(*key_id)).filter(|id| *id >= oldest_key)?;
+    keyring.decrypt(purpose, &Encrypted { key_id, bytes: bytes.to_vec() }).ok()
+}
+
 /// Decrypts a token, and checks its purpose, cluster and expiry. The caller must still check that the token's access
 /// key is valid.
 pub fn open(
     keyring: &Keyring,
+    oldest_key: u32,
     purpose: Purpose,
     cluster: ClusterId,
     token: &str,
@@ -171,10 +188,7 @@ pub fn open(
     if token.len() > TOKEN_LIMIT_BYTES {
         return Err(InvalidToken::Foreign);
     }
-    let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| InvalidToken::Foreign)?;
-    let (key_id, encrypted) = bytes.split_first_chunk::<4>().ok_or(InvalidToken::Foreign)?;
-    let encrypted = Encrypted { key_id: u32::from_be_bytes(*key_id), bytes: encrypted.to_vec() };
-    let plain = keyring.decrypt(purpose.as_str(), &encrypted).map_err(|_| InvalidToken::Foreign)?;
+    let plain = decrypt(keyring, oldest_key, purpose.as_str(), token).ok_or(InvalidToken::Foreign)?;
     let claims: Claims =
         codec::decode_version(FORMAT, CLAIMS_LIMIT, plain.expose()).map_err(|_| InvalidToken::Foreign)?;
     if claims.cluster != cluster {
@@ -204,12 +218,13 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_valid_only_for_its_purpose_cluster_and_lifetime() {
+    fn a_token_is_valid_only_for_its_key_purpose_cluster_and_lifetime() {
         let dir = tempfile::tempdir().unwrap();
         let keyring = Keyring::open_or_create(&Host::system(), &dir.path().join("keyring")).unwrap();
         let token = issue(&keyring, Purpose::Login, &claims()).unwrap();
         assert!(!token.contains(':'));
-        let open = |purpose, cluster, now| open(&keyring, purpose, ClusterId(cluster), &token, Timestamp(now));
+        assert_eq!(open(&keyring, 2, Purpose::Login, ClusterId(7), &token, Timestamp(0)), Err(InvalidToken::Foreign));
+        let open = |purpose, cluster, now| open(&keyring, 1, purpose, ClusterId(cluster), &token, Timestamp(now));
         assert_eq!(open(Purpose::Login, 7, 1_999), Ok(claims()));
         assert_eq!(open(Purpose::Bearer, 7, 1_999), Err(InvalidToken::Foreign));
         assert_eq!(open(Purpose::Page, 7, 1_999), Err(InvalidToken::Foreign));
@@ -228,7 +243,7 @@ mod tests {
             let forged = String::from_utf8(letters).unwrap();
             if URL_SAFE_NO_PAD.decode(&forged).is_ok() {
                 assert!(
-                    open(&keyring, Purpose::Login, ClusterId(7), &forged, Timestamp(0)).is_err(),
+                    open(&keyring, 1, Purpose::Login, ClusterId(7), &forged, Timestamp(0)).is_err(),
                     "a token with letter {at} changed must be rejected"
                 );
             }

@@ -262,10 +262,8 @@ impl Sessions {
     }
 
     fn unseal<T: DeserializeOwned>(&self, purpose: &str, text: &str) -> Option<T> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (key_id, bytes) = bytes.split_first_chunk::<4>()?;
-        let encrypted = Encrypted { key_id: u32::from_be_bytes(*key_id), bytes: bytes.to_vec() };
-        serde_json::from_slice(self.keyring.decrypt(purpose, &encrypted).ok()?.expose()).ok()
+        let oldest_key = crate::iam::token::oldest_key(&self.view.load(), &self.keyring);
+        serde_json::from_slice(crate::iam::token::decrypt(&self.keyring, oldest_key, purpose, text)?.expose()).ok()
     }
 }
 
