@@ -17,6 +17,7 @@ mod operations;
 mod plan;
 mod reference;
 mod run;
+mod sign_on;
 mod signing;
 mod site;
 

@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 pub(crate) mod common;
 pub(crate) mod damage;
+pub(crate) mod issuer;
 pub(crate) mod private_upstream;
 pub(crate) mod push;
 pub(crate) mod runbook;

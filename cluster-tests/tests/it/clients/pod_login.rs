@@ -1,48 +1,27 @@
 //! Tests the exchange of a pod's token for a login, with the test in the roles of the API server and kubelet.
 //! `deploy::helm_cluster::pod_identity` has the real ones.
 
-use std::{
-    fs,
-    process::Command,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{fs, process::Command};
 
-use aws_lc_rs::{
-    rand::SystemRandom,
-    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair},
-};
-use base64::{
-    Engine,
-    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD as BASE64_URL},
-};
+use base64::{Engine, prelude::BASE64_STANDARD};
 use cluster_tests::aws::Aws;
 use serde_json::{Value, json};
 
 use super::login::create_role;
 use crate::{
     node::{reload::reload, serve::ServeFixture},
-    support::common::{APP, DOCKER_HUB, client, create_rule, manifest_path},
+    support::{
+        common::{APP, DOCKER_HUB, client, create_rule, manifest_path},
+        issuer::{ISSUER, Issuer},
+    },
 };
-
-const ISSUER: &str = "https://kubernetes.default.svc";
-
-fn token(key: &EcdsaKeyPair, account: &str, audience: &str) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    let subject = format!("system:serviceaccount:shop:{account}");
-    let claims = json!({"iss": ISSUER, "sub": subject, "aud": [audience], "exp": now + 3600});
-    let signed =
-        [json!({"alg": "ES256", "kid": "1"}), claims].map(|part| BASE64_URL.encode(part.to_string())).join(".");
-    format!("{signed}.{}", BASE64_URL.encode(key.sign(&SystemRandom::new(), signed.as_bytes()).unwrap()))
-}
 
 #[test]
 fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
     let folder = tempfile::tempdir().unwrap();
     let (keys_file, request_file) = (folder.path().join("keys.json"), folder.path().join("request.json"));
-    let key = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-    let [x, y] = [1..33, 33..65].map(|part| BASE64_URL.encode(&key.public_key().as_ref()[part]));
-    fs::write(&keys_file, json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y}]}).to_string())
-        .unwrap();
+    let issuer = Issuer::generate();
+    fs::write(&keys_file, issuer.keys()).unwrap();
     let site = ServeFixture::new("");
     let node = site.builder().arg("--init").start();
     site.write(&format!(
@@ -65,18 +44,21 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
         serde_json::from_slice(&output.stdout).map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let ask = |token: String| ask_with(token, json!({"flotilla/role-arn": "arn:aws:iam::000000000000:role/web"}));
-    let error = ask_with(token(&key, "web", "flotilla"), json!({})).unwrap_err();
+    let error = ask_with(issuer.token("web", "flotilla"), json!({})).unwrap_err();
     assert!(error.contains("shop.web has no role"), "{error}");
 
-    let answer = ask(token(&key, "web", "flotilla")).unwrap();
+    let answer = ask(issuer.token("web", "flotilla")).unwrap();
     assert_eq!(answer["cacheDuration"], "0s");
     let login = BASE64_STANDARD.encode(format!("AWS:{}", answer["auth"][node.host()]["password"].as_str().unwrap()));
     let pod = client(&node).with("Authorization", &format!("Basic {login}"));
     assert_eq!(pod.get(&manifest_path(APP, "latest")).status, 200);
 
     for (token, cause) in [
-        (token(&key, "batch", "flotilla"), "shop.batch cannot assume arn:aws:iam::000000000000:role/web: AccessDenied"),
-        (token(&key, "web", ISSUER), "not with this audience"),
+        (
+            issuer.token("batch", "flotilla"),
+            "shop.batch cannot assume arn:aws:iam::000000000000:role/web: AccessDenied",
+        ),
+        (issuer.token("web", ISSUER), "not with this audience"),
     ] {
         let error = ask(token.clone()).unwrap_err();
         assert!(error.contains(cause) && !error.contains(&token), "{error}");
@@ -84,6 +66,6 @@ fn a_pod_pulls_with_its_token_only_if_its_role_trusts_it() {
 
     site.write("");
     reload(&node);
-    let error = ask(token(&key, "web", "flotilla")).unwrap_err();
+    let error = ask(issuer.token("web", "flotilla")).unwrap_err();
     assert!(error.contains("InvalidIdentityToken"), "a removed issuer must admit nobody: {error}");
 }

@@ -42,7 +42,8 @@ pub fn deny(site: &Site<'_>, node: &Node, repository: RepositoryId, holder: Hold
             put_user_policy(site, node, &format!("repository-{repository}"), &statement)
         }
         Holder::Repository if is_on => {
-            let principal = json!({"AWS": format!("arn:aws:iam::000000000000:user/{USER}")});
+            let principal =
+                json!({"AWS": [format!("arn:aws:iam::000000000000:user/{USER}"), super::sign_on::ROLE_ARN]});
             let policy = document(&json!({"Effect": "Deny", "Principal": principal, "Action": "ecr:*"}));
             node.ecr("SetRepositoryPolicy", &json!({"repositoryName": name, "policyText": policy})).map(drop)
         }

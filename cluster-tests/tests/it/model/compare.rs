@@ -34,6 +34,7 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     let listings = (0..REPOSITORIES.len()).map(|at| listing(node, model, at)).collect::<Attempt<Vec<_>>>()?;
     policies(node, model)?;
     access::compare(site, node, model)?;
+    super::sign_on::compare(site, node, model)?;
     signing::compare(node, model)?;
     usage(node, model, &listings)?;
     remote_queue(node, model)?;

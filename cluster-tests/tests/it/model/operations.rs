@@ -57,6 +57,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
         }
     }
     signing::prepare(&node);
+    site.sessions = Some(super::sign_on::prepare(site, &node));
     site.reader = Some(access::prepare(site, &node));
     node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
     if site.scans {

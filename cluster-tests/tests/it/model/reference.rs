@@ -48,6 +48,8 @@ pub struct State {
     /// The repositories that a policy keeps from the user of [`super::access`].
     pub denies: BTreeSet<(RepositoryId, Holder)>,
     pub is_aes256_on: bool,
+    /// Whether a restore or a new cluster key has ended the first sessions.
+    pub has_ended_sessions: bool,
     has_replication_rule: bool,
     prefix_policies: BTreeMap<&'static str, Option<usize>>,
 }
@@ -371,7 +373,7 @@ impl<'a> Model<'a> {
             }
             O::Backup { .. } => self.newest_backup = Some(self.state.clone()),
             O::Restore => {
-                self.state = self.newest_backup.clone().unwrap();
+                self.state = State { has_ended_sessions: true, ..self.newest_backup.clone().unwrap() };
                 // A restore cancels the deletion of keys, and leaves replication to a backfill.
                 self.state.keys =
                     self.state.keys.map(|key| if key == KeyState::Enabled { key } else { KeyState::Disabled });
@@ -384,7 +386,8 @@ impl<'a> Model<'a> {
                 self.is_bucket_on = is_on;
                 self.needs_bucket &= !(is_on && self.can_move_blobs());
             }
-            O::Evict | O::RotateKey { .. } | O::RotateClusterKey | O::Drain { .. } => {}
+            O::RotateClusterKey => self.state.has_ended_sessions = true,
+            O::Evict | O::RotateKey { .. } | O::Drain { .. } => {}
         }
     }
 

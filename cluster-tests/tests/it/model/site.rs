@@ -22,10 +22,14 @@ use super::{
     bucket::Bucket,
     client::{Attempt, Node, done_if, ensure, send},
     plan::{FAR_NODE, Fault, Operation, Plan, Step},
+    sign_on::Session,
 };
 use crate::{
     node::full_disk::Tmpfs,
-    support::common::{DOCKER_HUB, WAIT_TIMEOUT, find_faketime},
+    support::{
+        common::{DOCKER_HUB, WAIT_TIMEOUT, find_faketime},
+        issuer::{ISSUER, Issuer},
+    },
 };
 
 pub const FAR_REGION: &str = "eu-west-1";
@@ -107,6 +111,9 @@ pub struct Site<'a> {
     root: Option<Aws>,
     /// The keys of the user of [`super::access`].
     pub reader: Option<Aws>,
+    pub issuer: Issuer,
+    /// A session that must last, and one that was ended.
+    pub sessions: Option<[Session; 2]>,
     pub scans: bool,
     pub fakes_clocks: bool,
     pub folder: TempDir,
@@ -144,11 +151,14 @@ impl<'a> Site<'a> {
             newest_backup: String::new(),
             root: None,
             reader: None,
+            issuer: Issuer::generate(),
+            sessions: None,
             scans: false,
             fakes_clocks: false,
             folder: TempDir::new().unwrap(),
         };
         site.write_private("passphrase", "correct horse battery staple");
+        site.write_private("issuer-keys", &site.issuer.keys());
         (0..site.machines.len()).for_each(|node| site.set_clock(node, 0));
         site
     }
@@ -219,10 +229,11 @@ impl<'a> Site<'a> {
             (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
         let object_grace = if self.bucket.is_some() { "object_grace_seconds = 10\n" } else { "" };
-        let remote = self.remote.url();
+        let (remote, issuer_keys) = (self.remote.url(), self.path("issuer-keys"));
         let text = format!(
             "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
+             [[access.oidc]]\nissuer = {ISSUER:?}\naudience = \"flotilla\"\njwks_file = {issuer_keys:?}\n\
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
              [collection]\ngrace_seconds = 10\n{object_grace}every_seconds = 1\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
