@@ -110,8 +110,12 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     let mut plan = plan::plan(stacks, &context, options, session).await?;
     let warnings = remote_warnings(&plan, &context.account, session).await;
     let mut report = if options.drift {
-        plan.keep_only_known();
-        preview(&plan, options, session, "the cluster differs from the templates")
+        let mut report = preview(&plan, options, session, "the cluster differs from the templates");
+        let unknown = plan.stacks.iter().filter(|it| it.version == 0).map(|it| &it.stack.name);
+        report
+            .notes
+            .extend(unknown.map(|name| format!("{WARNING}stack '{name}' was never applied, so nothing was checked")));
+        report
     } else if options.dry_run {
         preview(&plan, options, session, "there are changes to apply")
     } else {

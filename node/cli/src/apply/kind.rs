@@ -155,6 +155,11 @@ pub(super) trait ResourceHandler: Sync {
         None
     }
 
+    /// Returns the text with which the ids of all children of the resource `id` begin.
+    fn child_id_start(&self, _id: &str) -> Option<String> {
+        None
+    }
+
     /// Returns a key for the server-side record that holds the resource `id`. Several resources can share one record.
     /// Changes with the same key are sent one at a time, because the server would accept only one of several concurrent
     /// changes.

@@ -60,7 +60,7 @@ pub(super) enum Action {
     Replace,
 }
 
-/// A resource that belongs to the stack from an earlier apply, but is no longer in the template.
+/// A resource that is not in the template, but belongs to the stack or to one of its resources.
 pub(super) struct Orphan {
     pub(super) resource: StackResource,
     pub(super) action: OrphanAction,
@@ -76,6 +76,8 @@ pub(super) enum OrphanAction {
     Release,
     /// Keep the resource in the stack until an apply with `--prune`.
     AwaitPrune,
+    /// Only report the resource, under `--drift`. It is a policy that was added by hand to a user or role of the stack.
+    ReportAdded,
 }
 
 /// The resources that exist in the cluster, by type name and then by id. Only types that appear in the templates are
@@ -83,17 +85,6 @@ pub(super) enum OrphanAction {
 type LiveResources = BTreeMap<&'static str, BTreeMap<String, LiveResource>>;
 
 impl Plan {
-    /// Reduces the plan to what `--drift` checks: the resources that an earlier apply recorded and that are still in
-    /// the template.
-    pub(super) fn keep_only_known(&mut self) {
-        for StackPlan { groups, known, orphans, .. } in &mut self.stacks {
-            orphans.clear();
-            for group in groups {
-                group.retain(|step| known.iter().any(|known| is_same(&step.resource, known)));
-            }
-        }
-    }
-
     /// Returns the number of resources to create, update, replace or delete.
     pub(super) fn changes(&self) -> u64 {
         let steps = self.stacks.iter().flat_map(|plan| plan.groups.iter().flatten());
@@ -141,7 +132,10 @@ pub(super) async fn plan(
         hide_no_echo_values(plan, context);
     }
     planner.check()?;
-    release_moved_resources(&mut plans, session).await?;
+    match options.drift {
+        true => reduce_to_drift(&mut plans, &cluster, session).await?,
+        false => release_moved_resources(&mut plans, session).await?,
+    }
     Ok(Plan { stacks: plans, ignored: planner.ignored })
 }
 
@@ -184,20 +178,61 @@ async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> 
     if plans.iter().flat_map(|plan| &plan.orphans).all(|gone| gone.action != OrphanAction::Delete) {
         return Ok(());
     }
-    let mut wanted: BTreeSet<ResourceId> =
-        plans.iter().flat_map(|plan| plan.groups.iter().flatten()).map(|step| id(&step.resource)).collect();
-    for other in session.call::<ListStacks>(&ListStacksInput {}).await?.stacks {
-        if plans.iter().all(|plan| plan.stack.name != other.stack_name) {
-            let other = session.call::<GetStack>(&GetStackInput { stack_name: other.stack_name }).await?;
-            wanted.extend(other.resources.iter().map(id));
-        }
-    }
+    let mut wanted = resources_of_other_stacks(plans, session).await?;
+    wanted.extend(plans.iter().flat_map(|plan| plan.groups.iter().flatten()).map(|step| id(&step.resource)));
     for gone in plans.iter_mut().flat_map(|plan| &mut plan.orphans) {
         if wanted.contains(&id(&gone.resource)) {
             gone.action = OrphanAction::Release;
         }
     }
     Ok(())
+}
+
+/// Keeps the steps of the resources that an earlier apply recorded, and finds the children that no stack has recorded.
+/// An adopted resource may have had such children all along.
+async fn reduce_to_drift(plans: &mut [StackPlan], cluster: &LiveResources, session: &Session) -> Result<(), CliError> {
+    let mut recorded = BTreeSet::from_iter(plans.iter().flat_map(|plan| &plan.known).map(id));
+    for StackPlan { groups, known, orphans, .. } in plans.iter_mut() {
+        for group in groups.iter_mut() {
+            group.retain(|step| known.iter().any(|known| is_same(&step.resource, known)));
+        }
+        let created = groups.iter().flatten().filter(|step| !step.resource.adopted);
+        *orphans = created
+            .flat_map(|step| children(step, cluster))
+            .filter(|it| !recorded.contains(&id(&it.resource)))
+            .collect();
+    }
+    if plans.iter().any(|plan| !plan.orphans.is_empty()) {
+        recorded.extend(resources_of_other_stacks(plans, session).await?);
+        plans.iter_mut().for_each(|plan| plan.orphans.retain(|it| !recorded.contains(&id(&it.resource))));
+    }
+    Ok(())
+}
+
+/// Returns the children that the resource of `step` has in the cluster.
+fn children(step: &PlanStep, cluster: &LiveResources) -> Vec<Orphan> {
+    let handler = step.kind.handler;
+    let Some((kind, start)) = handler.child_kind().zip(handler.child_id_start(&step.resource.physical_id)) else {
+        return Vec::new();
+    };
+    let ids = cluster.get(kind.name).into_iter().flat_map(BTreeMap::keys).filter(|id| id.starts_with(&start));
+    let child = |id: &String| StackResource {
+        resource_type: kind.name.to_owned(),
+        physical_id: id.clone(),
+        ..step.resource.clone()
+    };
+    ids.map(|id| Orphan { resource: child(id), action: OrphanAction::ReportAdded }).collect()
+}
+
+async fn resources_of_other_stacks(plans: &[StackPlan], session: &Session) -> Result<BTreeSet<ResourceId>, CliError> {
+    let mut resources = BTreeSet::new();
+    for other in session.call::<ListStacks>(&ListStacksInput {}).await?.stacks {
+        if plans.iter().all(|plan| plan.stack.name != other.stack_name) {
+            let other = session.call::<GetStack>(&GetStackInput { stack_name: other.stack_name }).await?;
+            resources.extend(other.resources.iter().map(id));
+        }
+    }
+    Ok(resources)
 }
 
 struct Planner<'a> {

@@ -56,6 +56,8 @@ enum ChangeKind {
     Release,
     /// The resource is no longer in the template, and `--prune` would delete it.
     Prunable,
+    /// The resource was added by hand to one of the stack's resources. Only `--drift` reports it.
+    Added,
 }
 
 impl ChangeKind {
@@ -66,6 +68,7 @@ impl ChangeKind {
             Self::Replace => "*",
             Self::Delete => "-",
             Self::Release | Self::Prunable => "?",
+            Self::Added => "!",
         }
     }
 }
@@ -95,6 +98,7 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&StackOutcome>) -> StackRepor
             OrphanAction::Delete => ChangeKind::Delete,
             OrphanAction::Release => ChangeKind::Release,
             OrphanAction::AwaitPrune => ChangeKind::Prunable,
+            OrphanAction::ReportAdded => ChangeKind::Added,
         },
         logical_id: gone.resource.logical_id.clone(),
         resource_type: gone.resource.resource_type.clone(),
@@ -112,7 +116,7 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&StackOutcome>) -> StackRepor
 }
 
 impl PlanReport {
-    /// Returns whether any resource is created, updated, replaced or deleted.
+    /// Returns whether any resource is created, updated, replaced or deleted, or was added by hand.
     pub(super) fn has_changes(&self) -> bool {
         let changes = self.stacks.iter().flat_map(|stack| &stack.changes);
         changes.into_iter().any(|change| !matches!(change.action, ChangeKind::Release | ChangeKind::Prunable))
@@ -145,6 +149,7 @@ impl StackReport {
             (count(ChangeKind::Delete), word("deleted", "to delete")),
             (count(ChangeKind::Release), word("released", "to release")),
             (count(ChangeKind::Prunable), "no longer in the template (--prune deletes what the stack created)"),
+            (count(ChangeKind::Added), "added by hand (apply leaves them)"),
             (self.unchanged, "unchanged"),
         ];
         let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));

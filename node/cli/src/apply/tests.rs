@@ -237,6 +237,8 @@ async fn apply_stops_at_the_first_error_and_records_what_it_created() {
 #[tokio::test]
 async fn drift_reports_only_outside_changes_to_applied_resources() {
     let context = World::new().await;
+    let notes = context.apply(TEMPLATE, "--drift").await.unwrap().notes;
+    assert!(notes.concat().contains("stack 'cache' was never applied"), "{notes:?}");
     context.apply_ok(TEMPLATE, "").await;
     assert_eq!(context.apply_ok(TEMPLATE, "--drift --exit-code").await, "stack cache\n4 unchanged\n");
     {

@@ -66,7 +66,7 @@ impl<'a> PolicyId<'a> {
     }
 }
 
-fn id(kind: HolderKind, holder: &str, policy: &str) -> String {
+pub(super) fn id(kind: HolderKind, holder: &str, policy: &str) -> String {
     let kind = match kind {
         HolderKind::User => "user",
         HolderKind::Role => "role",

@@ -117,6 +117,10 @@ impl ResourceHandler for Users {
         with_policies(HolderKind::User, resource)
     }
 
+    fn child_id_start(&self, id: &str) -> Option<String> {
+        Some(policy::id(HolderKind::User, id, ""))
+    }
+
     fn child_kind(&self) -> Option<&'static ResourceKind> {
         Some(&policy::KIND)
     }
@@ -186,6 +190,10 @@ impl ResourceHandler for Roles {
 
     fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
         with_policies(HolderKind::Role, resource)
+    }
+
+    fn child_id_start(&self, id: &str) -> Option<String> {
+        Some(policy::id(HolderKind::Role, id, ""))
     }
 
     fn child_kind(&self) -> Option<&'static ResourceKind> {

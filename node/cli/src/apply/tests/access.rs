@@ -191,6 +191,32 @@ async fn a_policy_removed_from_the_template_is_detached_and_manual_ones_stay() {
 }
 
 #[tokio::test]
+async fn drift_reports_policies_that_were_added_by_hand() {
+    let context = World::new().await;
+    context.apply_ok(EXAMPLE, "").await;
+    let other = "Resources: {P: {Type: AWS::IAM::Policy, Properties: {PolicyName: more, Roles: [push], \
+        PolicyDocument: {Statement: []}}}}";
+    context.apply_ok(other, "--stack other").await;
+    assert_eq!(context.apply_ok(EXAMPLE, "--drift --exit-code").await, "stack cache\n10 unchanged\n");
+    {
+        let identities = &mut context.cluster.lock().unwrap().access.identities;
+        identities.get_mut(&("User", "builder".to_owned())).unwrap().inline.insert("by-hand".into(), "{}".into());
+        let role = identities.get_mut(&("Role", "push".to_owned())).unwrap();
+        role.attached.insert("arn:aws:iam::aws:policy/AdministratorAccess".into());
+    }
+    let report = context.apply(EXAMPLE, "--drift --exit-code").await.unwrap();
+    assert_eq!(
+        report.text,
+        "stack cache\n! Builder AWS::IAM::Policy user/builder/by-hand\n\
+         ! Push AWS::IAM::Policy role/push/arn:aws:iam::aws:policy/AdministratorAccess\n\
+         2 added by hand (apply leaves them), 10 unchanged\n"
+    );
+    assert_eq!(report.outcome.unwrap_err().code(), 2);
+    assert_eq!(context.apply_ok(other, "--stack other --drift --exit-code").await, "stack other\n1 unchanged\n");
+    assert_eq!(context.apply_ok(EXAMPLE, "--dry-run --exit-code").await, "stack cache\n10 unchanged\n");
+}
+
+#[tokio::test]
 async fn old_policy_versions_are_deleted_to_stay_within_the_limit() {
     let context = World::new().await;
     let template = |action: u32| {
