@@ -160,6 +160,12 @@ async fn rotate(
     if expires_at.is_some() && old.robot_name.is_none() {
         return Err(CliError::Usage(format!("{id} is no robot's key, and only robots expire")));
     }
+    // A key that cannot work would take the place of the one that `--expires` creates, because a robot has only two.
+    if let Some(name) = old.robot_name.as_ref().filter(|_| expires_at.is_none())
+        && robot::look_up(name, session).await.is_some_and(|robot| robot.expired)
+    {
+        return Err(CliError::Usage(format!("the robot '{name}' has expired: give it a new end with --expires WHEN")));
+    }
     let file = write.map(PrivateFile::create).transpose()?;
     let input = CreateAccessKeyInput { robot_name: old.robot_name, expires_at };
     let made = match (old.account_id, old.user_name) {
@@ -339,10 +345,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_expired_robot_gets_no_key_that_could_not_work() {
+        let keys = r#"{"accessKeys": [{"accessKeyId": "AKIA0", "robotName": "ci", "enabled": true}]}"#;
+        let robots = r#"{"robots": [{"robotName": "ci", "expired": true, "expiresAt": 1.0}]}"#;
+        let node = FakeNode::start(&[(200, keys), (200, robots), (200, "{}")]).await;
+        let error = execute_line(&node, &["key", "rotate", "AKIA0"]).await.unwrap_err();
+        assert!(error.to_string().contains("--expires") && calls(&node).len() == 2, "{error}");
+    }
+
+    #[tokio::test]
     async fn a_rotation_makes_a_key_of_the_same_principal_and_says_how_to_retire_the_old_one() {
         let keys = r#"{"accessKeys": [{"accessKeyId": "AKIA0", "robotName": "ci", "enabled": true}]}"#;
         let made = r#"{"accessKey": {"accessKeyId": "AKIA1", "secretAccessKey": "hush"}}"#;
-        let node = FakeNode::start(&[(200, keys), (200, made), (200, "{}"), (200, keys)]).await;
+        let node = FakeNode::start(&[(200, keys), (200, "{}"), (200, made), (200, "{}"), (200, keys)]).await;
         let report = execute_line(&node, &["key", "rotate", "AKIA0"]).await.unwrap();
         assert!(
             report.text.starts_with("key     AKIA1\nsecret  hush\nthe secret is not shown again"),
@@ -350,7 +365,7 @@ mod tests {
             report.text
         );
         assert!(report.notes.iter().any(|note| note.contains("flotilla key disable AKIA0")), "{:?}", report.notes);
-        assert_eq!(calls(&node)[1], ("CreateAccessKey".to_owned(), r#"{"robotName":"ci"}"#.to_owned()));
+        assert_eq!(calls(&node)[2], ("CreateAccessKey".to_owned(), r#"{"robotName":"ci"}"#.to_owned()));
         assert_eq!(execute_line(&node, &["key", "rotate", "AKIA9"]).await.unwrap_err().code(), 2);
     }
 }

@@ -159,16 +159,19 @@ pub(super) fn ends(robot: &Robot, now: Timestamp) -> Option<String> {
     Some(if robot.expired { "expired".to_owned() } else { format!("in {}", duration(left as u64)) })
 }
 
+/// Returns a robot if it can be read. A rotation must work without that right, and print its secret after any failure.
+pub(super) async fn look_up(name: &str, session: &Session) -> Option<Robot> {
+    let robots = session.call_all::<ListRobots>(ListRobotsInput::default()).await.ok()?.robots;
+    robots.into_iter().find(|robot| robot.robot_name == name)
+}
+
 /// Says when a robot's new key stops working, unless the rotation moved the robot's expiry to `wanted`.
 pub(super) async fn expiry_note(name: &str, wanted: Option<f64>, session: &Session) -> Option<String> {
-    // The key exists by now, so a failure here must not keep its secret from being printed.
-    let robots = session.call_all::<ListRobots>(ListRobotsInput::default()).await.ok()?.robots;
-    let robot = robots.iter().find(|robot| robot.robot_name == name)?;
+    let robot = &look_up(name, session).await?;
     let how = "`flotilla key rotate ID --expires WHEN` moves the robot's expiry";
     match (wanted, robot.expires_at) {
         (Some(wanted), Some(at)) if (wanted - at).abs() < 1.0 => None,
         (Some(_), _) => Some(format!("{WARNING}the expiry is unchanged, because the node is too old to move it")),
-        (None, _) if robot.expired => Some(format!("{WARNING}the robot has expired, and so has the new key; {how}")),
         (None, _) => ends(robot, session.now).map(|ends| format!("the new key expires with the robot, {ends}; {how}")),
     }
 }
