@@ -201,4 +201,6 @@ fn one_login_serves_flotilla_aws_and_docker_until_it_ends() {
     node.run(&["role", "policy", "detach", "ops", "arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryFullAccess"]);
     node.run(&["role", "delete", "ops"]);
     assert_fails(&mut other.flotilla(&["login-password"]), "run `flotilla login");
+    let output = other.flotilla(&["logout"]).output().unwrap();
+    assert!(output.status.success() && !String::from_utf8_lossy(&output.stderr).contains("stay valid"), "{output:?}");
 }

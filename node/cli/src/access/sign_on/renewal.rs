@@ -3,7 +3,7 @@
 
 use std::{thread, time::Duration};
 
-use flotilla_aws::{ecr::NoInput, flotilla::EndSession};
+use flotilla_aws::{ErrorCode, ecr::NoInput, flotilla::EndSession};
 
 use super::{
     provider::{Answer, Provider, failure},
@@ -82,9 +82,12 @@ async fn renew(known: &Login, options: &ClientOptions, environment: &Environment
 pub(super) async fn revoke(login: &Login, options: &ClientOptions, environment: &Environment) -> Vec<String> {
     let mut warnings = Vec::new();
     let end = async {
-        Session::of_login(Login { refresh: None, ..login.clone() }, options, environment)?
-            .call::<EndSession>(&NoInput {})
-            .await
+        let session = Session::of_login(Login { refresh: None, ..login.clone() }, options, environment)?;
+        match session.client.call::<EndSession>(&NoInput {}).await {
+            // The session has ended before, for example with its role.
+            Err(error) if error.code() == Some(ErrorCode::UNRECOGNIZED_CLIENT.0) => Ok(()),
+            ended => ended.map(drop).map_err(CliError::from),
+        }
     };
     if login.keys(client::now()).is_ok()
         && let Err(error) = end.await
