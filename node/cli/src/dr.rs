@@ -255,7 +255,7 @@ async fn promote(
 fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
     let name = plain(&status.node_name);
     let missing = match status.missing_changes {
-        0 => "no changes are known to be missing".to_owned(),
+        0 => "the silent nodes are not known to have further changes".to_owned(),
         changes => format!("{} known to be missing", count_with(changes, "change", "is", "are")),
     };
     let ago = duration(status.leader_heard_seconds_ago);
@@ -275,7 +275,7 @@ fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
          acknowledge from now on is void."
     };
     format!(
-        "{name} will continue with the {} changes that it has, and all remaining nodes will join it.\n- \
+        "{name} will continue with the {} changes that it has, unless a node that answers has more.\n- \
          Lost: {missing}.\n- Unknown: any change acknowledged since it last heard from a leader, {ago} \
          ago.\n- Content: {blobs}{rest}.\n{fence}\n",
         status.last_applied
