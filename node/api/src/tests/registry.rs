@@ -115,6 +115,8 @@ async fn images_added_after_a_rule_are_queued_for_its_destinations() {
     let backlog = world.call::<DescribeReplication>(&DescribeReplicationInput {}).await.unwrap().regions;
     let waiting: Vec<_> = backlog.iter().map(|region| (region.region.as_str(), region.waiting_images)).collect();
     assert_eq!(waiting, [(NODE_REGION, 1), ("eu-west-1", 1)]);
+    let failures = Vec::from_iter(backlog.iter().flat_map(|it| &it.failures).map(|it| (&*it.failure_code, it.images)));
+    assert_eq!(failures, [("DESTINATION_REGION_WITHOUT_NODES", 1)]);
     let recovery = async || world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput::default()).await.unwrap();
     assert!(recovery().await.regions[0].oldest_at.is_some(), "the region must report its oldest waiting image");
     mark_replicated(&world, NODE_REGION).await;

@@ -7,7 +7,7 @@ use flotilla_registry::document::Destination;
 use flotilla_runtime::Published;
 use flotilla_state::{Backfill, ReplicationState, View, WaitingImage};
 
-use super::{MAX_PAGES, PAGE_SIZE, RegionBacklog};
+use super::{MAX_PAGES, PAGE_SIZE, RegionBacklog, ReplicationFailure, has_nodes};
 use crate::Visibility;
 
 pub(super) fn remote_backlog(
@@ -58,13 +58,17 @@ pub(super) fn backlog(
     for _ in 0..MAX_PAGES {
         let view = view.load();
         let tables = view.tables();
+        let is_deserted = Destination::from_queue_name(&region).is_none() && !has_nodes(&view, &region);
         let page = tables.waiting_page(&region, after.as_ref(), PAGE_SIZE)?;
         for (image, size) in page.iter().filter(|(image, _)| visibility.shows(&image.repository)) {
             backlog.images += 1;
             backlog.bytes = backlog.bytes.saturating_add(size.0);
             backlog.oldest = backlog.oldest.or(Some(image.wanted_at));
-            let record = tables.replication(&image.repository, &image.digest, &region)?;
-            if let Some(ReplicationState::Failed(why)) = record.map(|record| record.state) {
+            let state = match is_deserted {
+                true => Some(ReplicationState::Failed(ReplicationFailure::NoNodes)),
+                false => tables.replication(&image.repository, &image.digest, &region)?.map(|record| record.state),
+            };
+            if let Some(ReplicationState::Failed(why)) = state {
                 *backlog.failures.entry(why).or_default() += 1;
             }
         }
