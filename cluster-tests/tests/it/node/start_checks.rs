@@ -4,10 +4,16 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    os::unix::fs::{PermissionsExt, chown},
     process::Command,
 };
 
-use cluster_tests::{aws::Aws, process::Builder, wait_for};
+use cluster_tests::{
+    aws::Aws,
+    clients::{is_root, required},
+    process::Builder,
+    wait_for,
+};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 
@@ -18,6 +24,34 @@ use crate::{
         push,
     },
 };
+
+#[test]
+fn config_check_finds_data_that_belongs_to_another_user() {
+    const NOBODY: u32 = 65534;
+    let Some(()) = required(is_root().then_some(()), "the right to change the user") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let (file, data) = (folder.path().join("n.toml"), folder.path().join("data"));
+    fs::write(&file, "[node]\ndata_dir = '/proc/self/cwd/data'").unwrap();
+    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    // The user may be unable to enter the folders above the program and the data.
+    let program = fs::File::open(crate::FLOTILLA).unwrap();
+    let check = || {
+        let mut command = Command::new("setpriv");
+        command.args(["--reuid=65534", "--regid=65534", "--clear-groups", "/dev/stdin", "config", "check", "n.toml"]);
+        let output = command.stdin(program.try_clone().unwrap()).current_dir(folder.path()).output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let (code, said) = check();
+    assert!(code == Some(0) && said.contains("this user cannot create it"), "{code:?}: {said}");
+    for name in ["state", "lost+found"] {
+        fs::create_dir_all(data.join(name)).unwrap();
+    }
+    chown(&data, Some(NOBODY), None).unwrap();
+    let (code, said) = check();
+    assert!(code == Some(64) && said.contains("data/state") && said.contains("chown"), "{code:?}: {said}");
+    chown(data.join("state"), Some(NOBODY), None).unwrap();
+    assert_eq!(check(), (Some(0), String::new()));
+}
 
 #[test]
 fn config_check_refuses_what_serve_refuses() {

@@ -106,6 +106,15 @@ impl Config {
         outcomes
     }
 
+    /// Returns a warning if the node can start only after somebody else has created its data folder.
+    pub(crate) fn missing_folder_warning(&self) -> Option<String> {
+        let folder = std::path::absolute(&self.node.data_dir).ok().filter(|folder| !folder.exists())?;
+        let is_creatable = folder.ancestors().find(|above| above.exists()).is_some_and(|above| writable(above).is_ok());
+        let folder = folder.display();
+        (!is_creatable)
+            .then(|| format!("{folder} is missing, and this user cannot create it: the service manager must"))
+    }
+
     /// Logs the problems with which a node can start.
     ///
     /// # Errors
@@ -131,7 +140,7 @@ impl Config {
         };
         note("log.level", names_a_level(&self.log.level));
         let data_dir = &self.node.data_dir;
-        note("node.data_dir", writable_folder(data_dir));
+        note("node.data_dir", writable_folder(data_dir).and_then(|()| writable_content(data_dir)));
         let key = "node.keyring_passphrase_file";
         if self.node.keyring_passphrase_file.is_some() && self.can_read_twice(key) {
             let outcome = reason(passphrase::read(&self.node).await);
@@ -234,6 +243,13 @@ fn writable_folder(folder: &Path) -> Result<(), String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(format!("cannot use {}: {error}", folder.display())),
     }
+}
+
+/// Checks the parts of a data folder that every node writes. A restore by root leaves them to root.
+fn writable_content(data_dir: &Path) -> Result<(), String> {
+    let mut parts = ["lock", "raft", "state", "blobs"].iter().map(|name| data_dir.join(name)).filter(|it| it.exists());
+    let advise = |reason| format!("{reason}; give the folder to the node's user with `chown -R`");
+    parts.try_for_each(|part| writable(&part)).map_err(advise)
 }
 
 fn writable_file(file: &Path) -> Result<(), String> {
