@@ -65,6 +65,7 @@ impl Admin {
             integrity: OnceLock::new(),
             conversion: OnceLock::new(),
             unapplied_config: Default::default(),
+            foreign_seeds: Default::default(),
         });
         let caches = Arc::new(Caches {
             node,

@@ -34,7 +34,7 @@ use crate::{
     Config, StartError,
     assemble::{peer_port::PeerPort, root_recorder::RootRecorder},
     member::{
-        Addresses, Membership, MembershipUpkeep, Rejoin, maintenance,
+        Addresses, Membership, MembershipUpkeep, Rejoin, foreign_seeds, maintenance,
         settling_in::{self, SettlingIn},
     },
 };
@@ -319,6 +319,7 @@ pub async fn assemble(
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());
+            foreign_seeds::watch(host, &config.cluster.seeds, file, consensus.view(), &admin.reports);
         }
         admin.enrolment.list_introductions_in(port.introduced());
         port.quic().set_enrol_handler(admin.enrolment.clone());

@@ -11,6 +11,7 @@ mod config_drift;
 mod directory;
 mod enrolment;
 mod fixed_folder;
+pub(crate) mod foreign_seeds;
 mod founding;
 mod inquiring;
 mod introducing;

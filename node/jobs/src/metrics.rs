@@ -213,7 +213,8 @@ impl Collector for JobMetrics {
              `scan_schedule`, `warming`, `prefetch_sweep`, `backfill` and `remote_comparison`, which succeeds \
              whenever no remote is due. One node runs `bucket_sweep`, and one `backup`. Every node runs \
              `disk_collection`, `repair`, `scrub`, `eviction` and `budgets` (of cache rules), and if it needs them \
-             `cross_region_repair`, `blob_conversion`, `key_sync`, `peer_certificate` and `http_certificate`",
+             `cross_region_repair`, `blob_conversion`, `key_sync`, `seed_check`, `peer_certificate` \
+             and `http_certificate`",
             |job| job.period.map_or(0, |period| period.as_secs()),
         )?;
         family(

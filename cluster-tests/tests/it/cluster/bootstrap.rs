@@ -289,6 +289,21 @@ fn empty_seeds_join_a_member_in_cluster_join_instead_of_founding() {
 }
 
 #[test]
+fn status_warns_of_a_seed_that_belongs_to_another_cluster() {
+    let mut fleet = Fleet::new(2);
+    for index in 0..2 {
+        fleet.start_with(index, &[("FLOTILLA_CLUSTER_SEEDS", &fleet.nodes[index].peer.to_string())]);
+        fleet.wait_for_log(index, "serving");
+    }
+    fleet.kill(1);
+    fleet.start(1);
+    let warnings = || fleet.json(1, &["status"]).unwrap_or_default()["warnings"].to_string();
+    let expected = format!("the seed localhost:{}, which belongs to another cluster", fleet.nodes[0].peer.port());
+    wait_for("the warning", WAIT_TIMEOUT, || warnings().contains(&expected));
+    assert_eq!(warnings().matches("another cluster").count(), 1);
+}
+
+#[test]
 fn an_empty_node_without_the_mark_does_not_replace_a_recovery_node() {
     let (mut fleet, region) = (Fleet::new(2), ("FLOTILLA_NODE_REGION", "eu-west-1"));
     fleet.seeds = format!("localhost:{}", fleet.nodes[0].peer.port());

@@ -32,8 +32,13 @@ impl Reports {
         *self.unapplied_config.lock() = warnings;
     }
 
+    /// Like [`Reports::set_config_warnings`], for the warnings about `cluster.seeds`.
+    pub fn set_seed_warnings(&self, warnings: Vec<String>) {
+        *self.foreign_seeds.lock() = warnings;
+    }
+
     fn own_config_warnings(&self) -> Vec<String> {
-        self.unapplied_config.lock().clone()
+        [self.unapplied_config.lock().clone(), self.foreign_seeds.lock().clone()].concat()
     }
 
     /// Returns the warnings of all nodes that answer.

@@ -43,6 +43,7 @@ pub struct Reports {
     pub(crate) integrity: OnceLock<Arc<dyn Integrity>>,
     pub(crate) conversion: OnceLock<ConversionSource>,
     pub(crate) unapplied_config: parking_lot::Mutex<Vec<String>>,
+    pub(crate) foreign_seeds: parking_lot::Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Debug)]

@@ -31,7 +31,7 @@ use crate::{StartError, config::ClusterConfig};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of addresses that are probed for one name, and of former peers.
-const MAX_ADDRESSES: usize = 16;
+pub(super) const MAX_ADDRESSES: usize = 16;
 /// The pause between two rounds of probes while no member answers.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The pauses after a member has turned this node down. They grow, because members limit the rate of requests.
@@ -278,6 +278,14 @@ impl<'a> Prober<'a> {
             _ => None,
         }));
         Ok(decide_without_member(&self.cluster, self.node, &replies))
+    }
+}
+
+/// Returns the fingerprint of the authority of the cluster whose member answers at `address`.
+pub(super) async fn authority_at(host: &Host, address: SocketAddr, secret: &BootstrapSecret) -> Option<[u8; 32]> {
+    match probe(address, secret, host.entropy.bytes()).await {
+        Reply::Seed(SeedStatus::Member { authority }) => Some(authority),
+        _ => None,
     }
 }
 
