@@ -26,7 +26,7 @@ use crate::{ScanPriority, WaitingImage};
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
 /// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `drains`, `events`,
-/// `event-counts`, `queued-scans` and `signing-counts`.
+/// `event-counts`, `first-stamped-event`, `queued-scans` and `signing-counts`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
@@ -313,6 +313,7 @@ pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";
 pub(crate) const KEY_EVENT_COUNTS: &[u8] = b"event-counts";
+pub(crate) const KEY_FIRST_STAMPED_EVENT: &[u8] = b"first-stamped-event";
 pub(crate) const KEY_QUEUED_SCANS: &[u8] = b"queued-scans";
 pub(crate) const KEY_SIGNING_COUNTS: &[u8] = b"signing-counts";
 pub(crate) const KEY_TOTAL: &[u8] = b"total";

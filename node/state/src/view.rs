@@ -47,6 +47,7 @@ pub struct View {
     pub trust_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
+    first_stamped_event: Option<u64>,
     pub recent_blobs: Arc<RecentBlobs>,
     pub repository_names: Arc<RepositoryNames>,
     /// The underlying store. Installing a snapshot creates a new store; older views keep theirs until they are dropped.
@@ -89,6 +90,7 @@ impl View {
             cluster: Arc::new(tables.cluster(&Cluster::default())?),
             documents: Arc::new(tables.watched_documents()?),
             events: tables.event_range()?,
+            first_stamped_event: tables.first_stamped_event()?,
             recent_blobs: Arc::new(RecentBlobs::new(tables.applied()?.unwrap_or_default())),
             repository_names: Arc::new(RepositoryNames::load(&tables)?),
             store,
@@ -142,6 +144,7 @@ impl View {
         }
         if changes.events {
             next.events = tables.event_range()?;
+            next.first_stamped_event = tables.first_stamped_event()?;
         }
         if !changes.blobs.is_empty() {
             next.recent_blobs = Arc::new(self.recent_blobs.with(applied, changes.blobs));
@@ -164,6 +167,7 @@ impl View {
             cluster: self.meta.cluster.unwrap_or_default(),
             account_id: self.settings.account_id.clone(),
             region: self.settings.home_region.clone(),
+            first_stamped_event: self.first_stamped_event,
         }
     }
 

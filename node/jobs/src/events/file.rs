@@ -1,7 +1,7 @@
-//! Writes every event to a local file as a line of JSON. After a restart, writing resumes from the file's last line, so
-//! no event is skipped or duplicated.
+//! Writes every event to a local file as a line of JSON. After a restart, writing resumes after the file's last line
+//! that is not void, so no event is skipped or duplicated.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{cell::Cell, io, path::PathBuf, time::Duration};
 
 use flotilla_registry::event::{Envelope, read_id};
 use flotilla_runtime::{RotatingLog, RotationLimits};
@@ -15,8 +15,9 @@ const PAGE_SIZE: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
-struct LastLine {
+struct Line {
     id: String,
+    time: String,
 }
 
 impl Events {
@@ -58,7 +59,7 @@ impl Events {
         let limits = RotationLimits { file: self.config.file_bytes, total: self.config.all_files_bytes };
         let open = move || {
             let lines = RotatingLog::open(disk, &path, limits)?;
-            let next = lines.last()?.and_then(|line| after(&line, &view));
+            let next = last_shared(&lines, &view)?.map(|number| number.saturating_add(1));
             // If the file is new or belongs to another cluster, start with the oldest event in the state.
             Ok((lines, next.unwrap_or(view.events.first)))
         };
@@ -86,12 +87,27 @@ impl Events {
     }
 }
 
-/// Returns the number of the next event to write, given the last line of the event file. Returns `None` if the line
-/// does not hold an event that this cluster knows.
-fn after(line: &[u8], view: &View) -> Option<u64> {
-    let line: LastLine = serde_json::from_slice(line).ok()?;
+/// Returns the number of the newest event that the file and the state share. The file's later lines are void.
+fn last_shared(lines: &RotatingLog, view: &View) -> io::Result<Option<u64>> {
+    if let Some(number) = lines.last()?.and_then(|line| shared_number(&line, view)) {
+        return Ok(Some(number));
+    }
+    let last = Cell::new(None);
+    lines
+        .snapshot()
+        .for_each_line(|_| last.get().is_none(), |line| last.set(last.get().max(shared_number(line, view))))?;
+    Ok(last.get())
+}
+
+/// Returns the number of a line's event, unless the state has never had that event.
+fn shared_number(line: &[u8], view: &View) -> Option<u64> {
+    let line: Line = serde_json::from_slice(line).ok()?;
     let (cluster, number) = read_id(&line.id)?;
-    // Ignore a line with an event number that the cluster has not issued yet. This can happen after the cluster was
-    // restored from an older backup.
-    (Some(cluster) == view.meta.cluster && number < view.events.next).then(|| number.saturating_add(1))
+    if Some(cluster) != view.meta.cluster || number >= view.events.next {
+        return None;
+    }
+    // An event that the state has dropped cannot be compared.
+    let stored = view.tables().events(number, 1).ok()?.pop().filter(|(found, _)| *found == number);
+    let envelope = stored.map(|(_, event)| Envelope::of(&view.registrar(), number, &event));
+    envelope.is_none_or(|envelope| envelope.id == line.id && envelope.time == line.time).then_some(number)
 }

@@ -12,11 +12,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
     document::{DocumentId, DocumentType},
-    event::{EventKind, EventRule, Subscription, read_id},
+    event::{Envelope, EventKind, EventRule, Subscription, read_id},
 };
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Disk, Host, MemoryDisk, Tasks, read_file};
 use flotilla_state::Op;
@@ -345,6 +345,46 @@ async fn the_event_file_has_every_event_once_across_restarts_and_rotation() {
     let (files, numbers) = written();
     assert_eq!(numbers, (0..33).collect::<Vec<_>>());
     assert!(files > 2, "{files}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_event_file_continues_where_a_void_history_began() {
+    for (later, expected) in [("x", &[0, 1, 2, 3, 2][..]), ("xyz", &[0, 1, 2, 3, 2, 3, 4])] {
+        let disk = MemoryDisk::default();
+        let written = || numbers(&disk, "/log/events.jsonl", |line| line);
+        for (pause, images, lines) in [(0, "cd", &expected[..4]), (7, later, expected)] {
+            let bench = Bench::new();
+            bench.record_events("ab");
+            bench.world.now.fetch_add(pause, Ordering::Relaxed);
+            bench.record_events(images);
+            let config = EventsConfig { file: Some("/log/events.jsonl".into()), ..EventsConfig::default() };
+            let node = bench.start(false, &disk, config);
+            until("the file must have the last event", || written().last() == lines.last()).await;
+            assert!(node.host.tasks.finish(Duration::from_secs(1)).await);
+            assert_eq!(written(), lines);
+        }
+    }
+}
+
+#[test]
+fn events_keep_their_ids_when_the_level_rises() {
+    let bench = Bench { world: World::at_level(26), hook: Arc::default() };
+    let ids = || {
+        let view = bench.world.views.load();
+        let events = view.tables().events(0, 9).unwrap();
+        Vec::from_iter(events.iter().map(|(number, event)| Envelope::of(&view.registrar(), *number, event).id))
+    };
+    bench.world.now.fetch_add(7, Ordering::Relaxed);
+    bench.record_events("a");
+    let before = ids();
+    let announce = Op::Announce { node: NodeId(1), peer_addresses: vec![], http_addresses: vec![], max_level: 27 };
+    for op in [announce, Op::RaiseClusterVersion { to: 27 }] {
+        bench.world.run(op).unwrap();
+    }
+    bench.record_events("b");
+    let after = ids();
+    assert!(after[0] == before[0] && before[0].ends_with("00-000000000000"), "{before:?}, {after:?}");
+    assert!(!after[1].ends_with("00-000000000001") && read_id(&after[1]).unwrap().1 == 1, "{after:?}");
 }
 
 impl Node {

@@ -51,7 +51,7 @@ impl World {
         Self::at_level(MAX_LEVEL)
     }
 
-    pub(super) fn at_level(level: u16) -> Arc<Self> {
+    pub(crate) fn at_level(level: u16) -> Arc<Self> {
         let store = Arc::new(InMemoryStore::default());
         let (view, views) = Publisher::new(View::load(store.clone()).unwrap());
         let world = Self {

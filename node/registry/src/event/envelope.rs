@@ -9,6 +9,9 @@ use crate::ReplicationFailure;
 /// Number of low bits of an event id that hold the event's number. The bits above hold the cluster id.
 const NUMBER_BITS: u32 = 58;
 const MAX_NUMBER: u64 = (1 << NUMBER_BITS) - 1;
+/// The bits of a number, which no count reaches, that hold the low bits of the event's time. Numbers repeat after a
+/// promotion or a rollback, and receivers would take a new event with a void one's id for a repeat.
+const STAMP: u64 = ((1 << 17) - 1) << 40;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -31,6 +34,8 @@ pub struct RegistryIdentity {
     pub cluster: ClusterId,
     pub account_id: String,
     pub region: String,
+    /// The first event whose id depends on its time. Earlier events keep the ids that they were sent with.
+    pub first_stamped_event: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -148,6 +153,8 @@ impl Envelope {
             }
             _ => Vec::new(),
         };
+        let is_stamped = registry.first_stamped_event.is_some_and(|first| number >= first);
+        let number = if is_stamped { number | event.at.0 << STAMP.trailing_zeros() & STAMP } else { number };
         let envelope = Self::new(registry, number, event.at, event.what.detail_type(), resources, detail);
         Self { region: region.clone(), ..envelope }
     }
@@ -289,7 +296,7 @@ pub fn read_id(id: &str) -> Option<(ClusterId, u64)> {
     let uuid = u128::from_str_radix(&id.replace('-', ""), 16).ok()?;
     let bits = (uuid >> 80) << 74 | (uuid >> 64 & 0xfff) << 62 | uuid & ((1 << 62) - 1);
     let cluster = u64::try_from(bits >> NUMBER_BITS).ok()?;
-    Some((ClusterId(cluster), u64::try_from(bits & u128::from(MAX_NUMBER)).ok()?))
+    Some((ClusterId(cluster), u64::try_from(bits & u128::from(MAX_NUMBER & !STAMP)).ok()?))
 }
 
 #[cfg(test)]
@@ -306,6 +313,7 @@ mod tests {
             cluster: ClusterId(0x0123_4567_89ab_cdef),
             account_id: "123456789012".into(),
             region: "eu-central-1".into(),
+            first_stamped_event: None,
         }
     }
 
@@ -381,7 +389,7 @@ mod tests {
 
     #[test]
     fn an_id_is_a_uuid_that_encodes_the_cluster_and_event_number() {
-        for (cluster, number) in [(0, 0), (u64::MAX, MAX_NUMBER), (0x0123_4567_89ab_cdef, 300), (1, 1 << 57)] {
+        for (cluster, number) in [(0, 0), (u64::MAX, MAX_NUMBER & !STAMP), (0x0123_4567_89ab_cdef, 300), (1, 1 << 57)] {
             let id = id(ClusterId(cluster), number);
             assert_eq!((id.len(), &id[14..15], id.matches('-').count()), (36, "8", 4), "{id}");
             assert!("89ab".contains(&id[19..20]), "{id}");

@@ -14,7 +14,10 @@ use flotilla_registry::{
 use super::{Applier, OpError};
 use crate::{
     EventRange, MAX_EVENTS, Outcome,
-    format::{EVENT_POSITIONS, EVENTS, FINDING_EVENTS, KEY_EVENT_COUNTS, KEY_EVENTS, META, empty_row, number_key},
+    format::{
+        EVENT_POSITIONS, EVENTS, FINDING_EVENTS, KEY_EVENT_COUNTS, KEY_EVENTS, KEY_FIRST_STAMPED_EVENT, META,
+        empty_row, number_key,
+    },
     records::EventCounts,
 };
 
@@ -28,6 +31,9 @@ impl Applier<'_, '_> {
         let stored: Option<EventCounts> = self.tables().row(META, KEY_EVENT_COUNTS)?;
         let mut counts = stored.unwrap_or(EventCounts { findings: 0, others: next - first });
         self.put(EVENTS, number_key(next), &Event { at: self.meta.time, what })?;
+        if self.meta.stamps_events() && self.tables().first_stamped_event()?.is_none() {
+            self.put(META, KEY_FIRST_STAMPED_EVENT.to_vec(), &next)?;
+        }
         if is_finding {
             self.overlay.write(FINDING_EVENTS, number_key(next), Some(empty_row()))?;
             counts.findings += 1;

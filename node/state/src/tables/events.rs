@@ -4,12 +4,17 @@ use flotilla_registry::event::Event;
 use super::Tables;
 use crate::{
     EventRange,
-    format::{EVENT_POSITIONS, EVENTS, KEY_EVENTS, META, corrupt, decode_row, number_key},
+    format::{EVENT_POSITIONS, EVENTS, KEY_EVENTS, KEY_FIRST_STAMPED_EVENT, META, corrupt, decode_row, number_key},
 };
 
 impl Tables<'_> {
     pub fn event_range(&self) -> Result<EventRange, StoreError> {
         Ok(self.row(META, KEY_EVENTS)?.unwrap_or_default())
+    }
+
+    /// Returns the number of the first event from level 27 on.
+    pub(crate) fn first_stamped_event(&self) -> Result<Option<u64>, StoreError> {
+        self.row(META, KEY_FIRST_STAMPED_EVENT)
     }
 
     /// Returns events with their numbers, starting at `from`. The oldest events, and the oldest findings among
