@@ -19,7 +19,7 @@ use super::{
     operations::policy_text,
     plan::FAR_NODE,
     reference::{KeyState, Model, Verdict},
-    signing,
+    robot, sign_on, signing,
     site::{REMOTE_ACCOUNT, Site},
 };
 use crate::support::common::{blob_path, manifest_path};
@@ -34,7 +34,8 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     let listings = (0..REPOSITORIES.len()).map(|at| listing(node, model, at)).collect::<Attempt<Vec<_>>>()?;
     policies(node, model)?;
     access::compare(site, node, model)?;
-    super::sign_on::compare(site, node, model)?;
+    robot::compare(site, node, model)?;
+    sign_on::compare(site, node, model)?;
     signing::compare(node, model)?;
     usage(node, model, &listings)?;
     remote_queue(node, model)?;

@@ -13,10 +13,10 @@ use super::{
     access,
     catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
-    compare,
+    compare, events,
     plan::{FAR_NODE, Hiccup, Operation},
     reference::{KeyState, Model, Verdict},
-    signing,
+    robot, sign_on, signing,
     site::{FAR_REGION, LOGIN, PRIVATE_HOST, REMOTE_ACCOUNT, REMOTE_HOST, Site, eventually},
 };
 use crate::support::{
@@ -56,8 +56,10 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
             site.upstreams[usize::from(repository.is_private)].put(name, &tag, &item.image);
         }
     }
+    events::prepare(site, &node);
     signing::prepare(&node);
-    site.sessions = Some(super::sign_on::prepare(site, &node));
+    site.robot_keys = Some(robot::prepare(&node));
+    site.sessions = Some(sign_on::prepare(site, &node));
     site.reader = Some(access::prepare(site, &node));
     node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
     if site.scans {
@@ -173,6 +175,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::SetKey { key, state } => set_key(node, &site.keys[key], state),
         O::RotateKey { key } => node.kms("RotateKeyOnDemand", &json!({"KeyId": site.keys[key]})).map(drop),
         O::RotateClusterKey => run("key rotate --cluster".to_owned()),
+        O::RotateAuthority => run("ca rotate".to_owned()),
         O::SetAes256 { is_on } => {
             let value = if is_on { "ENABLED" } else { "DISABLED" };
             node.ecr("PutAccountSetting", &json!({"name": "AES256_ENCRYPTION", "value": value})).map(drop)

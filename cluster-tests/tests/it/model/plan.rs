@@ -125,6 +125,8 @@ pub enum Operation {
         key: KeyId,
     },
     RotateClusterKey,
+    /// Runs `ca rotate`, which creates an authority for the nodes or retires the older ones.
+    RotateAuthority,
     SetAes256 {
         is_on: bool,
     },
@@ -235,6 +237,13 @@ impl Step {
         Some(Self::Do(Deny { repository, holder, is_on: !model.state.denies.contains(&(repository, holder)) }))
     }
 
+    /// Returns the rotation of the nodes' authority that follows every third new tag or import.
+    fn authority_after(&self) -> Option<Self> {
+        use Operation::{Import, RotateAuthority, Tag};
+        let Self::Do(Tag { item, .. } | Import { item, .. }) = *self else { return None };
+        item.is_multiple_of(3).then_some(Self::Do(RotateAuthority))
+    }
+
     /// Returns the name of the step's variant.
     pub fn kind(&self) -> String {
         let text = match self {
@@ -268,7 +277,8 @@ impl Plan {
                 }
                 model.apply(&step);
                 // These steps draw no random number and do not count, so that a seed keeps its faults.
-                let followers = [step.use_after(), step.policy_after(&model), step.deny_after(&model)];
+                let followers =
+                    [step.use_after(), step.policy_after(&model), step.deny_after(&model), step.authority_after()];
                 steps.push(step);
                 drawn += 1;
                 for follower in followers.into_iter().flatten() {

@@ -288,9 +288,13 @@ impl<'a> Model<'a> {
             O::Restore => self.newest_backup.is_some(),
             O::Drain { .. } => self.layout != Layout::OneNode,
             O::SetBucket { is_on } => is_on != self.is_bucket_on,
-            O::Collect | O::Evict | O::SetKey { .. } | O::RotateClusterKey | O::SetAes256 { .. } | O::Backup { .. } => {
-                true
-            }
+            O::Collect
+            | O::Evict
+            | O::SetKey { .. }
+            | O::RotateClusterKey
+            | O::RotateAuthority
+            | O::SetAes256 { .. }
+            | O::Backup { .. } => true,
         }
     }
 
@@ -387,7 +391,7 @@ impl<'a> Model<'a> {
                 self.needs_bucket &= !(is_on && self.can_move_blobs());
             }
             O::RotateClusterKey => self.state.has_ended_sessions = true,
-            O::Evict | O::RotateKey { .. } | O::Drain { .. } => {}
+            O::Evict | O::RotateKey { .. } | O::RotateAuthority | O::Drain { .. } => {}
         }
     }
 

@@ -17,7 +17,7 @@ use super::{
     access,
     catalogue::{Catalogue, REPOSITORIES},
     client::Node,
-    compare,
+    compare, events,
     faults::Trouble,
     operations,
     plan::{Operation, Plan, Step},
@@ -161,6 +161,7 @@ impl Run<'_> {
         // Pulls make copies, so the disks come first.
         if self.trouble.is_none() {
             eventually(|| compare::disks(&self.site, &self.model));
+            eventually(|| events::compare(&self.site, &self.model));
         }
         let nodes = match self.healthy_nodes() {
             nodes if is_thorough || nodes.is_empty() => nodes.into_iter().map(|node| self.site.node(node)).collect(),

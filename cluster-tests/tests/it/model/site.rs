@@ -22,6 +22,7 @@ use super::{
     bucket::Bucket,
     client::{Attempt, Node, done_if, ensure, send},
     plan::{FAR_NODE, Fault, Operation, Plan, Step},
+    robot,
     sign_on::Session,
 };
 use crate::{
@@ -29,6 +30,7 @@ use crate::{
     support::{
         common::{DOCKER_HUB, WAIT_TIMEOUT, find_faketime},
         issuer::{ISSUER, Issuer},
+        webhook::WebhookReceiver,
     },
 };
 
@@ -101,6 +103,7 @@ pub struct Site<'a> {
     /// The public upstream and the private one.
     pub upstreams: [Upstream; 2],
     pub remote: Upstream,
+    pub webhook: WebhookReceiver,
     pub bucket: Option<Bucket>,
     /// The ARNs of the KMS keys.
     pub keys: Vec<String>,
@@ -111,6 +114,8 @@ pub struct Site<'a> {
     root: Option<Aws>,
     /// The keys of the user of [`super::access`].
     pub reader: Option<Aws>,
+    /// An enabled key of the robot, and a disabled one.
+    pub robot_keys: Option<[robot::Key; 2]>,
     pub issuer: Issuer,
     /// A session that must last, and one that was ended.
     pub sessions: Option<[Session; 2]>,
@@ -145,12 +150,14 @@ impl<'a> Site<'a> {
             machines,
             upstreams: [Upstream::start_at(upstream_address), Upstream::with_auth(Auth::Basic { user, password })],
             remote: Upstream::start(),
+            webhook: WebhookReceiver::start(),
             bucket: None,
             keys: Vec::new(),
             restores: 0,
             newest_backup: String::new(),
             root: None,
             reader: None,
+            robot_keys: None,
             issuer: Issuer::generate(),
             sessions: None,
             scans: false,
@@ -229,7 +236,7 @@ impl<'a> Site<'a> {
             (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
         let object_grace = if self.bucket.is_some() { "object_grace_seconds = 10\n" } else { "" };
-        let (remote, issuer_keys) = (self.remote.url(), self.path("issuer-keys"));
+        let (remote, issuer_keys, webhook) = (self.remote.url(), self.path("issuer-keys"), self.webhook.address);
         let text = format!(
             "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
@@ -237,7 +244,7 @@ impl<'a> Site<'a> {
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
              [collection]\ngrace_seconds = 10\n{object_grace}every_seconds = 1\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
-             [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
+             [upstream]\nallow_hosts = [\"{webhook}\"]\n[upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
              [rules]\nallowed_upstreams = [{REMOTE_HOST:?}]\n[upstream.hosts.{REMOTE_HOST:?}]\nbase_url = {remote:?}\n\
              [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n{bucket}"
         );

@@ -1,0 +1,34 @@
+//! Sends all events to a webhook. Every image must be announced, whatever happens to the leader. Receivers drop repeats
+//! by their id, so not even a promotion or a restore may give two events the same one.
+
+use std::collections::BTreeMap;
+
+use super::{
+    catalogue::REPOSITORIES,
+    client::{Attempt, Node, ensure},
+    reference::Model,
+    site::{Site, eventually},
+};
+use crate::support::webhook::SECRET;
+
+pub fn prepare(site: &Site<'_>, node: &Node) {
+    let (url, secret) = (site.webhook.url(), site.write_private("webhook-secret", SECRET));
+    eventually(|| node.run(&format!("events rule create all --url {url} --secret-file {}", secret.display())));
+}
+
+pub fn compare(site: &Site<'_>, model: &Model<'_>) -> Attempt {
+    let events = site.webhook.events();
+    let mut details = BTreeMap::new();
+    for event in &events {
+        let first = details.entry(event["id"].as_str().unwrap()).or_insert(&event["detail"]);
+        assert_eq!(*first, &event["detail"], "two events have the id {}", event["id"]);
+    }
+    model.state.held().try_for_each(|(repository, item)| {
+        let (name, digest) = (REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
+        let is_announced = details.values().any(|detail| {
+            let is_arrival = detail["action-type"] == "PUSH" || detail["sync-status"] == "SUCCESS";
+            is_arrival && detail["repository-name"] == name && detail["image-digest"] == digest
+        });
+        ensure(is_announced, || format!("no event announces item {item} in {name}"))
+    })
+}
