@@ -7,6 +7,7 @@ pub(crate) mod command_line;
 pub(crate) mod engines;
 pub(crate) mod iam;
 pub(crate) mod login;
+pub(crate) mod lost_layers;
 pub(crate) mod mirror;
 pub(crate) mod mirror_files;
 pub(crate) mod pod_login;

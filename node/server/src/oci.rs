@@ -13,6 +13,7 @@ mod pushes;
 mod replicas;
 mod reply;
 mod sign_in;
+mod unreadable;
 mod uploads;
 
 use flotilla_oci::ErrorCode;
@@ -22,13 +23,14 @@ use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, reque
 use hyper::body::Incoming;
 
 pub use self::error::OciError;
-pub(crate) use self::lookup::RefusedPushes;
+pub(crate) use self::unreadable::RefusedPushes;
 use self::{
     attempt::Attempt,
-    blobs::BlobFailure,
+    blobs::ReadFailure,
     endpoint::{Endpoint, LIST_REPOSITORIES},
     lists::PageParams,
     sign_in::RequestCredentials,
+    unreadable::IfUnreadable,
 };
 use crate::{
     AppState,
@@ -82,9 +84,12 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
             Ok(identity) => identity,
             Err(error) => {
                 // A request without credentials only gets the sign-in challenge, which is not counted as a denial.
-                if !matches!(credentials, RequestCredentials::None) {
+                let error = if matches!(credentials, RequestCredentials::None) {
+                    unreadable::challenge_after_refusal(app, context, endpoint, head).unwrap_or(error)
+                } else {
                     count_denied(app, endpoint, &error);
-                }
+                    error
+                };
                 // Boxed, so that this rare path does not enlarge the future of every pull.
                 Box::pin(discard(body)).await;
                 return Err(error);
@@ -170,16 +175,18 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
                 if may_sign_in && target.rule().is_some() && app.services.push.rule_allows(&target.repository) {
                     return Err(ask_to_sign_in());
                 }
-                let error = match serve_content(app, context, permit, &target, endpoint, head, lookup).await {
+                let choose = || IfUnreadable::choose(app, (&caller, &scope), (endpoint, &target), head, lookup);
+                let purpose = Purpose { lookup, if_unreadable: is_own.then(choose).flatten() };
+                let error = match serve_content(app, context, permit, &target, endpoint, head, purpose).await {
                     Ok(served) => {
                         attempt.watch_layer(target.repository);
                         return Ok(agents::with_resume_token(served, resume_token));
                     }
-                    Err(BlobFailure::Request(error)) => return Err(error),
-                    Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
+                    Err(ReadFailure::Request(error)) => return Err(error),
+                    Err(ReadFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
                         return Err(ask_to_sign_in());
                     }
-                    Err(BlobFailure::Service(ServiceError::Gated(objection)))
+                    Err(ReadFailure::Service(ServiceError::Gated(objection)))
                         if is_own
                             && !head.headers.contains_key(header::AUTHORIZATION)
                             && lookup::may_publish(app, &target, endpoint, head) =>
@@ -189,7 +196,7 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
                             sign_in::challenge(app, context, required),
                         ));
                     }
-                    Err(BlobFailure::Service(error)) => error,
+                    Err(ReadFailure::Service(error)) => error,
                 };
                 // Retry if a new cache rule now covers this name, to avoid a false "not found" (invariant 13 in
                 // `docs/invariants.md`). The rule may have just been created on another node. This node knows it by
@@ -240,6 +247,13 @@ fn namespace<'a>(app: &'a AppState, context: &'a RequestContext) -> Result<Names
     Ok(namespace)
 }
 
+/// What a read may prepare. Both members are `None` for a pull.
+#[derive(Clone, Copy)]
+struct Purpose<'a> {
+    lookup: Option<Lookup>,
+    if_unreadable: Option<IfUnreadable<'a>>,
+}
+
 async fn serve_content(
     app: &AppState,
     context: &RequestContext,
@@ -247,11 +261,11 @@ async fn serve_content(
     target: &Target,
     endpoint: &Endpoint,
     head: &request::Parts,
-    lookup: Option<Lookup>,
-) -> Result<Response<Body>, BlobFailure> {
+    purpose: Purpose<'_>,
+) -> Result<Response<Body>, ReadFailure> {
     match endpoint {
         Endpoint::Manifest { reference, .. } => {
-            Ok(manifests::get(app, context, permit, target, reference, head, lookup).await?)
+            manifests::get(app, context, permit, target, reference, head, purpose).await
         }
         Endpoint::Blob { digest, .. } => {
             let (pull, repository) = (&app.services.pull, &target.repository);
@@ -265,15 +279,21 @@ async fn serve_content(
             Ok(blobs::with_location(response, &head.uri))
         }
         Endpoint::BlobHead { digest, .. } => {
-            Ok(Box::pin(blobs::head(app, permit, target, digest, &head.headers, lookup)).await?)
+            let found = Box::pin(blobs::head(app, permit, target, digest, &head.headers, purpose.lookup)).await?;
+            if let Some(answer) = purpose.if_unreadable {
+                Box::pin(answer.check_blob((app, context), permit, target, digest))
+                    .await
+                    .map_err(ReadFailure::Request)?;
+            }
+            Ok(found)
         }
         Endpoint::Referrers { digest, .. } => Ok(Box::pin(lists::referrers(app, permit, target, digest, head)).await?),
         Endpoint::Tags { .. } => {
-            let page = PageParams::read(&head.uri).map_err(BlobFailure::Request)?;
-            let after = page.last("tag").map_err(BlobFailure::Request)?;
+            let page = PageParams::read(&head.uri).map_err(ReadFailure::Request)?;
+            let after = page.last("tag").map_err(ReadFailure::Request)?;
             Ok(Box::pin(lists::tags(app, permit, target, &page, after.as_ref())).await?)
         }
-        _ => Err(BlobFailure::Service(ServiceError::Unexpected("an endpoint without content"))),
+        _ => Err(ReadFailure::Service(ServiceError::Unexpected("an endpoint without content"))),
     }
 }
 

@@ -121,10 +121,10 @@ fn assert_nothing_vouches_for(cluster: &Cluster, base: &Image) {
     for agent in ["cosign/v2.4.0 go-containerregistry/v0.20.2", "oras/1.2.0", "unknown"] {
         assert_eq!(node.clone().with("User-Agent", agent).head(&manifest).status, 200, "{agent}");
     }
-    // `oras cp` skips the layers of an image that it finds, so its next attempt must not find it.
-    let oras = node.clone().with("User-Agent", "oras/1.2.0");
-    assert_refused(&oras, "copied", base, layer);
-    assert_eq!([oras, node.clone().with("User-Agent", "unknown")].map(|it| it.head(&manifest).status), [404, 200]);
+    // `helm push` skips the layers of a chart that it finds, so its next attempt must not find it.
+    let helm = node.clone().with("User-Agent", "Helm/3.18.0");
+    assert_refused(&helm, "copied", base, layer);
+    assert_eq!([helm, node.clone().with("User-Agent", "unknown")].map(|it| it.head(&manifest).status), [404, 200]);
     cluster.aws(0).ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
     for repository in [APP, "own/other"] {
         let mount = format!("/v2/{repository}/blobs/uploads/?mount={}&from={APP}", layer.digest());

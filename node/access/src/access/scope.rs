@@ -14,7 +14,7 @@ const TEXT_LIMIT_BYTES: usize = 5 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
     /// Access to a repository. `name` is the name as the client sent it, which may differ from the local repository
-    /// that it maps to.
+    /// that it maps to. A grant with neither right says that the client has announced a deletion.
     Repository {
         name: Name,
         pull: bool,
@@ -56,6 +56,11 @@ impl Scope {
             _ => false,
         }) || wanted == RequiredScope::SignIn
     }
+
+    /// Returns whether the client has asked for the action `delete`. A deletion itself needs `push`.
+    pub fn announces_deletion(&self, name: &Name) -> bool {
+        matches!(self, Self::Only(grants) if grants.contains(&Grant::deletion(name.clone())))
+    }
 }
 
 impl Grant {
@@ -69,26 +74,35 @@ impl Grant {
         for parameter in parameters {
             bytes += parameter.len();
             for text in parameter.split(' ').filter(|text| !text.is_empty()) {
-                count += 1;
+                let parsed = Self::parse_one(text).unwrap_or_default();
+                count += parsed.len().max(1);
                 if bytes > TEXT_LIMIT_BYTES || count > GRANTS_MAX {
                     return Err(TooManyScopes);
                 }
-                grants.extend(Self::parse_one(text));
+                grants.extend(parsed);
             }
         }
         Ok(grants)
     }
 
-    fn parse_one(text: &str) -> Option<Self> {
+    const fn deletion(name: Name) -> Self {
+        Self::Repository { name, pull: false, push: false }
+    }
+
+    fn parse_one(text: &str) -> Option<Vec<Self>> {
         let (kind, rest) = text.split_once(':')?;
         let (name, actions) = rest.rsplit_once(':')?;
         let has = |wanted| actions.split(',').any(|action| action == wanted || action == "*");
         match kind {
             // docker's plugins are repositories too.
             "repository" | "repository(plugin)" => {
-                Some(Self::Repository { name: name.parse().ok()?, pull: has("pull"), push: has("push") })
+                let (name, pull, push) = (name.parse::<Name>().ok()?, has("pull"), has("push"));
+                let deletion =
+                    actions.split(',').any(|action| action == "delete").then(|| Self::deletion(name.clone()));
+                let access = (pull || push).then_some(Self::Repository { name, pull, push });
+                Some(access.into_iter().chain(deletion).collect())
             }
-            "registry" if name == "catalog" && has("*") => Some(Self::Catalog),
+            "registry" if name == "catalog" && has("*") => Some(vec![Self::Catalog]),
             _ => None,
         }
     }
@@ -108,6 +122,8 @@ mod tests {
             ("repository:a/b:pull", vec![grant("a/b", true, false)]),
             ("repository:a/b:pull,push", vec![grant("a/b", true, true)]),
             ("repository:a/b:*", vec![grant("a/b", true, true)]),
+            ("repository:a:delete,pull,push", vec![grant("a", true, true), grant("a", false, false)]),
+            ("repository:a:other", vec![]),
             ("repository:a:pull  repository:b:push", vec![grant("a", true, false), grant("b", false, true)]),
             ("repository(plugin):a/b:pull", vec![grant("a/b", true, false)]),
             ("registry:catalog:*", vec![Grant::Catalog]),

@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use super::{
     Endpoint,
-    blobs::{self, BlobFailure},
+    blobs::{self, ReadFailure},
     reply,
 };
 use crate::{
@@ -33,7 +33,7 @@ pub(super) async fn get(
     (target, digest): (&Target, &Digest),
     headers: &HeaderMap,
     ask: Ask,
-) -> Result<Response<Body>, BlobFailure> {
+) -> Result<Response<Body>, ReadFailure> {
     let (begins_pull, repeats_pull) = (matches!(ask, Ask::Join { .. }), matches!(ask, Ask::Pass {}));
     let range = if let Ask::Join { range, .. } = &ask { range.clone() } else { None };
     // A proxy must not give one agent's tickets to another.

@@ -27,13 +27,13 @@ use crate::{
 /// blob as a web page of this host.
 const MEDIA_TYPE: &str = "application/octet-stream";
 
-/// Why a blob is not served.
-pub(super) enum BlobFailure {
+/// Why a manifest, a blob or a list is not served.
+pub(super) enum ReadFailure {
     Service(ServiceError),
     Request(OciError),
 }
 
-impl From<ServiceError> for BlobFailure {
+impl From<ServiceError> for ReadFailure {
     fn from(error: ServiceError) -> Self {
         Self::Service(error)
     }
@@ -67,7 +67,7 @@ pub(super) async fn get(
     target: &Target,
     digest: &Digest,
     headers: &HeaderMap,
-) -> Result<Response<Body>, BlobFailure> {
+) -> Result<Response<Body>, ReadFailure> {
     let etag = ETag::new(digest);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
         // The client already has the blob. Still check that this repository may serve it before answering 304.
@@ -87,7 +87,7 @@ pub(super) fn respond(
     digest: &Digest,
     headers: &HeaderMap,
     served: ServedBlob,
-) -> Result<Response<Body>, BlobFailure> {
+) -> Result<Response<Body>, ReadFailure> {
     let etag = ETag::new(digest);
     context.log.update(|fields| {
         fields.source = Some(served.source.as_str());
@@ -102,10 +102,10 @@ pub(super) fn respond(
         _ => RangeRequest::FullBody,
     };
     match (wanted, served.blob) {
-        (RangeRequest::Unsatisfiable, _) => Err(BlobFailure::Request(OciError::unsatisfiable(len.0))),
+        (RangeRequest::Unsatisfiable, _) => Err(ReadFailure::Request(OciError::unsatisfiable(len.0))),
         (RangeRequest::TooMany, _) => {
             let text = "too many ranges in one request";
-            Err(BlobFailure::Request(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::RangeInvalid, text)))
+            Err(ReadFailure::Request(OciError::new(StatusCode::BAD_REQUEST, ErrorCode::RangeInvalid, text)))
         }
         (RangeRequest::Ranges(ranges), blob) => match (ranges.as_slice(), blob) {
             ([single], Blob::Local(reader)) => {

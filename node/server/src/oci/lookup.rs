@@ -3,14 +3,10 @@
 //! A tool that signs or tags an image sends the same GET as one that pulls it. So a writer gets the manifest that a
 //! gate refuses, and is stopped at its layers. Headers never give a caller more than that.
 
-use std::time::Duration;
-
-use flotilla_oci::Name;
 use flotilla_registry::{
     access::{Action, Resource},
     cache_rule::Target,
 };
-use flotilla_runtime::TtlCache;
 use flotilla_service::{Caller, Lookup, RequiredScope, Scope};
 use http::{HeaderMap, Method, header, request};
 
@@ -21,13 +17,8 @@ use crate::AppState;
 const PULLERS: [&str; 5] = ["containerd/", "cri-o/", "libpod/", "buildkit/", "flotilla"];
 /// Clients that send a HEAD for a manifest only to pull it, and for a blob only to push it.
 const ENGINES: [&str; 4] = ["docker/", "skopeo/", "containers/", "Buildah/"];
-/// Clients besides containerd that send their login only after a 401.
-const LATE_SIGN_INS: [&str; 3] = ["oras", "Helm/", "notation/"];
-/// Maximum number of pairs of a repository and a program in [`RefusedPushes`].
-const MAX_REFUSED_PUSHES: usize = 1_024;
-/// Number of characters of a `User-Agent` that tell programs apart.
-const MAX_AGENT_CHARS: usize = 64;
-const REFUSED_PUSH_TTL: Duration = Duration::from_mins(30);
+/// Clients besides containerd that send their login only after a 401. They are built on oras's library.
+pub(super) const LATE_SIGN_INS: [&str; 3] = ["oras", "Helm/", "notation/"];
 
 /// Returns the purpose of a read of one of this registry's own names, or `None` if it is a pull.
 pub(super) fn classify(
@@ -97,41 +88,6 @@ pub(super) fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Part
     }
 }
 
-/// Remembers the programs whose manifest a repository has just refused for its missing blobs. Some skip the blobs of
-/// every image that they find, so their next attempt would fail in the same way.
-pub(crate) struct RefusedPushes(TtlCache<(Name, String), ()>);
-
-impl Default for RefusedPushes {
-    fn default() -> Self {
-        Self(TtlCache::new(MAX_REFUSED_PUSHES))
-    }
-}
-
-impl RefusedPushes {
-    pub(super) fn record(&self, repository: &Name, head: &request::Parts) {
-        self.0.put(Self::key(repository, head), (), REFUSED_PUSH_TTL);
-    }
-
-    fn contains(&self, repository: &Name, head: &request::Parts) -> bool {
-        self.0.get(&Self::key(repository, head)).is_some()
-    }
-
-    fn key(repository: &Name, head: &request::Parts) -> (Name, String) {
-        (repository.clone(), agent(&head.headers).chars().take(MAX_AGENT_CHARS).collect())
-    }
-}
-
-/// Returns whether the client is known to skip a push if this lookup finds the manifest. Those are containerd's pusher,
-/// the programs that are built on crane's library, and one that has just been refused.
-///
-/// Any other client must find a stored image wherever its blobs are. It may ask in order to delete the image, and would
-/// report that as done.
-pub(super) fn skips_push(app: &AppState, lookup: Lookup, repository: &Name, head: &request::Parts) -> bool {
-    let is_crane = agent(&head.headers).contains("go-containerregistry") && !is_cosign(head);
-    let is_known = is_crane || containerd_role(&head.headers) == Some(Containerd::Pusher);
-    lookup.may_prepare_upload() && (is_known || app.refused_pushes.contains(repository, head))
-}
-
 /// Returns whether a request without credentials may be a lookup, from a client that signs in if it gets a 401.
 pub(super) fn may_sign_in(head: &request::Parts) -> bool {
     head.method == Method::HEAD
@@ -141,19 +97,19 @@ pub(super) fn may_sign_in(head: &request::Parts) -> bool {
 
 /// The parts of containerd that send a HEAD. BuildKit, nerdctl and docker's containerd image store use them too.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Containerd {
+pub(super) enum Containerd {
     /// Accepts the media type that it is about to push, and `*/*`.
     Pusher,
     /// Accepts all types of manifests, and `*/*`. It sends no GET if it already has the image.
     Resolver,
 }
 
-fn containerd_role(headers: &HeaderMap) -> Option<Containerd> {
+pub(super) fn containerd_role(headers: &HeaderMap) -> Option<Containerd> {
     let types = headers.get(header::ACCEPT)?.to_str().ok()?.strip_suffix("*/*")?.trim_end().strip_suffix(',')?;
     Some(if types.contains(',') { Containerd::Resolver } else { Containerd::Pusher })
 }
 
-fn agent(headers: &HeaderMap) -> &str {
+pub(super) fn agent(headers: &HeaderMap) -> &str {
     headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default()
 }
 
@@ -161,6 +117,6 @@ pub(super) fn is_cosign(head: &request::Parts) -> bool {
     is_one_of(&head.headers, &["cosign/"])
 }
 
-fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
+pub(super) fn is_one_of(headers: &HeaderMap, clients: &[&str]) -> bool {
     clients.iter().any(|client| agent(headers).starts_with(client))
 }

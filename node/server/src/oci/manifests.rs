@@ -1,10 +1,12 @@
 use flotilla_oci::{Reference, SIGNATURE_ENDING};
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Lookup, Permit, ServedPull, ServiceError};
+use flotilla_service::{Lookup, Permit, ServedPull};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::{
-    lookup::{is_cosign, skips_push},
+    Purpose,
+    blobs::ReadFailure,
+    lookup::is_cosign,
     reply::{self, ETag},
 };
 use crate::{
@@ -21,8 +23,8 @@ pub(super) async fn get(
     target: &Target,
     reference: &Reference,
     head: &request::Parts,
-    lookup: Option<Lookup>,
-) -> Result<Response<Body>, ServiceError> {
+    Purpose { lookup, if_unreadable }: Purpose<'_>,
+) -> Result<Response<Body>, ReadFailure> {
     let pulled = match lookup {
         Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await,
         None => app.services.pull.manifest(permit, target, reference).await,
@@ -33,8 +35,9 @@ pub(super) async fn get(
         }
         _ => pulled?,
     };
-    if let Some(lookup) = lookup.filter(|lookup| skips_push(app, *lookup, &target.repository, head)) {
-        Box::pin(app.services.pull.check_readable(permit, target, (reference, &manifest.digest), lookup)).await?;
+    // skopeo compares the images of an index one by one, and may want only an intact one.
+    if let Some(answer) = if_unreadable.filter(|_| head.method == Method::HEAD || !manifest.media_type.is_index()) {
+        Box::pin(answer.check_image((app, context), permit, target, (reference, &manifest.digest), head)).await?;
     }
     context.log.update(|fields| {
         fields.source = Some(manifest.source.as_str());

@@ -86,7 +86,7 @@ pub(super) fn challenge(app: &AppState, context: &RequestContext, required: Requ
     bearer_challenge(context, required)
 }
 
-fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> String {
+pub(super) fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> String {
     let url = &context.public_url;
     let mut challenge = format!("Bearer realm=\"{url}/v2/token\",service=\"{}\"", url.authority);
     if let Some(scope) = format_scope(required) {
