@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, io, path::PathBuf, time::Duration};
 
+use flotilla_base::store::StoreError;
 use flotilla_registry::event::{Envelope, read_id};
 use flotilla_runtime::{RotatingLog, RotationLimits};
 use flotilla_state::View;
@@ -13,6 +14,7 @@ use super::Events;
 /// Number of events written at a time.
 const PAGE_SIZE: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 struct Line {
@@ -30,7 +32,10 @@ impl Events {
         while !drain.is_begun() {
             let outcome = match open.take() {
                 Some((lines, next)) => self.write_page(lines, next).await,
-                None => self.open_file(path.clone()).await,
+                None => match drain.unless_begun(self.open_file(path.clone())).await {
+                    Some(opened) => opened,
+                    None => return,
+                },
             };
             let is_broken = outcome.is_err();
             match outcome {
@@ -59,11 +64,23 @@ impl Events {
         let limits = RotationLimits { file: self.config.file_bytes, total: self.config.all_files_bytes };
         let open = move || {
             let lines = RotatingLog::open(disk, &path, limits)?;
-            let next = last_shared(&lines, &view)?.map(|number| number.saturating_add(1));
-            // If the file is new or belongs to another cluster, start with the oldest event in the state.
-            Ok((lines, next.unwrap_or(view.events.first)))
+            let last = lines.last()?.map(|line| shared_number(&line, &view)).transpose().map_err(io::Error::other)?;
+            Ok::<_, io::Error>((lines, last))
         };
-        self.host.blocking.run(open).await
+        let (lines, shared) = match self.host.blocking.run(open).await? {
+            (lines, None) => (lines, None),
+            (lines, Some(Some(number))) => (lines, Some(number)),
+            (lines, Some(None)) => {
+                // A new or restarted node may not have the line's event yet, which does not make it void.
+                while !self.group.barrier().await {
+                    tokio::time::sleep(BARRIER_INTERVAL).await;
+                }
+                let view = self.view.load();
+                self.host.blocking.run(move || last_shared(&lines, &view).map(|shared| (lines, shared))).await?
+            }
+        };
+        // If the file is new or belongs to another cluster, start with the oldest event in the state.
+        Ok((lines, shared.map_or(self.view.load().events.first, |number| number.saturating_add(1))))
     }
 
     async fn write_page(&self, mut lines: RotatingLog, next: u64) -> io::Result<(RotatingLog, u64)> {
@@ -89,25 +106,24 @@ impl Events {
 
 /// Returns the number of the newest event that the file and the state share. The file's later lines are void.
 fn last_shared(lines: &RotatingLog, view: &View) -> io::Result<Option<u64>> {
-    if let Some(number) = lines.last()?.and_then(|line| shared_number(&line, view)) {
-        return Ok(Some(number));
-    }
-    let last = Cell::new(None);
-    lines
-        .snapshot()
-        .for_each_line(|_| last.get().is_none(), |line| last.set(last.get().max(shared_number(line, view))))?;
-    Ok(last.get())
+    let (last, mut failure) = (Cell::new(None), None);
+    let compare = |line: &[u8]| match shared_number(line, view) {
+        Ok(number) => last.set(last.get().max(number)),
+        Err(error) => failure = Some(io::Error::other(error)),
+    };
+    lines.snapshot().for_each_line(|_| last.get().is_none(), compare)?;
+    failure.map_or(Ok(last.get()), Err)
 }
 
 /// Returns the number of a line's event, unless the state has never had that event.
-fn shared_number(line: &[u8], view: &View) -> Option<u64> {
-    let line: Line = serde_json::from_slice(line).ok()?;
-    let (cluster, number) = read_id(&line.id)?;
+fn shared_number(line: &[u8], view: &View) -> Result<Option<u64>, StoreError> {
+    let Ok(line) = serde_json::from_slice::<Line>(line) else { return Ok(None) };
+    let Some((cluster, number)) = read_id(&line.id) else { return Ok(None) };
     if Some(cluster) != view.meta.cluster || number >= view.events.next {
-        return None;
+        return Ok(None);
     }
     // An event that the state has dropped cannot be compared.
-    let stored = view.tables().events(number, 1).ok()?.pop().filter(|(found, _)| *found == number);
+    let stored = view.tables().events(number, 1)?.pop().filter(|(found, _)| *found == number);
     let envelope = stored.map(|(_, event)| Envelope::of(&view.registrar(), number, &event));
-    envelope.is_none_or(|envelope| envelope.id == line.id && envelope.time == line.time).then_some(number)
+    Ok(envelope.is_none_or(|envelope| envelope.id == line.id && envelope.time == line.time).then_some(number))
 }

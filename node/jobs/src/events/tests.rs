@@ -52,7 +52,7 @@ impl RaftGroup for GroupMember {
     }
 
     fn barrier(&self) -> BoxFuture<'_, bool> {
-        Box::pin(std::future::ready(true))
+        Box::pin(std::future::ready(!self.world.is_cut_off.load(Ordering::Relaxed)))
     }
 }
 
@@ -364,6 +364,25 @@ async fn the_event_file_continues_where_a_void_history_began() {
             assert_eq!(written(), lines);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_behind_its_event_file_repeats_no_event() {
+    let disk = MemoryDisk::default();
+    let written = || numbers(&disk, "/log/events.jsonl", |line| line);
+    for (later, last) in [("cd", 3), ("cde", 4)] {
+        let bench = Bench::new();
+        bench.record_events("ab");
+        bench.world.is_cut_off.store(true, Ordering::Relaxed);
+        let config = EventsConfig { file: Some("/log/events.jsonl".into()), ..EventsConfig::default() };
+        let node = bench.start(false, &disk, config);
+        tokio::time::sleep(HOUR).await;
+        bench.record_events(later);
+        bench.world.is_cut_off.store(false, Ordering::Relaxed);
+        until("the file must have the last event", || written().last() == Some(&last)).await;
+        assert!(node.host.tasks.finish(Duration::from_secs(1)).await);
+    }
+    assert_eq!(written(), [0, 1, 2, 3, 4]);
 }
 
 #[test]

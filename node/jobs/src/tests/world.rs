@@ -34,7 +34,7 @@ pub(crate) struct World {
     applied: Mutex<u64>,
     /// The simulated time of the state and of every node's clock, in milliseconds.
     pub(crate) now: Arc<AtomicU64>,
-    pub(super) is_cut_off: AtomicBool,
+    pub(crate) is_cut_off: AtomicBool,
     pub(super) fails_proposals: AtomicBool,
     /// An operation to run when a node next waits for a barrier.
     pub(super) at_next_barrier: Mutex<Option<Op>>,
