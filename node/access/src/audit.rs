@@ -33,7 +33,7 @@ pub use subject::of as subject_of;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use self::{
-    logs::{Log, Logs},
+    logs::{Log, Logs, Loss},
     metrics::Metrics,
     refusals::{CallerKey, RefusalLimiter},
 };
@@ -83,7 +83,7 @@ pub struct Audit {
 #[derive(Default)]
 struct RecordQueue {
     records: Vec<(Log, AuditRecord)>,
-    lost: u64,
+    loss: Loss,
     refusals: RefusalLimiter,
 }
 
@@ -130,6 +130,8 @@ impl Audit {
     async fn run_writer(&self) {
         let drain = self.host.tasks.drain();
         let mut window = tokio::time::interval(REFUSAL_WINDOW);
+        // Opening the files reveals whether the last run was interrupted.
+        self.write(Vec::new()).await;
         while !drain.is_begun() {
             tokio::select! {
                 () = drain.begun() => {}
@@ -142,29 +144,37 @@ impl Audit {
         self.flush().await;
     }
 
-    /// Writes all queued records, or counts them as lost. Also called at shutdown.
+    /// Writes the last records at shutdown.
+    pub async fn close(&self) {
+        self.flush().await;
+        // The next start must report a loss that could not be written down.
+        let Some(logs) = self.logs.clone().filter(|_| self.queue.lock().loss.since.is_none()) else { return };
+        if let Err(error) = self.host.blocking.run(move || logs.lock().close()).await {
+            tracing::warn!(%error, "failed to close the audit log");
+        }
+    }
+
+    /// Writes all queued records, or counts them as lost.
     pub async fn flush(&self) {
-        let Some(logs) = &self.logs else { return };
         let _guard = self.writing.lock().await;
         let mut records = {
             let mut queue = self.queue.lock();
             let mut records = std::mem::take(&mut queue.records);
-            let lost = std::mem::take(&mut queue.lost);
-            if lost > 0 {
-                let (time, outcome) = (self.host.clock.now(), AuditOutcome::Lost);
-                let lost = AuditRecord { time, outcome, count: Some(lost), ..AuditRecord::default() };
-                records.push((Log::Changes, lost));
-            }
+            let lost = std::mem::take(&mut queue.loss).into_record(self.host.clock.now());
+            records.extend(lost.map(|lost| (Log::Changes, lost)));
             records
         };
-        if records.is_empty() {
-            return;
+        if !records.is_empty() {
+            records.iter_mut().for_each(|(_, record)| record.node.clone_from(&self.name));
+            self.write(records).await;
         }
-        records.iter_mut().for_each(|(_, record)| record.node.clone_from(&self.name));
-        let logs = logs.clone();
-        let unwritten = self.host.blocking.run(move || logs.lock().write(records)).await;
-        self.metrics.lost.inc_by(unwritten.lines);
-        self.queue.lock().lost += unwritten.lines + unwritten.lost_earlier;
+    }
+
+    async fn write(&self, records: Vec<(Log, AuditRecord)>) {
+        let Some(logs) = self.logs.clone() else { return };
+        let (unwritten, loss) = self.host.blocking.run(move || logs.lock().write(records)).await;
+        self.metrics.lost.inc_by(unwritten);
+        self.queue.lock().loss.add(loss);
     }
 
     /// Starts the audit record for `op`, a change that a caller is about to propose.
@@ -291,7 +301,7 @@ impl Audit {
         if queue.records.len() < MAX_QUEUED_RECORDS {
             queue.records.push((log, record));
         } else {
-            queue.lost += 1;
+            queue.loss.add(Loss::of(&record));
             self.metrics.lost.inc();
         }
         drop(queue);

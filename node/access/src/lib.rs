@@ -9,6 +9,7 @@ mod batch;
 mod caller;
 mod error;
 mod iam;
+mod log_mark;
 mod log_search;
 mod parts;
 mod proposer;
@@ -34,6 +35,7 @@ pub use iam::{
         SignedOn, WebIdentity, WebIdentityError,
     },
 };
+pub use log_mark::{mark_log_closed, mark_log_open};
 pub use log_search::{Answered, LogPosition, Unanswered, ask_nodes, departed_nodes, searched_nodes};
 pub use parts::AccessParts;
 pub use proposer::Proposer;

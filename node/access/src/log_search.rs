@@ -9,10 +9,13 @@ use bytes::{Bytes, BytesMut};
 use flotilla_base::Timestamp;
 use flotilla_peer::{Answer, FaultKind, Health, Peers, Protocol};
 use flotilla_registry::NodeRecord;
-use flotilla_state::Cluster;
+use flotilla_state::{Cluster, Refounding, View};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+
+/// What a search calls the nodes of the cluster whose backup was restored.
+const BEFORE_RESTORE: &str = "the nodes before the restore";
 
 /// Maximum size of another node's response. A thousand lines need far less.
 const ANSWER_LIMIT_BYTES: usize = 8 << 20;
@@ -44,13 +47,24 @@ pub fn searched_nodes(cluster: &Cluster) -> Vec<NodeRecord> {
     cluster.present().chain(cluster.missing()).map(|node| node.record.clone()).collect()
 }
 
-/// Returns the removed and replaced nodes that may have written lines in the period, each with the time it left.
-pub fn departed_nodes(cluster: &Cluster, since: Timestamp, until: Timestamp) -> Vec<(&NodeRecord, Timestamp)> {
+/// Returns the names of the removed and replaced nodes that may have written lines in the period, each with the time it
+/// left. A restore replaces all nodes, and their names are unknown.
+pub fn departed_nodes(
+    view: &View,
+    (since, until): (Timestamp, Timestamp),
+    is_selected: impl Fn(&NodeRecord) -> bool,
+) -> Vec<(String, Timestamp)> {
+    let cluster = &view.cluster;
     let departed = cluster.departures.iter().filter_map(|(id, left_at)| Some((&cluster.get(*id)?.record, *left_at)));
     // A node that has rejoined also took the lines of its former ids along.
     let had_joined =
         |name: &str| cluster.nodes.values().any(|it| it.record.name == name && it.record.joined_at <= until);
-    departed.filter(|(node, left_at)| *left_at >= since && had_joined(&node.name)).collect()
+    let named = departed.filter(|(node, _)| is_selected(node) && had_joined(&node.name));
+    let founded_at = cluster.nodes.values().map(|node| node.record.joined_at).min();
+    let restored_at = founded_at.filter(|_| Refounding::recorded_time(&view.settings).is_some());
+    let all = named.map(|(node, left_at)| (node.name.clone(), left_at));
+    let all = all.chain(restored_at.map(|at| (BEFORE_RESTORE.to_owned(), at)));
+    all.filter(|(_, left_at)| *left_at >= since).collect()
 }
 
 /// Sends `request` to all of `nodes` at once. Returns each node's name with its answer. A lost or suspect node is not

@@ -2,7 +2,8 @@
 //! outside Raft. Any node can search the logs of all nodes.
 //!
 //! A pull only updates a [`Buffer`] in memory. A task moves the buffer to the [`Files`] every [`WINDOW`], earlier when
-//! it fills up, and before each search. If the disk is full or too slow, records are dropped, and searches say so.
+//! it fills up, and before each search. Records are lost in a crash, or if the disk is full or too slow, and searches
+//! say so.
 
 mod buffer;
 mod failure;
@@ -122,9 +123,10 @@ impl PullLog {
             searches: Arc::new(Semaphore::new(MAX_SEARCHES)),
             metrics,
         });
-        if log.files.is_some() {
+        // The lock keeps searches waiting until an interruption of the last run has been noted.
+        if let Some(files) = log.files.clone().and_then(|files| files.try_lock_owned().ok()) {
             let writer = log.clone();
-            log.host.tasks.spawn("pull log", async move { writer.run_writer().await });
+            log.host.tasks.spawn("pull log", async move { writer.run_writer(files).await });
         }
         log
     }
@@ -158,8 +160,11 @@ impl PullLog {
         }
     }
 
-    async fn run_writer(&self) {
-        let drain = self.host.tasks.drain();
+    async fn run_writer(&self, mut files: OwnedMutexGuard<Files>) {
+        let (drain, now) = (self.host.tasks.drain(), self.host.clock.now());
+        if let Err(error) = self.host.blocking.run(move || files.begin(now)).await {
+            tracing::warn!(%error, "failed to open the pull log");
+        }
         let mut window = tokio::time::interval_at(tokio::time::Instant::now() + WINDOW, WINDOW);
         window.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -169,8 +174,10 @@ impl PullLog {
                 () = self.wake.notified() => (false, buffer::BATCH_RECORDS),
                 _ = window.tick() => (false, 0),
             };
-            self.flush(at_least).await;
-            if is_last {
+            if let Some(mut files) = self.flush(at_least).await.filter(|_| is_last) {
+                if let Err(error) = self.host.blocking.run(move || files.close()).await {
+                    tracing::warn!(%error, "failed to close the pull log");
+                }
                 return;
             }
         }

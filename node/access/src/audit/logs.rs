@@ -6,6 +6,7 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_runtime::{Disk, RotatingLog, RotatingLogSnapshot, RotationLimits};
 
 use super::{AuditOutcome, AuditRecord};
+use crate::{mark_log_closed, mark_log_open};
 
 const DAY_MS: u64 = 86_400_000;
 /// Number of files that each log's size limit is divided into. Rotation deletes one whole file at a time.
@@ -35,24 +36,31 @@ impl Log {
     }
 }
 
+/// A loss of records that no line with the outcome `Lost` reports yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Unwritten {
-    pub lines: u64,
-    /// Number of records that were dropped earlier, and whose loss still has to be reported.
-    ///
-    /// A loss is reported by writing a `Lost` line with the number of dropped records. If that line cannot be written
-    /// either, its number is added here.
-    pub lost_earlier: u64,
+pub(super) struct Loss {
+    /// The number of records that are known to be lost. A crash adds none.
+    pub count: u64,
+    /// The time from which records may be missing, or `None` if nothing is lost.
+    pub since: Option<Timestamp>,
 }
 
-impl Unwritten {
-    fn add<'a>(&mut self, records: impl Iterator<Item = &'a AuditRecord>) {
-        for record in records {
-            match (record.outcome, record.count) {
-                (AuditOutcome::Lost, Some(count)) => self.lost_earlier += count,
-                _ => self.lines += 1,
-            }
+impl Loss {
+    pub(super) fn add(&mut self, other: Self) {
+        *self = Self { count: self.count + other.count, since: self.since.into_iter().chain(other.since).min() };
+    }
+
+    /// Returns the loss if `record` is dropped. A line that reports a loss stands for that one.
+    pub(super) fn of(record: &AuditRecord) -> Self {
+        match record.outcome {
+            AuditOutcome::Lost => Self { count: record.count.unwrap_or_default(), since: record.lost_since },
+            _ => Self { count: 1, since: Some(record.time) },
         }
+    }
+
+    pub(super) fn into_record(self, time: Timestamp) -> Option<AuditRecord> {
+        let (outcome, count) = (AuditOutcome::Lost, Some(self.count).filter(|count| *count > 0));
+        Some(AuditRecord { time, outcome, count, lost_since: Some(self.since?), ..AuditRecord::default() })
     }
 }
 
@@ -64,6 +72,8 @@ pub(super) struct Logs {
     max: ByteLen,
     /// The files, opened on first use, in the order of [`Log::ALL`].
     open: Option<OpenLogs>,
+    /// The loss that the end of the last run may have caused, until a write has returned it.
+    interruption: Loss,
     error_logged: bool,
 }
 
@@ -80,11 +90,12 @@ struct DailyLog {
 
 impl Logs {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen) -> Self {
-        Self { disk, dir, max, open: None, error_logged: false }
+        Self { disk, dir, max, open: None, interruption: Loss::default(), error_logged: false }
     }
 
-    /// Numbers the records in order and writes them. Returns how many could not be written.
-    pub(super) fn write(&mut self, mut records: Vec<(Log, AuditRecord)>) -> Unwritten {
+    /// Numbers the records in order and writes them. Returns the number of new records that were dropped, and all
+    /// that is lost.
+    pub(super) fn write(&mut self, mut records: Vec<(Log, AuditRecord)>) -> (u64, Loss) {
         let count = records.len() as u64;
         let first = self.open().map(|open| {
             let first = open.next_number;
@@ -94,11 +105,12 @@ impl Logs {
         for (record, number) in records.iter_mut().zip(first.as_ref().copied().unwrap_or_default()..) {
             record.1.number = number;
         }
-        let (mut unwritten, mut first_error) = (Unwritten::default(), first.err());
+        let (mut dropped, mut loss, mut first_error) = (0, std::mem::take(&mut self.interruption), first.err());
         for log in Log::ALL {
             let log_records = || records.iter().filter(|(of, _)| *of == log).map(|(_, record)| record);
             if let Err(error) = self.write_to(log, log_records()) {
-                unwritten.add(log_records());
+                dropped += log_records().filter(|record| record.outcome != AuditOutcome::Lost).count() as u64;
+                log_records().for_each(|record| loss.add(Loss::of(record)));
                 first_error = first_error.or(Some(error));
             }
         }
@@ -106,7 +118,13 @@ impl Logs {
             tracing::error!(dir = %self.dir.display(), %error, "failed to write the audit log");
         }
         self.error_logged = first_error.is_some();
-        unwritten
+        (dropped, loss)
+    }
+
+    /// Makes the lines durable, and records that none is missing.
+    pub(super) fn close(&mut self) -> io::Result<()> {
+        self.open()?.files.iter().try_for_each(|file| file.lines.sync())?;
+        mark_log_closed(&*self.disk, &self.dir)
     }
 
     fn write_to<'a>(&mut self, log: Log, records: impl Iterator<Item = &'a AuditRecord>) -> io::Result<()> {
@@ -134,7 +152,7 @@ impl Logs {
 
     fn open(&mut self) -> io::Result<&mut OpenLogs> {
         if self.open.is_none() {
-            let mut next_number = 1;
+            let (mut next_number, mut newest) = (1, Timestamp(0));
             let mut open = |log: Log| {
                 let total = ByteLen(self.max.0 / 4 * log.share());
                 let limits = RotationLimits { file: ByteLen(total.0 / FILES_PER_LOG), total };
@@ -142,12 +160,14 @@ impl Logs {
                 let last = lines.last()?.and_then(|line| serde_json::from_slice::<AuditRecord>(&line).ok());
                 if let Some(last) = &last {
                     next_number = next_number.max(last.number.saturating_add(1));
+                    newest = newest.max(last.time);
                 }
                 let day_of = |at: Timestamp| at.0 / DAY_MS;
                 Ok::<_, io::Error>(DailyLog { lines, day: last.map(|last| day_of(last.time)) })
             };
             let files = [open(Log::ALL[0])?, open(Log::ALL[1])?, open(Log::ALL[2])?];
             self.open = Some(OpenLogs { files, next_number });
+            self.interruption.since = mark_log_open(&*self.disk, &self.dir, newest);
         }
         self.open.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
     }
@@ -188,7 +208,7 @@ mod tests {
     fn refusals_never_displace_changes_and_logs_stay_within_the_size_limit() {
         let disk = MemoryDisk::default();
         let mut logs = logs(&disk);
-        assert_eq!(logs.write((0..10).map(|at| record(Log::Changes, at)).collect()), Unwritten::default());
+        assert_eq!(logs.write((0..10).map(|at| record(Log::Changes, at)).collect()).1, Loss::default());
         for _ in 0..50 {
             logs.write((0..100).map(|at| record(Log::Refusals, at)).collect());
             assert!(bytes(&disk) <= 64 << 10);
@@ -216,12 +236,23 @@ mod tests {
         let mut logs = logs(&disk);
         logs.write(vec![record(Log::Changes, 1)]);
         disk.fail(Some(Fault::cut(1)));
-        let unwritten = logs.write(vec![record(Log::Changes, 2), record(Log::Imports, 3)]);
-        assert_eq!(unwritten, Unwritten { lines: 2, lost_earlier: 0 });
-        let lost = || AuditRecord { outcome: AuditOutcome::Lost, count: Some(2), ..AuditRecord::default() };
-        assert_eq!(logs.write(vec![(Log::Changes, lost())]), Unwritten { lines: 0, lost_earlier: 2 });
+        let (dropped, loss) = logs.write(vec![record(Log::Changes, 2), record(Log::Imports, 3)]);
+        assert_eq!((dropped, loss), (2, Loss { count: 2, since: Some(Timestamp(2)) }));
+        let lost = || vec![(Log::Changes, loss.into_record(Timestamp(4)).unwrap())];
+        assert_eq!(logs.write(lost()), (0, loss));
         disk.fail(None);
-        assert_eq!(logs.write(vec![(Log::Changes, lost())]), Unwritten::default());
+        assert_eq!(logs.write(lost()).1, Loss::default());
         assert_eq!(read(&mut logs).last().unwrap().count, Some(2));
+    }
+
+    #[test]
+    fn a_run_that_was_not_closed_counts_as_a_loss_from_shortly_before_its_last_line() {
+        let disk = MemoryDisk::default();
+        assert_eq!(logs(&disk).write(vec![record(Log::Imports, 100_000)]).1, Loss::default());
+        let mut second = logs(&disk);
+        assert_eq!(second.write(Vec::new()).1, Loss { count: 0, since: Some(Timestamp(40_000)) });
+        assert_eq!(second.write(Vec::new()).1, Loss::default());
+        second.close().unwrap();
+        assert_eq!(logs(&disk).write(Vec::new()).1, Loss::default());
     }
 }

@@ -33,6 +33,9 @@ pub struct AuditRecord {
     /// number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
+    /// In a line with the outcome `LOST`, the time in Unix milliseconds from which records may be missing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_since: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +49,7 @@ pub enum AuditOutcome {
     Denied,
     /// The access key does not exist, or the secret was wrong.
     WrongKey,
-    /// Records were dropped because the disk was too slow or full.
+    /// Records were dropped because the disk was too slow or full, or may have been lost in a crash.
     Lost,
 }
 

@@ -46,6 +46,8 @@ pub struct AuditPage {
     pub records: Vec<AuditRecord>,
     /// Names of the nodes that did not respond, and whose lines are therefore missing.
     pub unreachable: Vec<String>,
+    /// Names of the nodes that may have lost lines of the period.
+    pub with_losses: BTreeSet<String>,
 }
 
 /// Peer request for the matching lines of a node's audit log. The lines are sent in the response body.
@@ -99,6 +101,8 @@ impl Audit {
         }
         page.unreachable.sort_unstable();
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
+        page.with_losses = found.values().filter(|it| query.is_affected_by(it)).map(|it| it.node.clone()).collect();
+        found.retain(|position, record| query.matches(position, record));
         page.records = found.into_values().rev().take(limit).collect();
         Ok(page)
     }
@@ -111,10 +115,9 @@ impl Audit {
         until: Option<Timestamp>,
         node: Option<&str>,
     ) -> Vec<String> {
-        let view = self.view.load();
-        let departed = departed_nodes(&view.cluster, since.unwrap_or_default(), until.unwrap_or(Timestamp(u64::MAX)));
-        let names = departed.into_iter().filter(|(it, _)| is_selected(it, node)).map(|(it, _)| it.name.clone());
-        names.collect::<BTreeSet<_>>().into_iter().collect()
+        let period = (since.unwrap_or_default(), until.unwrap_or(Timestamp(u64::MAX)));
+        let departed = departed_nodes(&self.view.load(), period, |it| is_selected(it, node));
+        departed.into_iter().map(|(name, _)| name).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn nodes_to_query(&self, node: Option<&str>) -> Result<Vec<NodeRecord>, ServiceError> {
@@ -126,15 +129,21 @@ impl Audit {
         }
     }
 
-    /// Searches this node's log, after flushing the queued records.
+    /// Searches this node's log, after flushing the queued records. Besides the matches, the result has one line
+    /// about a loss in the period, because the lost records may have matched too.
     async fn search(&self, query: AuditQuery) -> io::Result<Matches> {
         self.flush().await;
         let Some(logs) = self.logs.clone() else { return Ok(Matches::new()) };
+        let unwritten = self.queue.lock().loss.into_record(self.host.clock.now());
+        let mut loss = unwritten.map(|lost| AuditRecord { node: self.name.clone(), ..lost });
         let search = move || {
             let read = logs.lock().lines_to_read()?;
             let found = RefCell::new(Matches::new());
-            read.iter().try_for_each(|lines| search(lines, &query, &found))?;
-            Ok(found.into_inner())
+            loss = loss.filter(|lost| query.is_affected_by(lost));
+            read.iter().try_for_each(|lines| search(lines, &query, &found, &mut loss))?;
+            let mut found = found.into_inner();
+            found.extend(loss.map(|lost| (AuditPosition::of(&lost), lost)));
+            Ok(found)
         };
         self.host.blocking.run(search).await
     }
@@ -144,8 +153,14 @@ fn is_selected(node: &NodeRecord, wanted: Option<&str>) -> bool {
     wanted.is_none_or(|wanted| node.name == wanted || node.id.to_string() == wanted)
 }
 
-/// Adds the matching lines to `found`, keeping only the newest `query.limit`.
-fn search(lines: &RotatingLogSnapshot, query: &AuditQuery, found: &RefCell<Matches>) -> io::Result<()> {
+/// Adds the matching lines to `found`, keeping only the newest `query.limit`. Sets `loss` to a line about a loss
+/// in the period.
+fn search(
+    lines: &RotatingLogSnapshot,
+    query: &AuditQuery,
+    found: &RefCell<Matches>,
+    loss: &mut Option<AuditRecord>,
+) -> io::Result<()> {
     let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
     let may_have_matches = |written: Timestamp| {
         let written = written.plus(CLOCK_TOLERANCE);
@@ -154,9 +169,13 @@ fn search(lines: &RotatingLogSnapshot, query: &AuditQuery, found: &RefCell<Match
         query.since.is_none_or(|since| since <= written) && oldest.is_none_or(|(oldest, _)| oldest.time <= written)
     };
     lines.for_each_line(may_have_matches, |line| {
-        let Some((position, record)) = read(line).filter(|(position, record)| query.matches(position, record)) else {
+        let Some((position, record)) = read(line) else { return };
+        if query.is_affected_by(&record) {
+            *loss = Some(record.clone());
+        }
+        if !query.matches(&position, &record) {
             return;
-        };
+        }
         let mut found = found.borrow_mut();
         found.insert(position, record);
         if found.len() > limit {
@@ -172,6 +191,13 @@ fn read(line: &[u8]) -> Option<(AuditPosition, AuditRecord)> {
 }
 
 impl AuditQuery {
+    /// Returns whether `record` reports a loss that reaches into the period.
+    fn is_affected_by(&self, record: &AuditRecord) -> bool {
+        record.outcome == AuditOutcome::Lost
+            && self.since.is_none_or(|since| record.time >= since)
+            && self.until.is_none_or(|until| record.lost_since < Some(until))
+    }
+
     fn matches(&self, position: &AuditPosition, record: &AuditRecord) -> bool {
         let has = |wanted: &Option<String>, text: &str| wanted.as_ref().is_none_or(|wanted| text.contains(wanted));
         self.after.as_ref().is_none_or(|after| position < after)

@@ -72,7 +72,7 @@ async fn changes_denials_and_wrong_keys_are_audited_without_secrets() {
         let text = std::fs::read_to_string(file.path()).unwrap();
         assert!(![SECRET, key.1, wrong, "hush"].iter().any(|secret| text.contains(secret)), "{text}");
     }
-    assert_eq!(files, 2, "there must be one file for changes and one for refusals");
+    assert_eq!(files, 3, "there must be one file for changes, one for refusals, and the mark of an open log");
 }
 
 #[tokio::test]

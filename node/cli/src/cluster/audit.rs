@@ -68,9 +68,11 @@ pub(crate) async fn run(options: AuditOptions, session: &Session) -> Result<Repo
         let page = session.call::<ListAuditRecords>(&input).await?;
         left = left.saturating_sub(page.audit_records.len() as u64);
         all.audit_records.extend(page.audit_records);
-        for (known, found) in
-            [(&mut all.nodes_not_heard, page.nodes_not_heard), (&mut all.removed_nodes, page.removed_nodes)]
-        {
+        for (known, found) in [
+            (&mut all.nodes_not_heard, page.nodes_not_heard),
+            (&mut all.removed_nodes, page.removed_nodes),
+            (&mut all.nodes_with_lost_records, page.nodes_with_lost_records),
+        ] {
             known.extend(found);
             known.sort_unstable();
             known.dedup();
@@ -91,6 +93,10 @@ pub(crate) async fn run(options: AuditOptions, session: &Session) -> Result<Repo
         report
             .notes
             .push(format!("these removed or replaced nodes took their lines along: {}", all.removed_nodes.join(", ")));
+    }
+    if !all.nodes_with_lost_records.is_empty() {
+        let nodes = all.nodes_with_lost_records.join(", ");
+        report.notes.push(format!("these nodes may have lost lines, in a crash or on a full disk: {nodes}"));
     }
     Ok(report)
 }

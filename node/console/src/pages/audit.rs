@@ -33,10 +33,13 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     );
     let removed =
         format!("These removed or replaced nodes took their records along: {}.", found.removed_nodes.join(", "));
+    let lossy = found.nodes_with_lost_records.join(", ");
+    let lost = format!("These nodes may have lost records, in a crash or on a full disk: {lossy}.");
     let headings = ["Time (UTC)", "Principal", "Action", "Resource", "Outcome", "From"];
     Ok(page
         .add((!found.nodes_not_heard.is_empty()).then(|| notice(Tone::Warning, silent)))
         .add((!found.removed_nodes.is_empty()).then(|| notice(Tone::Warning, removed)))
+        .add((!lossy.is_empty()).then(|| notice(Tone::Warning, lost)))
         .add(card("", None, table(headings, found.audit_records.iter().map(row), "No record matches.")))
         .add(pager(cx, found.next_token.as_deref()))
         .into())

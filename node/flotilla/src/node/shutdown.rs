@@ -88,7 +88,8 @@ pub(super) async fn shut_down(
     let _ = tokio::time::timeout(FLUSH_TIMEOUT.min(step_timeout), services.pull.finish_pending_writes()).await;
     // Stop consensus before closing the peer port, because handing over leadership needs the other nodes.
     consensus.stop().await;
-    services.audit.flush().await;
+    // A hung disk must not keep the node from stopping.
+    let _ = tokio::time::timeout(step_timeout, services.audit.close()).await;
     if let Some(port) = port {
         // Give other nodes time to finish reading blobs from this node, including those of running fills.
         let _ = tokio::time::timeout(step_timeout, services.pull.until_free()).await;

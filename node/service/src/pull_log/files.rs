@@ -4,6 +4,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use flotilla_access::{mark_log_closed, mark_log_open};
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_runtime::{Disk, RotatingLog, RotatingLogSnapshot, RotationLimits};
 
@@ -58,6 +59,22 @@ pub(super) struct Snapshot {
 impl Files {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen, metrics: Metrics) -> Self {
         Self { disk, dir, max, open: None, drops: None, is_failing: false, metrics }
+    }
+
+    /// Notes the records that the last run may have lost, if it was interrupted.
+    pub(super) fn begin(&mut self, now: Timestamp) -> io::Result<()> {
+        let times = self.open()?.lanes.iter().map(|(_, last)| *last);
+        let newest = times.filter(|last| *last <= now).max().unwrap_or_default();
+        let lost_since = mark_log_open(&*self.disk, &self.dir, newest);
+        self.note_drops(lost_since.map(|first| Drops { first, last: now }));
+        Ok(())
+    }
+
+    /// Makes the lines durable. Unless some drops could not be written down, records that no other line is missing.
+    pub(super) fn close(&mut self) -> io::Result<()> {
+        let OpenFiles { lanes, drops } = self.open()?;
+        lanes.iter().map(|(log, _)| log).chain([&*drops]).try_for_each(RotatingLog::sync)?;
+        if self.drops.is_none() { mark_log_closed(&*self.disk, &self.dir) } else { Ok(()) }
     }
 
     /// Writes `records`. After an error, the remaining ones count as dropped.

@@ -97,9 +97,9 @@ impl PullLog {
         answers.push((self.name.clone(), own.map_err(|_| Unanswered::Failed)));
         let mut page = merge(&answers, outcome, &search.query);
         let (view, (since, until)) = (self.view.load(), search.query.period());
-        let departed = departed_nodes(&view.cluster, page.next.as_ref().map_or(since, |next| next.time), until);
+        let departed = departed_nodes(&view, (page.next.as_ref().map_or(since, |next| next.time), until), |_| true);
         if let Some(last) = departed.iter().map(|(_, left_at)| *left_at).max() {
-            let names = departed.iter().map(|(node, _)| node.name.clone()).collect();
+            let names = departed.into_iter().map(|(name, _)| name).collect();
             page.gaps.push(gap(outcome, PullGapReason::Removed, names, Some(last)));
         }
         page
@@ -199,7 +199,7 @@ fn gap(outcome: PullOutcome, reason: PullGapReason, mut node_names: Vec<String>,
         PullGapReason::OlderRelease if outcome == PullOutcome::Failed => "an older release does not record them",
         PullGapReason::OlderRelease => "an older release keeps no pull log",
         PullGapReason::Disabled => "pull_log.max_bytes is 0",
-        PullGapReason::Dropped => "the disk was full or too slow",
+        PullGapReason::Dropped => "the node crashed, or its disk was full or too slow",
         PullGapReason::Deleted => "the oldest records were deleted to make room",
         PullGapReason::Removed => "a removed or replaced node takes its records along",
     };

@@ -175,6 +175,21 @@ async fn a_busy_client_pushes_out_only_its_own_records_and_the_files_stay_within
 }
 
 #[tokio::test]
+async fn a_crash_is_reported_from_shortly_before_the_last_record_until_the_restart() {
+    let mut node = Node::alone().await;
+    node.pull("user", "written", 100_000);
+    node.list(first(1)).await;
+    node.pull("user", "in-memory", 105_000);
+    node.log = Node::open(&node.machine.parts, &node.disk, &node.now_ms, ByteLen::mib(64));
+    let page = node.list(first(9)).await;
+    assert_eq!((tags(&page), gaps(&page)), (vec!["written".into()], vec![(PullGapReason::Dropped, "n1".to_owned())]));
+    let (earlier, later) = (Some(Timestamp(START_MS + 39_000)), Some(Timestamp(START_MS + 105_001)));
+    for query in [PullQuery { until: earlier, ..first(9) }, PullQuery { since: later, ..first(9) }] {
+        assert_eq!(gaps(&node.list(query).await), []);
+    }
+}
+
+#[tokio::test]
 async fn drops_by_a_full_disk_or_buffer_are_counted_and_reported_for_their_time_even_after_a_restart() {
     let mut node = Node::alone().await;
     node.pull("user", "before", 0);
@@ -187,7 +202,7 @@ async fn drops_by_a_full_disk_or_buffer_are_counted_and_reported_for_their_time_
 
     node.disk.fail(None);
     node.pull("user", "after", 20);
-    node.list(first(1)).await;
+    node.log.flush(0).await.unwrap().close().unwrap();
     node.log = Node::open(&node.machine.parts, &node.disk, &node.now_ms, ByteLen::mib(64));
     assert_eq!(gaps(&node.list(first(9)).await), dropped);
     let (earlier, later) = (Some(Timestamp(START_MS + 10)), Some(Timestamp(START_MS + 11)));

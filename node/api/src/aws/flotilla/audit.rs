@@ -44,6 +44,7 @@ impl Handle for ListAuditRecords {
             let is_shown = |it: &service::AuditRecord| it.image().is_none_or(|image| visibility.shows_image(image));
             found.records.extend(read.records.into_iter().filter(is_shown));
             found.unreachable.extend(read.unreachable);
+            found.with_losses.extend(read.with_losses);
             if query.after.is_none() || found.records.len() > page.limit() {
                 break;
             }
@@ -60,7 +61,14 @@ impl Handle for ListAuditRecords {
             call.services().audit.removed_nodes(call.permit, page_start, query.until, input.node.as_deref());
         let account_id = call.app.account_id();
         let audit_records = found.records.into_iter().map(|record| shape(record, &account_id)).collect();
-        Ok(ListAuditRecordsOutput { audit_records, nodes_not_heard: found.unreachable, removed_nodes, next_token })
+        let (nodes_not_heard, nodes_with_lost_records) = (found.unreachable, Vec::from_iter(found.with_losses));
+        Ok(ListAuditRecordsOutput {
+            audit_records,
+            nodes_not_heard,
+            removed_nodes,
+            nodes_with_lost_records,
+            next_token,
+        })
     }
 }
 
