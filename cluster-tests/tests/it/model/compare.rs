@@ -15,7 +15,9 @@ use super::{
     access,
     catalogue::{Item, ItemId, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, send},
+    console,
     faults::blob_files,
+    logs,
     operations::policy_text,
     plan::FAR_NODE,
     reference::{KeyState, Model, Verdict},
@@ -36,6 +38,8 @@ pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     access::compare(site, node, model)?;
     robot::compare(site, node, model)?;
     sign_on::compare(site, node, model)?;
+    console::compare(site, node, model)?;
+    logs::compare(node, model)?;
     signing::compare(node, model)?;
     usage(node, model, &listings)?;
     remote_queue(node, model)?;

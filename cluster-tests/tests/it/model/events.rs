@@ -1,7 +1,12 @@
-//! Sends all events to a webhook. Every image must be announced, whatever happens to the leader. Receivers drop repeats
-//! by their id, so not even a promotion or a restore may give two events the same one.
+//! Sends all events to a webhook and to each node's file. Every image must be announced, whatever happens to the
+//! leader. Receivers drop repeats by their id, so not even a promotion or a restore may give two events the same one.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+};
+
+use serde_json::Value;
 
 use super::{
     catalogue::REPOSITORIES,
@@ -17,9 +22,19 @@ pub fn prepare(site: &Site<'_>, node: &Node) {
 }
 
 pub fn compare(site: &Site<'_>, model: &Model<'_>) -> Attempt {
-    let events = site.webhook.events();
+    announce_images("the webhook", &site.webhook.events(), model)?;
+    site.machines.iter().try_for_each(|machine| {
+        let text = fs::read_to_string(site.event_file(machine.http)).unwrap_or_default();
+        let events = Vec::from_iter(text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()));
+        let ids = BTreeSet::from_iter(events.iter().map(|event| event["id"].as_str()));
+        assert_eq!(ids.len(), events.len(), "the file of {} has an event twice:\n{text}", machine.name);
+        announce_images(&format!("the file of {}", machine.name), &events, model)
+    })
+}
+
+fn announce_images(receiver: &str, events: &[Value], model: &Model<'_>) -> Attempt {
     let mut details = BTreeMap::new();
-    for event in &events {
+    for event in events {
         let first = details.entry(event["id"].as_str().unwrap()).or_insert(&event["detail"]);
         assert_eq!(*first, &event["detail"], "two events have the id {}", event["id"]);
     }
@@ -29,6 +44,6 @@ pub fn compare(site: &Site<'_>, model: &Model<'_>) -> Attempt {
             let is_arrival = detail["action-type"] == "PUSH" || detail["sync-status"] == "SUCCESS";
             is_arrival && detail["repository-name"] == name && detail["image-digest"] == digest
         });
-        ensure(is_announced, || format!("no event announces item {item} in {name}"))
+        ensure(is_announced, || format!("no event in {receiver} announces item {item} in {name}"))
     })
 }

@@ -13,7 +13,7 @@ use super::{
     access,
     catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
-    compare, events,
+    compare, console, events,
     plan::{FAR_NODE, Hiccup, Operation},
     reference::{KeyState, Model, Verdict},
     robot, sign_on, signing,
@@ -60,6 +60,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
     signing::prepare(&node);
     site.robot_keys = Some(robot::prepare(&node));
     site.sessions = Some(sign_on::prepare(site, &node));
+    site.browsers = Some(console::prepare(&node));
     site.reader = Some(access::prepare(site, &node));
     node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
     if site.scans {
@@ -127,6 +128,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             let input = json!({"repositoryName": name(repository), "imageIds": [{"imageTag": tag}]});
             node.ecr("DescribeImages", &input).map(drop)
         }
+        O::Warm { repository, item } => warm(site, node, model, repository, item),
         O::Tag { repository, item, ref tag } => {
             put_manifest(&node.pusher(name(repository), None)?, name(repository), tag, image(item))
         }
@@ -248,6 +250,22 @@ fn push(
         put_manifest(&client, name, tag.filter(|_| part == item).unwrap_or(image.digest()), image)?;
     }
     Ok(())
+}
+
+/// Warms an image on all nodes. During a fault that may fail, but success means that every disk has the image.
+fn warm(site: &Site<'_>, node: &Node, model: &Model<'_>, repository: RepositoryId, item: ItemId) -> Attempt {
+    let image = &model.catalogue.items[item].image;
+    let line = format!("cache warm {}@{} --all-nodes", REPOSITORIES[repository].name, image.digest());
+    match node.run(&line) {
+        Ok(said) => {
+            let files = compare::Files::of(site);
+            for holders in image.blobs.iter().map(|blob| files.holders(blob)) {
+                assert_eq!(holders, site.all_nodes(), "some nodes lack a blob after this success: {said}");
+            }
+            Ok(())
+        }
+        Err(error) => ensure(model.fault.is_some(), || error),
+    }
 }
 
 pub fn policy_text(keep: usize) -> String {

@@ -61,6 +61,11 @@ pub enum Operation {
         item: ItemId,
         hiccup: Option<Hiccup>,
     },
+    /// Runs `cache warm --all-nodes`.
+    Warm {
+        repository: RepositoryId,
+        item: ItemId,
+    },
     Tag {
         repository: RepositoryId,
         item: ItemId,
@@ -244,6 +249,12 @@ impl Step {
         item.is_multiple_of(3).then_some(Self::Do(RotateAuthority))
     }
 
+    /// Returns the warming that follows an import.
+    fn warming_after(&self) -> Option<Self> {
+        let Self::Do(Operation::Import { repository, item, .. }) = *self else { return None };
+        Some(Self::Do(Operation::Warm { repository, item }))
+    }
+
     /// Returns the name of the step's variant.
     pub fn kind(&self) -> String {
         let text = match self {
@@ -277,8 +288,13 @@ impl Plan {
                 }
                 model.apply(&step);
                 // These steps draw no random number and do not count, so that a seed keeps its faults.
-                let followers =
-                    [step.use_after(), step.policy_after(&model), step.deny_after(&model), step.authority_after()];
+                let followers = [
+                    step.use_after(),
+                    step.policy_after(&model),
+                    step.deny_after(&model),
+                    step.authority_after(),
+                    step.warming_after(),
+                ];
                 steps.push(step);
                 drawn += 1;
                 for follower in followers.into_iter().flatten() {

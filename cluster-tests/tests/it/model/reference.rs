@@ -257,6 +257,9 @@ impl<'a> Model<'a> {
                 is_named_well && is_whole && !REPOSITORIES[repository].is_private
             }
             O::Use { repository, item } => state.holds(repository, item) && items[item].subject().is_none(),
+            O::Warm { repository, item } => {
+                state.holds(repository, item) && self.verdict(repository, item) == Verdict::Served
+            }
             O::Import { item, .. } => !state.blocked.contains(&item),
             O::Tag { repository, item, .. } => {
                 state.holds(repository, item) && is_taggable(item) && accepts_all(repository, item)
@@ -391,7 +394,7 @@ impl<'a> Model<'a> {
                 self.needs_bucket &= !(is_on && self.can_move_blobs());
             }
             O::RotateClusterKey => self.state.has_ended_sessions = true,
-            O::Evict | O::RotateKey { .. } | O::RotateAuthority | O::Drain { .. } => {}
+            O::Evict | O::Warm { .. } | O::RotateKey { .. } | O::RotateAuthority | O::Drain { .. } => {}
         }
     }
 

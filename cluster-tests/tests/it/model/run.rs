@@ -17,9 +17,9 @@ use super::{
     access,
     catalogue::{Catalogue, REPOSITORIES},
     client::Node,
-    compare, events,
+    compare, console, events,
     faults::Trouble,
-    operations,
+    logs, operations,
     plan::{Operation, Plan, Step},
     reference::Model,
     site::{Site, Tools, eventually},
@@ -55,7 +55,8 @@ pub fn run(tools: &Tools, plan: &Plan) -> Outcome {
         let (model, mut site) = (Model::new(&catalogue, plan.layout, plan.has_bucket()), Site::start(tools, plan));
         operations::prepare(&mut site, &model);
         let seed = plan.seed;
-        let mut run = Run { trouble: None, site, model, rng: Rng::new(seed), seed, done: &mut done.steps };
+        let mut run =
+            Run { trouble: None, site, model, rng: Rng::new(seed), seed, downloads: 0, done: &mut done.steps };
         plan.steps.iter().for_each(|step| run.step(step));
         // At the end, everything must survive a collection and an eviction, and then the loss of all nodes.
         run.step(&Step::Mend);
@@ -78,6 +79,8 @@ struct Run<'a> {
     /// Chooses the node for each request.
     rng: Rng,
     seed: u64,
+    /// The most downloads that the pull log has shown.
+    downloads: u64,
     done: &'a mut Vec<Step>,
 }
 
@@ -168,6 +171,8 @@ impl Run<'_> {
             _ => vec![self.healthy_node()],
         };
         nodes.iter().for_each(|node| eventually(|| compare::answers(&self.site, node, &self.model)));
+        nodes.iter().filter(|_| is_thorough).for_each(|node| eventually(|| console::compare_link(&self.site, node)));
+        nodes.first().iter().for_each(|node| eventually(|| logs::compare_downloads(node, &mut self.downloads)));
     }
 
     fn compare_policies(&self) {

@@ -21,6 +21,7 @@ use tempfile::TempDir;
 use super::{
     bucket::Bucket,
     client::{Attempt, Node, done_if, ensure, send},
+    console::Browsers,
     plan::{FAR_NODE, Fault, Operation, Plan, Step},
     robot,
     sign_on::Session,
@@ -119,6 +120,7 @@ pub struct Site<'a> {
     pub issuer: Issuer,
     /// A session that must last, and one that was ended.
     pub sessions: Option<[Session; 2]>,
+    pub browsers: Option<Browsers>,
     pub scans: bool,
     pub fakes_clocks: bool,
     pub folder: TempDir,
@@ -160,6 +162,7 @@ impl<'a> Site<'a> {
             robot_keys: None,
             issuer: Issuer::generate(),
             sessions: None,
+            browsers: None,
             scans: false,
             fakes_clocks: false,
             folder: TempDir::new().unwrap(),
@@ -237,8 +240,10 @@ impl<'a> Site<'a> {
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
         let object_grace = if self.bucket.is_some() { "object_grace_seconds = 10\n" } else { "" };
         let (remote, issuer_keys, webhook) = (self.remote.url(), self.path("issuer-keys"), self.webhook.address);
+        let event_file = self.event_file(http);
         let text = format!(
-            "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
+            "[events]\nfile = {event_file:?}\n\
+             [node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
              [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
              [[access.oidc]]\nissuer = {ISSUER:?}\naudience = \"flotilla\"\njwks_file = {issuer_keys:?}\n\
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
@@ -249,6 +254,11 @@ impl<'a> Site<'a> {
              [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n{bucket}"
         );
         self.write_private(&format!("{}.toml", http.port()), &text)
+    }
+
+    /// Returns the event file of the node with this address. It outlasts the node's data folder.
+    pub fn event_file(&self, http: SocketAddr) -> PathBuf {
+        self.path(&format!("events-{}.jsonl", http.port()))
     }
 
     pub fn process(&self, node: usize) -> process::Builder {
