@@ -11,7 +11,7 @@ use flotilla_registry::{
     kms::KmsKey,
     policy::{
         CONTENT_READS, CallKeys, ConditionContext, DecidingStatement, Evaluation, NO_KEYS, NO_TAGS, PolicyDecision,
-        PolicySet, Request, ResourceScope, Subject, SubjectKind,
+        PolicySet, Request, ResourceScope, Subject, SubjectKind, Tags,
     },
 };
 use flotilla_state::View;
@@ -168,7 +168,7 @@ impl Authorizer<'_> {
             return Ok(evaluation);
         }
         let (mut is_cacheable, other) = (true, self.other_spelling(on)?);
-        let decisions = self.with_facts(actions, on, &mut |mut about| {
+        let decisions = self.with_facts(actions, on, &mut |about| {
             let mut evaluate = |action: &Action, about: &ResourceFacts<'_>| {
                 let result = self.evaluate(action.0, about, keys);
                 is_cacheable &= result.is_cacheable;
@@ -177,7 +177,12 @@ impl Authorizer<'_> {
             let mut decisions = Vec::from_iter(actions.iter().map(|action| evaluate(action, &about)));
             let Some((name, repository)) = &other else { return decisions };
             let other = self.repository_facts(name, repository.as_ref());
-            (about.other_arn, about.policy) = (Some(other.arn), other.policy);
+            // The other tags only add to this repository's, because first pulls create a spelling without any.
+            let tags = other.tags.filter(|tags| !tags.is_empty()).map(|tags| {
+                Tags::from_iter(about.tags.into_iter().chain([tags]).flatten().map(|(k, v)| (k.clone(), v.clone())))
+            });
+            let tags = tags.as_ref().or(about.tags);
+            let about = ResourceFacts { other_arn: Some(other.arn), policy: other.policy, tags, ..about };
             for (action, decision) in actions.iter().zip(&mut decisions) {
                 if CONTENT_READS.contains(&action.0)
                     && let denied @ PolicyDecision::Denied(_) = evaluate(action, &about)

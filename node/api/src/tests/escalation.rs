@@ -151,13 +151,16 @@ async fn an_upgrade_lists_the_denies_that_reach_a_second_spelling() {
     ] {
         holder(&world, user, &[on("Deny", action, &format!("arn:aws:ecr:*:*:repository/{name}"))]).await;
     }
+    let mut by_tag = on("Deny", "ecr:BatchGetImage", "*");
+    by_tag["Condition"] = json!({"StringEquals": {"aws:ResourceTag/class": "secret"}});
+    holder(&world, "tags", &[by_tag]).await;
     for name in ["hub/redis", "hub/grafana/loki"] {
         repository_with(&world, name, to("Deny", "ecr:BatchGetImage", "*")).await;
     }
     let changes = as_root::<GetUpgradeStatus>(&world, json!({})).await.policy_changes;
     let listed = changes.iter().filter(|it| it.change.contains("both spellings"));
     let owners = Vec::from_iter(listed.map(|it| it.policy.rsplit(' ').next().unwrap()));
-    assert_eq!(owners, ["long", "official", "short", "hub/redis"], "{changes:?}");
+    assert_eq!(owners, ["long", "official", "short", "tags", "hub/redis"], "{changes:?}");
 }
 
 #[tokio::test]

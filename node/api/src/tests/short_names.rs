@@ -114,6 +114,30 @@ async fn a_deny_in_the_repository_policy_of_either_spelling_covers_both() {
 }
 
 #[tokio::test]
+async fn a_deny_of_a_tag_that_one_spelling_has_covers_both() {
+    for (operator, class, expected) in [("StringEquals", "secret", 401), ("StringNotEquals", "open", 200)] {
+        let (world, image) = node_with_cached_image(LONG).await;
+        let untagged = CreateRepositoryInput { repository_name: SHORT.into(), ..Default::default() };
+        let arn = world.call::<CreateRepository>(&untagged).await.unwrap().repository.repository_arn;
+        let tags = json!([{"Key": "class", "Value": class}]);
+        let input = json!({"resourceArn": arn.replace(SHORT, LONG), "tags": tags});
+        world.call::<TagResource>(&serde_json::from_value(input).unwrap()).await.unwrap();
+        let condition = json!({operator: {"aws:ResourceTag/class": class}});
+        let statement = json!({"Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage", "Resource": "*", "Condition": condition});
+        let policy_text = Some(json!({"Version": "2012-10-17", "Statement": [statement]}).to_string());
+        world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
+        // A spelling without the tag must not close the one that has it.
+        for (name, expected) in [(LONG, expected), (SHORT, 401)] {
+            assert_eq!(
+                world.get(&format!("/v2/{name}/manifests/{image}"), &[]).await.status,
+                expected,
+                "{operator}: {name}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_deny_that_spares_one_spelling_leaves_it_open_but_prevents_the_fallback() {
     let (world, image) = node_with_cached_image(LONG).await;
     world.upstream.fail();

@@ -5,6 +5,7 @@ use flotilla_oci::Name;
 
 use super::{
     Correction, Policy,
+    keys::Key,
     pattern::matches_outline,
     statement::{Effect, Statement},
 };
@@ -28,7 +29,9 @@ impl Policy {
                 && CONTENT_READS.iter().any(|action| statement.actions.cover(action))
                 && match repository {
                     Some(name) => rules.other_spelling(name).is_some(),
-                    None => statement.names_one_spelling(rules, account_id),
+                    None => {
+                        statement.names_one_spelling(rules, account_id) || statement.reads_tags_at_docker_hub(rules)
+                    }
                 }
         };
         let correction = |statement: &Statement| Correction {
@@ -40,6 +43,11 @@ impl Policy {
 }
 
 impl Statement {
+    fn reads_tags_at_docker_hub(&self, rules: &CacheRules) -> bool {
+        self.conditions.iter().any(|condition| matches!(condition.key, Key::ResourceTag(_)))
+            && rules.iter().any(|rule| upstream::is_docker_hub(&rule.upstream_host))
+    }
+
     /// Tries names below each rule for Docker Hub: those that the resources end with, and an arbitrary one.
     fn names_one_spelling(&self, rules: &CacheRules, account_id: &str) -> bool {
         let is_positive = self.resources.as_ref().is_some_and(|resources| !resources.negated);
