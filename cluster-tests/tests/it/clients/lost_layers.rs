@@ -10,7 +10,7 @@ use cluster_tests::{
 use crate::{
     registries::sending::fixture::{FIRST, Site},
     support::{
-        common::manifest_path,
+        common::{DOCKER_HUB, create_rule, manifest_path},
         damage::{blob_file, intact_copies},
     },
 };
@@ -33,7 +33,9 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
     let Some(containerd) = required(Containerd::start(), "containerd, as root") else { return };
     let Some(home) = required(Cosign::with_new_key(), "cosign") else { return };
     let (source, anonymous) = (Upstream::start(), allows_anonymous.to_string());
-    let site = Site::start_with(FIRST, 1, &[], |builder| builder.env("FLOTILLA_ACCESS_ANONYMOUS_PULL", &anonymous));
+    let site = Site::start_with(FIRST, 1, &[], |builder| {
+        builder.env("FLOTILLA_ACCESS_ANONYMOUS_PULL", &anonymous).upstream(DOCKER_HUB, &source)
+    });
     let (aws, node) = (site.aws(), site.client());
     home.log_in(site.host(), &aws.access_key_id, &aws.secret);
     let command = |line: &str, image: &Image| -> Command {
@@ -57,7 +59,7 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
         image
     };
 
-    // A password does not say what oras is about to do, so its first attempt in a repository is refused.
+    // A password does not say what oras is about to do, so its first attempt at an image is refused.
     let oras_attempts = if allows_anonymous { 1 } else { 2 };
     let ctr_push = "ctr images push --plain-http --user KEY:SECRET HOST/team/app:v1 FROM:v1";
     let sync = "skopeo sync --preserve-digests -s docker -d docker --src-tls-verify=false --dest-tls-verify=false \
@@ -66,7 +68,7 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
         ("crane copy FROM:v1 HOST/team/app:v1", 1, false),
         (sync, 1, false),
         ("oras cp --from-plain-http --to-plain-http FROM@DIGEST HOST/team/app", oras_attempts, false),
-        ("oras cp --from-plain-http --to-plain-http FROM:v1 HOST/team/app:v1", 1, false),
+        ("oras cp --from-plain-http --to-plain-http FROM:v1 HOST/team/app:v1", oras_attempts, false),
         ("oras cp --from-plain-http --to-plain-http FROM:v1 HOST/team/app:v2", 1, true),
         (ctr_push, 1, false),
         (ctr_push, 1, true),
@@ -104,10 +106,30 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
     ];
     for (seed, (line, can_delete)) in (7_300..).zip(deletions) {
         let image = lose_layer(seed);
-        let output = command(line, &image).output().unwrap();
+        let first = Some(command(line, &image).output().unwrap()).filter(|output| output.status.success());
+        let output = first.unwrap_or_else(|| command(line, &image).output().unwrap());
         let (said, is_gone) =
             (String::from_utf8_lossy(&output.stderr), node.get(&manifest_path(APP, image.digest())).status == 404);
         assert_eq!([output.status.success(), is_gone], [can_delete; 2], "{line}: {said}");
         assert!(can_delete || said.contains("flotilla image delete"), "{line}: {said}");
+    }
+
+    // oras means to announce a deletion in its scope, though no release does so yet.
+    let path = manifest_path(APP, lose_layer(7_400).digest());
+    for (actions, expected) in [("pull,push", 404), ("delete,pull,push", 200)] {
+        let token = node.get(&format!("/v2/token?scope=repository:{APP}:{actions}")).json()["token"].take();
+        let oras = site.cluster.client(0).with("Authorization", &format!("Bearer {}", token.as_str().unwrap()));
+        assert_eq!(oras.with("User-Agent", "oras/1.3.0").head(&path).status, expected, "{actions}");
+    }
+
+    let (below_rule, hub_app) = (Image::oci(7_500, &[900]), "docker-hub/team/app");
+    create_rule(&aws, "docker-hub", DOCKER_HUB);
+    site.run("rule set docker-hub --allow-push");
+    site.push(hub_app, "v1", &below_rule);
+    source.put("app", "v1", &below_rule);
+    for line in [sync.replace("HOST/", "HOST/docker-hub/"), format!("crane copy FROM:v1 HOST/{hub_app}:v1")] {
+        fs::remove_file(blob_file(&site.cluster, 0, &below_rule.layers()[0])).unwrap();
+        run(&mut command(&line, &below_rule));
+        assert_eq!(intact_copies(&site.cluster, &below_rule.layers()[0]), [0], "{line}");
     }
 }

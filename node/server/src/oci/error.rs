@@ -80,6 +80,14 @@ impl OciError {
         Self::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text).reason("mirror-no-leader")
     }
 
+    /// Returns the error for a client that might skip the push of an image that cannot be pulled. Clients would retry
+    /// a 5xx.
+    pub(super) fn lost_layers() -> Self {
+        let text = "no reachable node has some layers of this image: push it again, or remove it with \
+                    `flotilla image delete`";
+        Self::new(StatusCode::CONFLICT, ErrorCode::ManifestBlobUnknown, text).reason("lost-layers")
+    }
+
     pub(super) fn unsatisfiable(len: u64) -> Self {
         let text = "the blob has nothing in that range";
         let error = Self::new(StatusCode::RANGE_NOT_SATISFIABLE, ErrorCode::RangeInvalid, text);

@@ -75,6 +75,9 @@ pub(super) fn intention(scope: &Scope, endpoint: &Endpoint, head: &request::Part
     };
     let (headers, covers_push) = (&head.headers, scope.covers(RequiredScope::Push(name)));
     let has_push_token = covers_push && matches!(scope, Scope::Only(_));
+    if is_manifest && scope.announces_deletion(name) {
+        return Some(Lookup::Subject);
+    }
     if head.method == Method::GET || !covers_push {
         // `skopeo delete` reads the manifest to compute its digest.
         return (is_manifest && has_push_token && is_one_of(headers, &["skopeo/"])).then_some(Lookup::Subject);

@@ -122,7 +122,7 @@ impl WriteRequest<'_> {
             None => push.put_manifest(permit, name, new).await,
         };
         if let Err(ServiceError::Refused(Refusal::Unlinked { .. })) = pushed {
-            self.app.refused_pushes.record(name, self.head);
+            self.app.refused_pushes.record(name, None, self.head);
         }
         let pushed = pushed.map_err(|error| self.service_error(&error))?;
         let mut response = Response::builder()

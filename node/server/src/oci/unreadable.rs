@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use flotilla_oci::{Digest, ErrorCode, Name, Reference};
+use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{cache_rule::Target, mapping::Namespace};
 use flotilla_runtime::TtlCache;
 use flotilla_service::{Caller, Lookup, Permit, RequiredScope, Scope, ServiceError};
-use http::{Method, StatusCode, request};
+use http::{Method, request};
 
 use super::{
     OciError,
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{AppState, http::RequestContext};
 
-/// Maximum number of pairs of a repository and a program in [`RefusedPushes`].
+/// Maximum number of entries in [`RefusedPushes`].
 const MAX_REFUSED_PUSHES: usize = 1_024;
 /// Number of characters of a `User-Agent` that tell programs apart.
 const MAX_AGENT_CHARS: usize = 64;
@@ -34,6 +34,8 @@ pub(super) enum IfUnreadable<'a> {
     Absent(Lookup),
     /// Asks for a token for this name, which is the client's spelling of the repository.
     SignIn(&'a Name),
+    /// Refuses the request. If the client tries again, asks for a token for this name.
+    RefusalThenSignIn(&'a Name),
     Refusal,
 }
 
@@ -59,15 +61,15 @@ impl<'a> IfUnreadable<'a> {
         };
         let is_push = match scope {
             _ if !lookup.may_prepare_upload() => false,
-            Scope::Only(_) if is_one_of(headers, &LATE_SIGN_INS) => !scope.announces_deletion(name),
+            Scope::Only(_) if is_one_of(headers, &LATE_SIGN_INS) => true,
             // A copy looks its image up by digest.
             Scope::Everything if is_one_of(headers, &ORAS) => {
-                return reference.tag().is_none().then_some(Self::Refusal);
+                return reference.tag().is_none().then_some(Self::RefusalThenSignIn(name));
             }
             _ => {
                 agent(headers).contains("go-containerregistry") && !is_cosign(head)
                     || containerd_role(headers) == Some(Containerd::Pusher)
-                    || app.refused_pushes.contains(repository, head)
+                    || app.refused_pushes.contains(repository, None, head)
             }
         };
         is_push.then_some(Self::Absent(lookup))
@@ -82,25 +84,28 @@ impl<'a> IfUnreadable<'a> {
         (reference, digest): (&Reference, &Digest),
         head: &request::Parts,
     ) -> Result<(), ReadFailure> {
-        let lookup = if let Self::Absent(lookup) = self { lookup } else { Lookup::PushOrPull };
-        match (app.services.pull.check_readable(permit, target, (reference, digest), lookup).await, self) {
-            (Err(ServiceError::NoManifest { .. }), Self::SignIn(name)) => {
-                // A pull must stay a pull. oras and containerd add `push` to the scope themselves, but Helm does not.
-                let pushes = app.refused_pushes.contains(&target.repository, head);
-                let scope = if pushes { RequiredScope::Push(name) } else { RequiredScope::Pull(name) };
-                Err(ReadFailure::Request(ask_for_token(context, scope)))
+        let (pull, refused, repository) = (&app.services.pull, &app.refused_pushes, &target.repository);
+        let error = match self {
+            Self::Absent(lookup) => {
+                return Ok(pull.check_readable(permit, target, (reference, digest), lookup).await?);
             }
-            (Err(ServiceError::NoManifest { .. }), Self::Refusal) => {
-                if is_one_of(&head.headers, &ORAS) {
-                    app.refused_pushes.record(&target.repository, head);
-                }
-                let text = "no reachable node has some layers of this image: push it again, or remove it with \
-                            `flotilla image delete`";
-                let refusal = OciError::new(StatusCode::CONFLICT, ErrorCode::ManifestBlobUnknown, text);
-                Err(ReadFailure::Request(refusal.reason("lost-layers")))
+            _ if pull.is_readable(permit, target, digest).await? => return Ok(()),
+            // oras and containerd add `push` to the scope when they push. Helm never does.
+            Self::SignIn(name) if !is_one_of(&head.headers, &ORAS) && refused.contains(repository, None, head) => {
+                ask_for_token(context, RequiredScope::Push(name))
             }
-            (checked, _) => Ok(checked?),
-        }
+            Self::SignIn(name) => ask_for_token(context, RequiredScope::Pull(name)),
+            Self::RefusalThenSignIn(name) if refused.contains(repository, Some(*digest), head) => {
+                ask_for_token(context, RequiredScope::Pull(name))
+            }
+            // oras follows one challenge per request, and may just have followed that for its password.
+            Self::RefusalThenSignIn(_) => {
+                refused.record(repository, Some(*digest), head);
+                OciError::lost_layers()
+            }
+            Self::Refusal => OciError::lost_layers(),
+        };
+        Err(ReadFailure::Request(error))
     }
 
     /// Asks a client to sign in if its push would then be told to upload the blob.
@@ -111,28 +116,27 @@ impl<'a> IfUnreadable<'a> {
         target: &Target,
         digest: &Digest,
     ) -> Result<(), OciError> {
-        match self {
-            Self::SignIn(name)
-                if app.services.pull.look_up_blob(permit, target, digest, Lookup::Push).await.is_err() =>
-            {
-                Err(ask_for_token(context, RequiredScope::Push(name)))
-            }
+        let Self::SignIn(name) = self else { return Ok(()) };
+        match app.services.pull.look_up_blob(permit, target, digest, Lookup::PushOrPull).await {
+            Err(ServiceError::NoBlob { .. }) => Err(ask_for_token(context, RequiredScope::Push(name))),
             _ => Ok(()),
         }
     }
 }
 
-/// Returns the challenge for the next attempt of an oras that was just refused. It would otherwise send its password
-/// again.
+/// Returns the challenge for the next attempt of a lookup that was just refused. The client would otherwise send its
+/// password again.
 pub(super) fn challenge_after_refusal(
     app: &AppState,
     context: &RequestContext,
     endpoint: &Endpoint,
     head: &request::Parts,
 ) -> Option<OciError> {
-    let name = endpoint.name().filter(|_| is_one_of(&head.headers, &ORAS))?;
+    let Endpoint::Manifest { name, reference: Reference::Digest(digest) } = endpoint else { return None };
     let target = app.services.pull.map(Namespace::Own, name).ok()?;
-    app.refused_pushes.contains(&target.repository, head).then(|| ask_for_token(context, endpoint.required_scope()))
+    let was_refused =
+        head.method == Method::HEAD && app.refused_pushes.contains(&target.repository, Some(*digest), head);
+    was_refused.then(|| ask_for_token(context, RequiredScope::Pull(name)))
 }
 
 fn ask_for_token(context: &RequestContext, scope: RequiredScope<'_>) -> OciError {
@@ -140,8 +144,8 @@ fn ask_for_token(context: &RequestContext, scope: RequiredScope<'_>) -> OciError
 }
 
 /// Remembers the programs that a repository has just refused because of missing blobs. Some skip the blobs of every
-/// image that they find, so their next attempt would fail in the same way.
-pub(crate) struct RefusedPushes(TtlCache<(Name, String), ()>);
+/// image that they find, so their next attempt would fail in the same way. A refused lookup is kept with its image.
+pub(crate) struct RefusedPushes(TtlCache<(Name, Option<Digest>, String), ()>);
 
 impl Default for RefusedPushes {
     fn default() -> Self {
@@ -150,15 +154,15 @@ impl Default for RefusedPushes {
 }
 
 impl RefusedPushes {
-    pub(super) fn record(&self, repository: &Name, head: &request::Parts) {
-        self.0.put(Self::key(repository, head), (), REFUSED_PUSH_TTL);
+    pub(super) fn record(&self, repository: &Name, image: Option<Digest>, head: &request::Parts) {
+        self.0.put(Self::key(repository, image, head), (), REFUSED_PUSH_TTL);
     }
 
-    fn contains(&self, repository: &Name, head: &request::Parts) -> bool {
-        self.0.get(&Self::key(repository, head)).is_some()
+    fn contains(&self, repository: &Name, image: Option<Digest>, head: &request::Parts) -> bool {
+        self.0.get(&Self::key(repository, image, head)).is_some()
     }
 
-    fn key(repository: &Name, head: &request::Parts) -> (Name, String) {
-        (repository.clone(), agent(&head.headers).chars().take(MAX_AGENT_CHARS).collect())
+    fn key(repository: &Name, image: Option<Digest>, head: &request::Parts) -> (Name, Option<Digest>, String) {
+        (repository.clone(), image, agent(&head.headers).chars().take(MAX_AGENT_CHARS).collect())
     }
 }

@@ -136,22 +136,26 @@ impl Pull {
         len.ok_or_else(|| ServiceError::NoBlob { repository: repository.clone(), digest: *digest })
     }
 
+    /// Returns whether a reachable node has every blob of a pushed image. A cached image counts as readable.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn is_readable(&self, _: Permit<'_>, target: &Target, digest: &Digest) -> Result<bool, ServiceError> {
+        Ok(self.context.servable.is_readable(&target.repository, digest).await?)
+    }
+
     /// Checks that a client may skip the whole push of an image that its lookup has found.
     ///
     /// # Errors
     /// As for a missing manifest, if a blob of the image cannot be read now. The client then pushes it again.
     pub async fn check_readable(
         &self,
-        _: Permit<'_>,
+        permit: Permit<'_>,
         target: &Target,
         (reference, digest): (&Reference, &Digest),
         lookup: Lookup,
     ) -> Result<(), ServiceError> {
-        let may_come_from_upstream = lookup != Lookup::Push && target.origin.is_some();
-        if may_come_from_upstream
-            || self.context.servable.is_readable(&target.repository, digest).await?
-            || self.answers_as_pull(lookup).await?
-        {
+        if self.is_readable(permit, target, digest).await? || self.answers_as_pull(lookup).await? {
             return Ok(());
         }
         Err(Failure::Absent.into_manifest_error(&target.repository, reference))
