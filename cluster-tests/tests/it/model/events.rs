@@ -26,8 +26,11 @@ pub fn compare(site: &Site<'_>, model: &Model<'_>) -> Attempt {
     site.machines.iter().try_for_each(|machine| {
         let text = fs::read_to_string(site.event_file(machine.http)).unwrap_or_default();
         let events = Vec::from_iter(text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()));
-        let ids = BTreeSet::from_iter(events.iter().map(|event| event["id"].as_str()));
-        assert_eq!(ids.len(), events.len(), "the file of {} has an event twice:\n{text}", machine.name);
+        // A restore changes the start of an id, but not the number at its end.
+        let number = |event: &Value| event["id"].as_str().unwrap().rsplit('-').next().unwrap().to_owned();
+        let distinct =
+            BTreeSet::from_iter(events.iter().map(|it| format!("{} {} {}", number(it), it["time"], it["detail"])));
+        assert_eq!(distinct.len(), events.len(), "the file of {} has an event twice:\n{text}", machine.name);
         announce_images(&format!("the file of {}", machine.name), &events, model)
     })
 }

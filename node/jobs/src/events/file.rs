@@ -8,6 +8,7 @@ use flotilla_registry::event::{Envelope, read_id};
 use flotilla_runtime::{RotatingLog, RotationLimits};
 use flotilla_state::View;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::Events;
 
@@ -20,6 +21,7 @@ const BARRIER_INTERVAL: Duration = Duration::from_secs(1);
 struct Line {
     id: String,
     time: String,
+    detail: Value,
 }
 
 impl Events {
@@ -119,11 +121,17 @@ fn last_shared(lines: &RotatingLog, view: &View) -> io::Result<Option<u64>> {
 fn shared_number(line: &[u8], view: &View) -> Result<Option<u64>, StoreError> {
     let Ok(line) = serde_json::from_slice::<Line>(line) else { return Ok(None) };
     let Some((cluster, number)) = read_id(&line.id) else { return Ok(None) };
-    if Some(cluster) != view.meta.cluster || number >= view.events.next {
+    if number >= view.events.next {
         return Ok(None);
     }
-    // An event that the state has dropped cannot be compared.
+    let is_own = Some(cluster) == view.meta.cluster;
     let stored = view.tables().events(number, 1)?.pop().filter(|(found, _)| *found == number);
-    let envelope = stored.map(|(_, event)| Envelope::of(&view.registrar(), number, &event));
-    Ok(envelope.is_none_or(|envelope| envelope.id == line.id && envelope.time == line.time).then_some(number))
+    let is_shared = match stored.map(|(_, event)| Envelope::of(&view.registrar(), number, &event)) {
+        // An event that the state has dropped cannot be compared.
+        None => is_own,
+        Some(envelope) if is_own => envelope.id == line.id && envelope.time == line.time,
+        // A restored cluster has the old one's events under new ids.
+        Some(envelope) => envelope.time == line.time && serde_json::to_value(envelope.detail).ok() == Some(line.detail),
+    };
+    Ok(is_shared.then_some(number))
 }
