@@ -11,7 +11,7 @@ use flotilla_registry::{
     kms::KmsKey,
     policy::{
         CONTENT_READS, CallKeys, ConditionContext, DecidingStatement, Evaluation, NO_KEYS, NO_TAGS, PolicyDecision,
-        PolicySet, Request, ResourceScope, Subject, SubjectKind, Tags,
+        PolicySet, Request, ResourceScope, Subject, SubjectKind,
     },
 };
 use flotilla_state::View;
@@ -177,11 +177,9 @@ impl Authorizer<'_> {
             let mut decisions = Vec::from_iter(actions.iter().map(|action| evaluate(action, &about)));
             let Some((name, repository)) = &other else { return decisions };
             let other = self.repository_facts(name, repository.as_ref());
-            // The other tags only add to this repository's, because first pulls create a spelling without any.
-            let tags = other.tags.filter(|tags| !tags.is_empty()).map(|tags| {
-                Tags::from_iter(about.tags.into_iter().chain([tags]).flatten().map(|(k, v)| (k.clone(), v.clone())))
-            });
-            let tags = tags.as_ref().or(about.tags);
+            // A spelling that merely lacks tags must not close this one, because any first pull may create it.
+            let is_new = |(key, value): (&String, &String)| about.tags.and_then(|own| own.get(key)) != Some(value);
+            let tags = other.tags.filter(|tags| tags.iter().any(is_new)).or(about.tags);
             let about = ResourceFacts { other_arn: Some(other.arn), policy: other.policy, tags, ..about };
             for (action, decision) in actions.iter().zip(&mut decisions) {
                 if CONTENT_READS.contains(&action.0)

@@ -115,24 +115,33 @@ async fn a_deny_in_the_repository_policy_of_either_spelling_covers_both() {
 
 #[tokio::test]
 async fn a_deny_of_a_tag_that_one_spelling_has_covers_both() {
-    for (operator, class, expected) in [("StringEquals", "secret", 401), ("StringNotEquals", "open", 200)] {
-        let (world, image) = node_with_cached_image(LONG).await;
-        let untagged = CreateRepositoryInput { repository_name: SHORT.into(), ..Default::default() };
-        let arn = world.call::<CreateRepository>(&untagged).await.unwrap().repository.repository_arn;
-        let tags = json!([{"Key": "class", "Value": class}]);
-        let input = json!({"resourceArn": arn.replace(SHORT, LONG), "tags": tags});
-        world.call::<TagResource>(&serde_json::from_value(input).unwrap()).await.unwrap();
-        let condition = json!({operator: {"aws:ResourceTag/class": class}});
-        let statement = json!({"Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage", "Resource": "*", "Condition": condition});
-        let policy_text = Some(json!({"Version": "2012-10-17", "Statement": [statement]}).to_string());
-        world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
+    let (class, env) = ("aws:ResourceTag/class", "aws:ResourceTag/env");
+    for (condition, short_tags, expected) in [
+        (json!({"StringEquals": {class: "secret"}}), json!([]), [true, true]),
         // A spelling without the tag must not close the one that has it.
-        for (name, expected) in [(LONG, expected), (SHORT, 401)] {
-            assert_eq!(
-                world.get(&format!("/v2/{name}/manifests/{image}"), &[]).await.status,
-                expected,
-                "{operator}: {name}"
-            );
+        (json!({"StringNotEquals": {class: "secret"}}), json!([]), [false, true]),
+        // The tags of the two spellings are never mixed.
+        (
+            json!({"StringEquals": {class: "secret"}, "StringNotEquals": {env: "prod"}}),
+            json!([["env", "prod"]]),
+            [true, true],
+        ),
+        (json!({"StringEquals": {class: "secret", env: "prod"}}), json!([["env", "prod"]]), [false, false]),
+    ] {
+        let (world, image) = node_with_cached_image(LONG).await;
+        let tags =
+            Vec::from_iter(short_tags.as_array().unwrap().iter().map(|it| json!({"Key": it[0], "Value": it[1]})));
+        let short = serde_json::from_value(json!({"repositoryName": SHORT, "tags": tags})).unwrap();
+        let arn = world.call::<CreateRepository>(&short).await.unwrap().repository.repository_arn;
+        let long = json!({"resourceArn": arn.replace(SHORT, LONG), "tags": [{"Key": "class", "Value": "secret"}]});
+        world.call::<TagResource>(&serde_json::from_value(long).unwrap()).await.unwrap();
+        let mut deny = json!({"Effect": "Deny", "Principal": "*", "Action": "ecr:BatchGetImage", "Resource": "*"});
+        deny["Condition"] = condition.clone();
+        let policy_text = Some(json!({"Version": "2012-10-17", "Statement": [deny]}).to_string());
+        world.call::<PutRegistryPolicy>(&PutRegistryPolicyInput { policy_text }).await.unwrap();
+        for (name, is_denied) in [LONG, SHORT].into_iter().zip(expected) {
+            let status = world.get(&format!("/v2/{name}/manifests/{image}"), &[]).await.status;
+            assert_eq!(status, if is_denied { 401 } else { 200 }, "{condition}: {name}");
         }
     }
 }
