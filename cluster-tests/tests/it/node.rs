@@ -3,6 +3,7 @@
 pub(crate) mod crash;
 pub(crate) mod full_disk;
 pub(crate) mod listeners;
+pub(crate) mod log_gaps;
 pub(crate) mod memory;
 pub(crate) mod readiness;
 pub(crate) mod reload;

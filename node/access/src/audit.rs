@@ -102,7 +102,8 @@ impl Audit {
         dir: Option<PathBuf>,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let logs = dir.map(|dir| Arc::new(Mutex::new(Logs::new(parts.host.disk.clone(), dir, config.max_bytes))));
+        let logs = dir.map(|dir| Logs::new(parts.host.disk.clone(), dir, config.max_bytes, parts.host.clock.now()));
+        let logs = logs.map(|logs| Arc::new(Mutex::new(logs)));
         let audit = Arc::new(Self {
             node: parts.node,
             name: parts.name.clone(),
@@ -141,6 +142,14 @@ impl Audit {
             self.flush().await;
         }
         self.summarize_refusals();
+        self.flush().await;
+    }
+
+    /// Records that this node has started on an earlier copy of its disk.
+    pub async fn note_rollback(&self) {
+        let Some(logs) = self.logs.clone() else { return };
+        let loss = self.host.blocking.run(move || logs.lock().loss_before_start()).await;
+        self.queue.lock().loss.add(loss);
         self.flush().await;
     }
 

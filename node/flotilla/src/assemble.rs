@@ -34,7 +34,7 @@ use crate::{
     Config, StartError,
     assemble::{peer_port::PeerPort, root_recorder::RootRecorder},
     member::{
-        Addresses, Membership, MembershipUpkeep, Rejoin, foreign_seeds, maintenance,
+        Addresses, Membership, MembershipUpkeep, Rejoin, foreign_seeds, maintenance, rolled_back_logs,
         settling_in::{self, SettlingIn},
     },
 };
@@ -316,6 +316,7 @@ pub async fn assemble(
             reports,
         }
         .start(host);
+        rolled_back_logs::watch(host, port.refusals(), &services);
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());

@@ -21,6 +21,7 @@ mod next_state;
 mod promotion_notifier;
 mod rejoining;
 mod resuming;
+pub(crate) mod rolled_back_logs;
 mod seed_peers;
 pub(crate) mod settling_in;
 mod upkeep;

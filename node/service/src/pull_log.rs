@@ -18,7 +18,8 @@ mod tests;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_access::mark_log_open;
+use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_runtime::{Host, Published};
@@ -107,6 +108,13 @@ impl PullLog {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let metrics = Metrics::register(registry);
+        if let Some(dir) = dir.clone().filter(|_| config.max_bytes.0 == 0) {
+            // The mark is never removed, so a run that turns the log on reports this time as a gap.
+            let (host, now) = (parts.host.clone(), parts.host.clock.now());
+            let mark = move || mark_log_open(&*host.disk, &dir, Timestamp(0), now);
+            let blocking = parts.host.blocking;
+            parts.host.tasks.spawn("pull log", async move { _ = blocking.run(mark).await });
+        }
         let files = dir.filter(|_| config.max_bytes.0 > 0);
         let files = files.map(|dir| Files::new(parts.host.disk.clone(), dir, config.max_bytes, metrics.clone()));
         let log = Arc::new(Self {
@@ -158,6 +166,12 @@ impl PullLog {
             Added::FilledBatch => self.wake.notify_one(),
             Added::Dropped => drop(self.metrics.dropped.inc()),
         }
+    }
+
+    /// Records that this node has started on an earlier copy of its disk.
+    pub async fn note_rollback(&self) {
+        let (Some(mut files), now) = (self.flush(0).await, self.host.clock.now()) else { return };
+        self.host.blocking.run(move || files.note_rollback(now)).await;
     }
 
     async fn run_writer(&self, mut files: OwnedMutexGuard<Files>) {

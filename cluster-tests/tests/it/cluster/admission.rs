@@ -169,6 +169,9 @@ fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
         );
     }
     pull(&cluster.client(2), APP, "latest", &image);
+    let [audit, pulls] = ["ListAuditRecords", "ListPulls"].map(|it| cluster.aws(0).flotilla(it, &json!({})));
+    let dropped = pulls["gaps"].as_array().unwrap().iter().find(|gap| gap["reason"] == "DROPPED");
+    assert_eq!([&audit["nodesWithLostRecords"], &dropped.unwrap()["nodeNames"]], [&json!(["n3"]); 2]);
 }
 
 /// A copy of a node's folder resumes while the original is off. The original must still get back in.

@@ -74,12 +74,15 @@ pub(super) struct Logs {
     open: Option<OpenLogs>,
     /// The loss that the end of the last run may have caused, until a write has returned it.
     interruption: Loss,
+    started_at: Timestamp,
     error_logged: bool,
 }
 
 struct OpenLogs {
     files: [DailyLog; 3],
     next_number: u64,
+    /// The time of the newest line of earlier runs.
+    newest_before: Timestamp,
 }
 
 /// One log and the day of its last line. Each day starts a new file.
@@ -89,8 +92,8 @@ struct DailyLog {
 }
 
 impl Logs {
-    pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen) -> Self {
-        Self { disk, dir, max, open: None, interruption: Loss::default(), error_logged: false }
+    pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen, started_at: Timestamp) -> Self {
+        Self { disk, dir, max, open: None, interruption: Loss::default(), started_at, error_logged: false }
     }
 
     /// Numbers the records in order and writes them. Returns the number of new records that were dropped, and all
@@ -119,6 +122,11 @@ impl Logs {
         }
         self.error_logged = first_error.is_some();
         (dropped, loss)
+    }
+
+    /// Returns the loss if everything after the earlier runs' lines is missing.
+    pub(super) fn loss_before_start(&mut self) -> Loss {
+        Loss { count: 0, since: Some(self.open().map(|open| open.newest_before).unwrap_or_default()) }
     }
 
     /// Makes the lines durable, and records that none is missing.
@@ -166,8 +174,8 @@ impl Logs {
                 Ok::<_, io::Error>(DailyLog { lines, day: last.map(|last| day_of(last.time)) })
             };
             let files = [open(Log::ALL[0])?, open(Log::ALL[1])?, open(Log::ALL[2])?];
-            self.open = Some(OpenLogs { files, next_number });
-            self.interruption.since = mark_log_open(&*self.disk, &self.dir, newest);
+            self.open = Some(OpenLogs { files, next_number, newest_before: newest });
+            self.interruption.since = mark_log_open(&*self.disk, &self.dir, newest, self.started_at);
         }
         self.open.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
     }
@@ -182,7 +190,11 @@ mod tests {
     use super::*;
 
     fn logs(disk: &MemoryDisk) -> Logs {
-        Logs::new(Arc::new(disk.clone()), "/audit".into(), ByteLen::kib(64))
+        started_at(disk, 0)
+    }
+
+    fn started_at(disk: &MemoryDisk, at: u64) -> Logs {
+        Logs::new(Arc::new(disk.clone()), "/audit".into(), ByteLen::kib(64), Timestamp(at))
     }
 
     fn record(log: Log, at: u64) -> (Log, AuditRecord) {
@@ -249,10 +261,12 @@ mod tests {
     fn a_run_that_was_not_closed_counts_as_a_loss_from_shortly_before_its_last_line() {
         let disk = MemoryDisk::default();
         assert_eq!(logs(&disk).write(vec![record(Log::Imports, 100_000)]).1, Loss::default());
-        let mut second = logs(&disk);
+        let mut second = started_at(&disk, 200_000);
         assert_eq!(second.write(Vec::new()).1, Loss { count: 0, since: Some(Timestamp(40_000)) });
         assert_eq!(second.write(Vec::new()).1, Loss::default());
         second.close().unwrap();
-        assert_eq!(logs(&disk).write(Vec::new()).1, Loss::default());
+        assert_eq!(started_at(&disk, 300_000).write(Vec::new()).1, Loss::default());
+        let after_idle_run = started_at(&disk, 400_000).write(Vec::new()).1;
+        assert_eq!(after_idle_run.since, Some(Timestamp(300_000)), "a run cannot lose what came before it");
     }
 }

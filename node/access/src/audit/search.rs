@@ -23,6 +23,9 @@ use crate::{LogPosition, Permit, ServiceError, ask_nodes, departed_nodes, search
 /// their file. This margin allows for that.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
+/// The number of a line that only describes a loss to the searching node. The numbers in a log begin with 1.
+const UNWRITTEN: u64 = 0;
+
 /// A filter for audit records. The text fields match substrings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditQuery {
@@ -101,9 +104,13 @@ impl Audit {
         }
         page.unreachable.sort_unstable();
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
-        page.with_losses = found.values().filter(|it| query.is_affected_by(it)).map(|it| it.node.clone()).collect();
-        found.retain(|position, record| query.matches(position, record));
-        page.records = found.into_values().rev().take(limit).collect();
+        let is_match = |(position, record): &(&AuditPosition, &AuditRecord)| {
+            record.number != UNWRITTEN && query.matches(position, record)
+        };
+        page.records = found.iter().rev().filter(is_match).take(limit).map(|(_, record)| record.clone()).collect();
+        let page_start = page.records.last().filter(|_| page.records.len() == limit).map(|oldest| oldest.time);
+        let losses = found.into_values().filter(|it| query.is_affected_by(it) && Some(it.time) >= page_start);
+        page.with_losses = losses.map(|lost| lost.node).collect();
         Ok(page)
     }
 
@@ -129,17 +136,20 @@ impl Audit {
         }
     }
 
-    /// Searches this node's log, after flushing the queued records. Besides the matches, the result has one line
-    /// about a loss in the period, because the lost records may have matched too.
+    /// Searches this node's log, after flushing the queued records. Besides the matches, the result has a line
+    /// about the period's latest loss, because the lost records may have matched too.
     async fn search(&self, query: AuditQuery) -> io::Result<Matches> {
         self.flush().await;
         let Some(logs) = self.logs.clone() else { return Ok(Matches::new()) };
         let unwritten = self.queue.lock().loss.into_record(self.host.clock.now());
-        let mut loss = unwritten.map(|lost| AuditRecord { node: self.name.clone(), ..lost });
+        let node = self.name.clone();
         let search = move || {
             let read = logs.lock().lines_to_read()?;
             let found = RefCell::new(Matches::new());
-            loss = loss.filter(|lost| query.is_affected_by(lost));
+            let deletions = read.iter().map(deletion).collect::<io::Result<Vec<_>>>()?;
+            let losses = deletions.into_iter().chain([unwritten]).flatten().filter(|lost| query.is_affected_by(lost));
+            let latest = losses.max_by_key(|lost| lost.time);
+            let mut loss = latest.map(|lost| AuditRecord { node, number: UNWRITTEN, ..lost });
             read.iter().try_for_each(|lines| search(lines, &query, &found, &mut loss))?;
             let mut found = found.into_inner();
             found.extend(loss.map(|lost| (AuditPosition::of(&lost), lost)));
@@ -153,8 +163,15 @@ fn is_selected(node: &NodeRecord, wanted: Option<&str>) -> bool {
     wanted.is_none_or(|wanted| node.name == wanted || node.id.to_string() == wanted)
 }
 
-/// Adds the matching lines to `found`, keeping only the newest `query.limit`. Sets `loss` to a line about a loss
-/// in the period.
+/// Returns the loss of the files that the log has deleted to make room, if there are any.
+fn deletion(lines: &RotatingLogSnapshot) -> io::Result<Option<AuditRecord>> {
+    let Some(oldest) = lines.files().last().filter(|_| lines.has_deleted()) else { return Ok(None) };
+    let first = oldest.first_line()?.and_then(|line| read(&line));
+    Ok(first.map(|(first, _)| AuditRecord { time: first.time, outcome: AuditOutcome::Lost, ..AuditRecord::default() }))
+}
+
+/// Adds the matching lines to `found`, keeping only the newest `query.limit`. Keeps the period's latest loss
+/// in `loss`.
 fn search(
     lines: &RotatingLogSnapshot,
     query: &AuditQuery,
@@ -170,7 +187,7 @@ fn search(
     };
     lines.for_each_line(may_have_matches, |line| {
         let Some((position, record)) = read(line) else { return };
-        if query.is_affected_by(&record) {
+        if query.is_affected_by(&record) && loss.as_ref().is_none_or(|known| known.time < record.time) {
             *loss = Some(record.clone());
         }
         if !query.matches(&position, &record) {

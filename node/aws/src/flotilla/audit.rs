@@ -39,7 +39,7 @@ shapes! {
         nodes_not_heard: Vec<String>,
         /// The names of the removed and replaced nodes that may have taken records of this period along.
         removed_nodes: Vec<String>,
-        /// The names of the nodes that may have lost records of this period, in a crash or on a full disk.
+        /// The names of the nodes that may have lost records of this period, or have deleted them to make room.
         nodes_with_lost_records: Vec<String>,
         + next_token: String,
     }

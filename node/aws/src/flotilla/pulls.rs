@@ -157,7 +157,7 @@ pub enum PullGapReason {
     OlderRelease,
     /// The node's configuration turns the log off.
     Disabled,
-    /// The node could not write some records, because it crashed or its disk was full or too slow.
+    /// The node crashed, its log was off for a time, or its disk was full, too slow or rolled back.
     Dropped,
     /// The node has deleted its oldest records to make room.
     Deleted,

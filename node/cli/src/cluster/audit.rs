@@ -96,7 +96,7 @@ pub(crate) async fn run(options: AuditOptions, session: &Session) -> Result<Repo
     }
     if !all.nodes_with_lost_records.is_empty() {
         let nodes = all.nodes_with_lost_records.join(", ");
-        report.notes.push(format!("these nodes may have lost lines, in a crash or on a full disk: {nodes}"));
+        report.notes.push(format!("these nodes may have lost lines, or have deleted them to make room: {nodes}"));
     }
     Ok(report)
 }

@@ -34,7 +34,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let removed =
         format!("These removed or replaced nodes took their records along: {}.", found.removed_nodes.join(", "));
     let lossy = found.nodes_with_lost_records.join(", ");
-    let lost = format!("These nodes may have lost records, in a crash or on a full disk: {lossy}.");
+    let lost = format!("These nodes may have lost records, or have deleted them to make room: {lossy}.");
     let headings = ["Time (UTC)", "Principal", "Action", "Resource", "Outcome", "From"];
     Ok(page
         .add((!found.nodes_not_heard.is_empty()).then(|| notice(Tone::Warning, silent)))

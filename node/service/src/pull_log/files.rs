@@ -39,6 +39,8 @@ pub(super) struct Files {
     open: Option<OpenFiles>,
     /// The drops that are not on the disk yet.
     drops: Option<Drops>,
+    /// The time of the newest line of earlier runs.
+    newest_before: Timestamp,
     is_failing: bool,
     metrics: Metrics,
 }
@@ -58,16 +60,21 @@ pub(super) struct Snapshot {
 
 impl Files {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, max: ByteLen, metrics: Metrics) -> Self {
-        Self { disk, dir, max, open: None, drops: None, is_failing: false, metrics }
+        Self { disk, dir, max, open: None, drops: None, newest_before: Timestamp(0), is_failing: false, metrics }
     }
 
     /// Notes the records that the last run may have lost, if it was interrupted.
     pub(super) fn begin(&mut self, now: Timestamp) -> io::Result<()> {
         let times = self.open()?.lanes.iter().map(|(_, last)| *last);
-        let newest = times.filter(|last| *last <= now).max().unwrap_or_default();
-        let lost_since = mark_log_open(&*self.disk, &self.dir, newest);
+        self.newest_before = times.filter(|last| *last <= now).max().unwrap_or_default();
+        let lost_since = mark_log_open(&*self.disk, &self.dir, self.newest_before, now);
         self.note_drops(lost_since.map(|first| Drops { first, last: now }));
         Ok(())
+    }
+
+    /// Notes that everything between the earlier runs' lines and `now` may be missing.
+    pub(super) fn note_rollback(&mut self, now: Timestamp) {
+        self.note_drops(Some(Drops { first: self.newest_before, last: now }));
     }
 
     /// Makes the lines durable. Unless some drops could not be written down, records that no other line is missing.

@@ -199,7 +199,7 @@ fn gap(outcome: PullOutcome, reason: PullGapReason, mut node_names: Vec<String>,
         PullGapReason::OlderRelease if outcome == PullOutcome::Failed => "an older release does not record them",
         PullGapReason::OlderRelease => "an older release keeps no pull log",
         PullGapReason::Disabled => "pull_log.max_bytes is 0",
-        PullGapReason::Dropped => "the node crashed, or its disk was full or too slow",
+        PullGapReason::Dropped => "the node crashed, its log was off, or its disk was full, slow or rolled back",
         PullGapReason::Deleted => "the oldest records were deleted to make room",
         PullGapReason::Removed => "a removed or replaced node takes its records along",
     };

@@ -278,7 +278,12 @@ async fn every_node_whose_pulls_are_missing_is_named_with_the_reason() {
     let expected =
         [(PullGapReason::OlderRelease, "n3"), (PullGapReason::Disabled, "n2"), (PullGapReason::NoAnswer, "n4 n5")];
     assert_eq!((tags(&page), gaps(&page)), (vec!["v1".into()], expected.map(|(it, nodes)| (it, nodes.into())).into()));
-    assert!(off.disk.list(Path::new("/pulls")).unwrap_or_default().is_empty());
+    assert_eq!(off.disk.list(Path::new("/pulls")).unwrap(), [Path::new("/pulls/open")]);
+
+    off.now_ms.fetch_add(5, Ordering::Relaxed);
+    let log = Node::open(&off.machine.parts, &off.disk, &off.now_ms, ByteLen::mib(1));
+    let on = Node { log, ..off };
+    assert!(gaps(&on.list(first(9)).await).contains(&(PullGapReason::Dropped, "n2".into())));
 }
 
 #[tokio::test]
