@@ -57,6 +57,8 @@ fn a_node_restarted_without_its_peers_serves_no_older_tag_and_no_blocked_image()
     let node = &nodes[follower];
     wait_for("the block", WAIT_TIMEOUT, || node.get(&manifest_path(APP, bad.digest())).status == 403);
     assert_served(node, APP, "v1", &new);
+    // A node that is killed while it still counts as new goes on waiting after its restart.
+    wait_for("the node to settle in", WAIT_TIMEOUT, || node.get("/readyz").status == 200);
     (0..3).for_each(|offset| cluster.kill((follower + offset) % 3));
 
     cluster.restart(follower);
