@@ -4,6 +4,7 @@
 //! Invariant: an operation makes all its checks before it writes anything, so that a refused operation leaves nothing
 //! behind but its stored reply.
 
+mod archive;
 mod arrivals;
 mod blobs;
 mod collection;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 27;
+pub const MAX_LEVEL: u16 = 28;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -209,6 +209,11 @@ impl Meta {
     /// Whether a new event's id depends on its time.
     pub(crate) fn stamps_events(&self) -> bool {
         self.level >= 27
+    }
+
+    /// Whether an image leaves the archive with all its parts.
+    pub(crate) fn restores_whole_images(&self) -> bool {
+        self.level >= 28
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

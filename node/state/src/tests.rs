@@ -1,6 +1,7 @@
 //! Tests of the replicated state, mostly by applying commands and querying the resulting tables.
 
 mod actions;
+mod archive;
 mod arrivals;
 mod attachments;
 mod collection;

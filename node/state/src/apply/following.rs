@@ -53,31 +53,6 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Takes the signatures out of the archive that went there with their image or later. Users' signatures count too,
-    /// because a gate would refuse the image without them.
-    pub(super) fn unarchive_signatures(&mut self, name: &Name, image: &Digest) -> Result<(), OpError> {
-        if !self.meta.signs_images() {
-            return Ok(());
-        }
-        let since = self.tables().archive(name, image)?.and_then(|record| record.archived_at);
-        for digest in self.tables().attachments(name, image)? {
-            let archived = self.tables().archive(name, &digest)?.filter(|record| record.archived);
-            // A signature of a signature stays, which keeps the depth of this recursion at two.
-            if archived.is_some_and(|record| record.archived_at >= since)
-                && self.holds_signatures(name, &digest)?
-                && !self.holds_signatures(name, image)?
-            {
-                self.archive_image(name, &digest, false)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn holds_signatures(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        let Some(record) = self.tables().image(name, digest)? else { return Ok(false) };
-        Ok(self.stored_manifest(&record)?.holds_signatures())
-    }
-
     /// Returns the managed signatures that were deleted together with one of these deleted images. One that was deleted
     /// earlier was removed on purpose.
     pub(super) fn signatures_deleted_with(&self, name: &Name, images: &[Digest]) -> Result<Vec<Digest>, StoreError> {

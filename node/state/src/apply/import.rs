@@ -82,6 +82,7 @@ impl Applier<'_, '_> {
         self.mark_private(name, rule.as_ref())?;
         let existed = self.tables().image(name, &import.digest)?.is_some();
         self.record_image(name, import.digest, &manifest, &bytes, Provenance::Cached)?;
+        self.unarchive_parts(name, &import.digest)?;
         if !existed {
             self.replicate(name, &import.digest, &manifest)?;
         } else if import.tag.is_some() {

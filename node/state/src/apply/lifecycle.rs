@@ -46,6 +46,9 @@ impl Applier<'_, '_> {
             return Ok(false);
         }
         if image.archive {
+            if self.has_active_index(name, &image.digest)? {
+                return Ok(false);
+            }
             self.archive_image(name, &image.digest, true)?;
             return Ok(true);
         }

@@ -1,8 +1,7 @@
 //! Applies pushes of blobs and images. A pushed manifest is not trusted: everything that it refers to must already be
 //! in the repository.
 
-use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Manifest, Name};
 use flotilla_registry::{
     Quota, Refusal, RepositoryCreation,
     event::{EventKind, ImageAction},
@@ -11,9 +10,7 @@ use flotilla_registry::{
 };
 
 use super::{Applier, OpError, blobs::add_copies, images::distinct};
-use crate::{
-    ArchiveRecord, Arrival, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagRecord, TagUpdate, format::*,
-};
+use crate::{Arrival, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagRecord, TagUpdate, format::*};
 
 /// Maximum number of missing blobs and images listed in a refusal.
 pub(super) const MAX_LISTED_MISSING: usize = 100;
@@ -157,51 +154,6 @@ impl Applier<'_, '_> {
             self.scan_on_push(&name, &digest)?;
         }
         Ok(Outcome::Pushed { tag_version, known })
-    }
-
-    pub(super) fn archive_image(&mut self, name: &Name, digest: &Digest, archived: bool) -> Result<Outcome, OpError> {
-        if self.tables().repository(name)?.is_none() {
-            return Err(Refusal::NoRepository(name.clone()).into());
-        }
-        let Some(image) = self.tables().image(name, digest)? else {
-            return Err(Refusal::NoImage { repository: name.clone(), digest: Some(*digest), tag: None }.into());
-        };
-        let stored = self.tables().archive(name, digest)?.unwrap_or_default();
-        if stored.archived != archived {
-            let now = Some(self.meta.time);
-            let record = match archived {
-                true => ArchiveRecord { archived, archived_at: now, ..stored },
-                false => ArchiveRecord { archived, activated_at: now, ..stored },
-            };
-            self.put(ARCHIVED_IMAGES, digest_key(name, digest), &record)?;
-            if !archived {
-                let manifest = self.stored_manifest(&image)?;
-                self.replicate(name, digest, &manifest)?;
-                self.send_restored(name, digest)?;
-                self.unarchive_signatures(name, digest)?;
-            }
-            self.emit(EventKind::StorageClass {
-                repository: name.clone(),
-                digest: *digest,
-                archived,
-                media_type: image.media_type,
-                artifact_type: image.artifact_type,
-            })?;
-            self.scan_on_push(name, digest)?;
-        }
-        Ok(Outcome::Done)
-    }
-
-    /// Takes an image out of the archive when it is pushed again.
-    fn unarchive(&mut self, name: &Name, digest: &Digest) -> Result<(), OpError> {
-        if self.is_archived(name, digest)? {
-            self.archive_image(name, digest, false)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn is_archived(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        Ok(self.tables().archive(name, digest)?.is_some_and(|record| record.archived))
     }
 
     pub(super) fn check_incarnation(

@@ -110,6 +110,7 @@ impl Applier<'_, '_> {
         }
         for image in &images {
             self.send_restored(&name, image)?;
+            self.unarchive_parts(&name, image)?;
         }
         Ok(Outcome::Blobs(images))
     }

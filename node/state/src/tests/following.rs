@@ -62,7 +62,7 @@ fn restore(world: &mut World) {
     world.ok(Op::RestoreImage { repository: name(OWN), digest: app().digest, tag: None });
 }
 
-fn run_lifecycle(world: &mut World, digests: &[Digest], archive: bool) {
+pub(super) fn run_lifecycle(world: &mut World, digests: &[Digest], archive: bool) {
     let incarnation = world.tables().repository(&name(OWN)).unwrap().unwrap().incarnation;
     world.ok(Op::PutLifecyclePolicy { name: name(OWN), policy: Some("p".into()) });
     let tags = |digest| tags_hash(&world.tables().tags_of(&name(OWN), digest).unwrap());

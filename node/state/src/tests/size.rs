@@ -152,7 +152,9 @@ fn a_listing_has_the_same_rows_as_single_lookups() {
         for number in 1..byte {
             world.pull(repository, Some(&format!("v{byte}.{number}")), &child);
         }
-        world.ok(Op::ArchiveImage { repository: name(repository), digest: child.digest, archived: byte % 3 == 0 });
+        for digest in [index(&[&child, &absent]).digest, child.digest] {
+            world.ok(Op::ArchiveImage { repository: name(repository), digest, archived: byte % 3 == 0 });
+        }
     }
     let tables = world.tables();
     for limit in [1, 5, 100] {

@@ -1,0 +1,114 @@
+//! Tests that an image which is not archived can be pulled whole.
+
+use flotilla_oci::Digest;
+use flotilla_registry::{Refusal, image::ImageId};
+
+use super::{following::run_lifecycle, foreign_layers::world_at, recount};
+use crate::{MAX_LEVEL, Op, tests::support::*};
+
+const OWN: &str = "own/app";
+const CACHED: &str = "hub/app";
+
+/// Returns an index, the index that it lists, the platform in that one, and the platform's SBOM.
+fn parts() -> [Image; 4] {
+    let platform = image(&[1], None);
+    let (inner, sbom) = (index(&[&platform]), image(&[2], Some(&platform)));
+    [index(&[&inner]), inner, platform, sbom]
+}
+
+fn push(world: &mut World, tag: Option<&str>, image: &Image) {
+    for layer in image.manifest().blobs.iter().skip(1) {
+        world.ok(Op::PushBlob(Box::new(world.push_blob(OWN, layer.digest, layer.size.0))));
+    }
+    world.ok(Op::PushImage(Box::new(world.push_image(OWN, tag, image))));
+}
+
+fn set_archived(repository: &str, digest: Digest, archived: bool) -> Op {
+    Op::ArchiveImage { repository: name(repository), digest, archived }
+}
+
+/// Returns a state in which both repositories have all parts in the archive.
+fn all_archived(level: u16) -> World {
+    let mut world = world_at(level);
+    world.ok(Op::CreateCacheRule(Box::new(rule("hub"))));
+    for part in parts().iter().rev() {
+        push(&mut world, None, part);
+        world.pull(CACHED, None, part);
+    }
+    for part in parts() {
+        world.now.0 += 1;
+        world.ok(set_archived(OWN, part.digest, true));
+        world.ok(set_archived(CACHED, part.digest, true));
+    }
+    world
+}
+
+fn archived(world: &World, repository: &str) -> [bool; 4] {
+    recount::check(&world.replica);
+    parts().map(|part| world.tables().archive(&name(repository), &part.digest).unwrap().is_some_and(|it| it.archived))
+}
+
+fn delete_and_restore(world: &mut World) {
+    let (repository, digest) = (name(OWN), parts()[0].digest);
+    world.ok(Op::DeleteImages { repository: name(OWN), images: vec![ImageId { digest: Some(digest), tag: None }] });
+    world.ok(Op::RestoreImage { repository, digest, tag: None });
+}
+
+#[test]
+fn an_active_index_takes_its_parts_out_of_the_archive() {
+    type Way = (&'static str, &'static str, fn(&mut World), bool);
+    fn other() -> Image {
+        index(&[&parts()[1], &parts()[1]])
+    }
+    let ways: [Way; 5] = [
+        ("a restore", OWN, |world| _ = world.ok(set_archived(OWN, parts()[0].digest, false)), false),
+        ("a new tag", OWN, |world| push(world, Some("v1"), &parts()[0]), false),
+        ("a restored deletion", OWN, delete_and_restore, false),
+        ("a push of another index", OWN, |world| push(world, Some("v2"), &other()), true),
+        ("an import of another index", CACHED, |world| _ = world.pull(CACHED, Some("v2"), &other()), true),
+    ];
+    let mut found = Vec::new();
+    for (way, repository, take, keeps_top) in ways {
+        for (level, keeps_parts) in [(MAX_LEVEL, false), (27, true)] {
+            let mut world = all_archived(level);
+            take(&mut world);
+            let [top, parts @ ..] = archived(&world, repository);
+            found.extend((top != keeps_top || parts != [keeps_parts; 3]).then_some((way, level, top, parts)));
+        }
+    }
+    assert_eq!(found, []);
+}
+
+#[test]
+fn an_attachment_that_was_archived_before_its_image_stays_there() {
+    let (mut world, [top, inner, platform, sbom]) = (all_archived(MAX_LEVEL), parts());
+    world.ok(set_archived(OWN, top.digest, false));
+    for part in [&sbom, &top, &inner, &platform] {
+        world.now.0 += 1;
+        world.ok(set_archived(OWN, part.digest, true));
+    }
+    world.ok(set_archived(OWN, top.digest, false));
+    assert_eq!(archived(&world, OWN), [false, false, false, true]);
+}
+
+/// The index may have been pushed or restored since a node decided to archive its child.
+#[test]
+fn the_child_of_an_active_index_stays_out_of_the_archive() {
+    let (mut world, [top, inner, ..]) = (all_archived(MAX_LEVEL), parts());
+    parts().iter().for_each(|part| _ = world.ok(set_archived(OWN, part.digest, false)));
+    run_lifecycle(&mut world, &[inner.digest], true);
+    assert_eq!(archived(&world, OWN), [false; 4]);
+    assert_eq!(world.run(set_archived(OWN, inner.digest, true)), Err(Refusal::Moved));
+    run_lifecycle(&mut world, &[top.digest, inner.digest], true);
+    assert_eq!(archived(&world, OWN), [true, true, false, false]);
+}
+
+#[test]
+fn a_restore_completes_an_index_that_an_earlier_level_left_without_its_parts() {
+    let mut world = all_archived(27);
+    world.ok(set_archived(OWN, parts()[0].digest, false));
+    world.ok(Op::PutNode(Box::new(node(1))));
+    world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
+    world.ok(set_archived(OWN, parts()[0].digest, false));
+    assert_eq!(archived(&world, OWN), [false; 4]);
+}
