@@ -189,18 +189,14 @@ async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> 
 }
 
 /// Keeps the steps of the resources that an earlier apply recorded, and finds the children that no stack has recorded.
-/// An adopted resource may have had such children all along.
 async fn reduce_to_drift(plans: &mut [StackPlan], cluster: &LiveResources, session: &Session) -> Result<(), CliError> {
     let mut recorded = BTreeSet::from_iter(plans.iter().flat_map(|plan| &plan.known).map(id));
     for StackPlan { groups, known, orphans, .. } in plans.iter_mut() {
         for group in groups.iter_mut() {
             group.retain(|step| known.iter().any(|known| is_same(&step.resource, known)));
         }
-        let created = groups.iter().flatten().filter(|step| !step.resource.adopted);
-        *orphans = created
-            .flat_map(|step| children(step, cluster))
-            .filter(|it| !recorded.contains(&id(&it.resource)))
-            .collect();
+        let found = groups.iter().flatten().flat_map(|step| children(step, cluster));
+        *orphans = found.filter(|it| !recorded.contains(&id(&it.resource))).collect();
     }
     if plans.iter().any(|plan| !plan.orphans.is_empty()) {
         recorded.extend(resources_of_other_stacks(plans, session).await?);

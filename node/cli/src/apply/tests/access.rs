@@ -217,6 +217,21 @@ async fn drift_reports_policies_that_were_added_by_hand() {
 }
 
 #[tokio::test]
+async fn drift_reports_a_policy_that_was_added_to_an_adopted_user() {
+    let (context, template) = (World::new().await, "Resources: {U: {Type: AWS::IAM::User, Properties: {UserName: u}}}");
+    context.apply_ok(template, "--stack earlier").await;
+    context.apply_ok(template, "").await;
+    assert_eq!(context.apply_ok(template, "--drift --exit-code").await, "stack cache\n1 unchanged\n");
+    {
+        let identities = &mut context.cluster.lock().unwrap().access.identities;
+        identities.get_mut(&("User", "u".to_owned())).unwrap().inline.insert("by-hand".into(), "{}".into());
+    }
+    let report = context.apply(template, "--drift --exit-code").await.unwrap();
+    assert!(report.text.contains("! U AWS::IAM::Policy user/u/by-hand\n"), "{}", report.text);
+    assert_eq!(report.outcome.unwrap_err().code(), 2);
+}
+
+#[tokio::test]
 async fn old_policy_versions_are_deleted_to_stay_within_the_limit() {
     let context = World::new().await;
     let template = |action: u32| {
