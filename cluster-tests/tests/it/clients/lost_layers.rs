@@ -10,7 +10,7 @@ use cluster_tests::{
 use crate::{
     registries::sending::fixture::{FIRST, Site},
     support::{
-        common::{DOCKER_HUB, create_rule, manifest_path},
+        common::{DOCKER_HUB, blob_path, create_rule, manifest_path},
         damage::{blob_file, intact_copies},
     },
 };
@@ -132,4 +132,24 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
         run(&mut command(&line, &below_rule));
         assert_eq!(intact_copies(&site.cluster, &below_rule.layers()[0]), [0], "{line}");
     }
+}
+
+/// The upstream never had the layer, so its answer says nothing about it. A copy may return with a node or a disk.
+#[test]
+fn an_unreadable_pushed_layer_below_a_cache_rule_is_not_called_unknown() {
+    let (hub, image, repository) = (Upstream::start(), Image::oci(7_600, &[900]), "docker-hub/team/app");
+    let mut site = Site::start_with(FIRST, 1, &[], |builder| builder.upstream(DOCKER_HUB, &hub));
+    create_rule(&site.aws(), "docker-hub", DOCKER_HUB);
+    site.run("rule set docker-hub --allow-push");
+    site.push(repository, "v1", &image);
+    fs::remove_file(blob_file(&site.cluster, 0, &image.layers()[0])).unwrap();
+    site.cluster.kill(0);
+    site.cluster.restart(0);
+    let answer = || {
+        let answer = site.client().get(&blob_path(repository, &image.layers()[0]));
+        (answer.status, answer.json()["errors"][0]["detail"]["reason"].as_str().unwrap().to_owned())
+    };
+    let online = answer();
+    site.run("rule set docker-hub --offline");
+    assert_eq!([online, answer()], [(); 2].map(|()| (502, "lost".to_owned())));
 }

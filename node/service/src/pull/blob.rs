@@ -246,7 +246,8 @@ impl BlobProver {
 
     /// Opens a linked blob. If no node has a copy any more, the blob is fetched from the upstream again.
     ///
-    /// Fails with `Absent` if the upstream no longer has it, and with `Lost` if there is no upstream to ask.
+    /// Fails with `Absent` if the upstream no longer has a blob that was only cached. Any other that cannot be found is
+    /// `Lost`, since a copy may come back.
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
         let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
@@ -254,7 +255,7 @@ impl BlobProver {
             opened = Box::pin(self.open(caller, wanted)).await;
         }
         match opened {
-            Err(Failure::Absent) if wanted.origin.is_none() => {
+            Err(Failure::Absent) if wanted.origin.is_none() || self.context.servable.is_durable(&wanted.digest)? => {
                 Err(Failure::Transfer(TransferError::Lost(wanted.digest)))
             }
             opened => opened,

@@ -108,9 +108,10 @@ impl PullContext {
     /// - The repository does not exist.
     pub(super) fn refine_not_found(&self, target: &Target, absence: ServiceError) -> ServiceError {
         let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
-        let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
+        let is_evicted = matches!(&absence, ServiceError::Transfer(TransferError::Lost(digest))
+            if self.servable.is_durable(digest).is_ok_and(|is_durable| !is_durable));
         match &target.filtered_by {
-            Some(rule) if is_absence || is_lost && self.view.load().is_offline(rule) => {
+            Some(rule) if is_absence || is_evicted && self.view.load().is_offline(rule) => {
                 return self.upstream_excluded_error(target, rule);
             }
             _ if !is_absence || target.origin.is_some() => return absence,

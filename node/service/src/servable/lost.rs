@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::Digest;
-use flotilla_registry::{NodeState, cache_rule::Target};
+use flotilla_registry::{
+    NodeState,
+    cache_rule::{Origin, Target},
+};
 use flotilla_state::ClusterNode;
 use tokio::time::{Instant, sleep};
 
@@ -28,12 +31,10 @@ impl Servable {
     ///
     /// Returns `false` for a repository that only caches an upstream, because the upstream can send the blob again.
     pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
-        let view = self.view.load();
-        let is_durable = view.tables().blob(digest)?.is_some_and(|record| record.is_durable());
-        if !is_durable || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
+        let takes_pushes = |origin: &Origin| allows_push(&self.view.load(), &origin.rule);
+        if !self.is_durable(digest)? || !target.origin.as_ref().map_or(Ok(true), takes_pushes)? {
             return Ok(false);
         }
-        drop(view);
         Ok(Box::pin(self.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
     }
 
