@@ -12,12 +12,15 @@ mod catalogue;
 mod client;
 mod compare;
 mod console;
+mod coverage;
 mod events;
 mod faults;
+mod joining;
 mod life;
 mod logs;
 mod operations;
 mod plan;
+mod pushing;
 mod reference;
 mod robot;
 mod run;
@@ -25,21 +28,14 @@ mod sign_on;
 mod signing;
 mod site;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    env,
-    io::Write,
-    thread,
-};
+use std::{collections::BTreeMap, env, io::Write, thread};
 
-use catalogue::Catalogue;
-use plan::{Operation, Plan, Step};
-use reference::Model;
+use plan::Plan;
 use run::Outcome;
 use site::Tools;
 
-/// The seeds in CI, in the pairs that run side by side.
-const QUICK_SEEDS: [[u64; 2]; 2] = [[321, 1], [383, 1_002]];
+/// The seeds in CI, in the pairs that run side by side. [`coverage`] says what they must contain.
+const QUICK_SEEDS: [[u64; 2]; 2] = [[216, 580], [737, 2_709]];
 /// The number of steps of a seed in CI.
 const QUICK_STEPS: usize = 24;
 /// The number of steps of a seed in [`many_seeds`], unless `STEPS` says otherwise.
@@ -55,37 +51,7 @@ fn two_regions_and_a_cluster_with_a_bucket_behave_like_the_model() {
     assert_pass(QUICK_SEEDS[1]);
 }
 
-#[test]
-fn the_quick_seeds_set_replace_and_remove_a_prefix_policy_beside_an_own_one() {
-    let mut changes = BTreeSet::new();
-    for seed in QUICK_SEEDS.concat() {
-        let (plan, catalogue) = (Plan::new(seed, QUICK_STEPS), Catalogue::new(seed));
-        let mut model = Model::new(&catalogue, plan.layout, plan.has_bucket());
-        for step in &plan.steps {
-            if let Step::Do(Operation::PrefixPolicy { prefix, keep }) = *step
-                && model.state.has_own_policy_below(prefix)
-            {
-                changes.insert((model.state.prefix_policy(prefix).is_some(), keep.is_some()));
-            }
-            model.apply(step);
-        }
-    }
-    assert_eq!(changes, BTreeSet::from([(false, true), (true, true), (true, false)]));
-}
-
-#[test]
-fn the_quick_seeds_store_and_remove_a_deny_in_both_kinds_of_policy() {
-    let steps = QUICK_SEEDS.concat().into_iter().flat_map(|seed| Plan::new(seed, QUICK_STEPS).steps);
-    let changes = BTreeSet::from_iter(steps.filter_map(|step| match step {
-        Step::Do(Operation::Deny { holder, is_on, .. }) => Some((holder, is_on)),
-        _ => None,
-    }));
-    assert_eq!(changes.len(), 4, "{changes:?}");
-}
-
-/// Runs two short seeds side by side, because each mostly waits for grace periods. The seeds in CI were chosen to cover
-/// a clock jump, a promotion, a rollback and both faults of the bucket between them, so choose them again after a
-/// change to [`plan`].
+/// Runs two short seeds side by side, because each mostly waits for grace periods.
 fn assert_pass(seeds: [u64; 2]) {
     let Some(tools) = &Tools::find() else { return };
     let outcomes = thread::scope(|scope| {

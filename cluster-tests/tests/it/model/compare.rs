@@ -64,7 +64,8 @@ pub fn policies(node: &Node, model: &Model<'_>) -> Attempt {
 
 /// Checks that a refused pull can be found, or else that the search admits a gap.
 fn refusal(node: &Node, model: &Model<'_>) -> Attempt {
-    let refused = model.state.held().find(|(repository, item)| model.verdict(*repository, *item) != Verdict::Served);
+    let is_refusal = |verdict| matches!(verdict, Verdict::ManifestRefused | Verdict::Closed);
+    let refused = model.state.held().find(|(repository, item)| is_refusal(model.verdict(*repository, *item)));
     let Some((repository, item)) = refused else { return Ok(()) };
     let (name, digest) = (REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
     let found = node.flotilla("ListPulls", &json!({"failed": true, "repositoryName": name, "imageDigest": digest}))?;
@@ -103,7 +104,7 @@ pub fn key_state(node: &Node, key: &str) -> Attempt<KeyState> {
 /// Compares a repository's images, and returns their details.
 fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt<Vec<Value>> {
     let (name, contents) = (REPOSITORIES[repository].name, &model.state.repositories[repository]);
-    let described = node.ecr("DescribeImages", &json!({"repositoryName": name}));
+    let described = node.ecr("DescribeImages", &json!({"repositoryName": name, "filter": {"imageStatus": "ANY"}}));
     // The first import creates the private repository.
     if described.is_err() && REPOSITORIES[repository].is_private && contents.images.is_empty() {
         return done_if("RepositoryNotFound", described).map(|()| Vec::new());
@@ -123,10 +124,11 @@ fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt<
         let item = item.unwrap_or_else(|| panic!("{name} has an image that no step has pushed: {details}"));
         let tags = details["imageTags"].as_array().into_iter().flatten().map(|tag| tag.as_str().unwrap().to_owned());
         if !contents.leftovers.contains(&item) {
-            found.insert((item, tags.collect::<BTreeSet<_>>()));
+            found.insert((item, tags.collect::<BTreeSet<_>>(), details["imageStatus"] == "ARCHIVED"));
         }
     }
-    let expected: BTreeSet<_> = contents.images.iter().map(|item| (*item, tags(model, repository, *item))).collect();
+    let describe = |item: &ItemId| (*item, tags(model, repository, *item), model.is_archived(repository, *item));
+    let expected: BTreeSet<_> = contents.images.iter().map(describe).collect();
     ensure(found == expected, || format!("{name} has the items {found:?}, not {expected:?}"))?;
     uses(node, model, repository)?;
     Ok(images)
@@ -170,22 +172,28 @@ fn tags(model: &Model<'_>, repository: RepositoryId, item: ItemId) -> BTreeSet<S
 pub fn pull(node: &Node, model: &Model<'_>, repository: RepositoryId, item: ItemId) -> Attempt {
     let (name, image, root) = (REPOSITORIES[repository].name, &model.catalogue.items[item].image, node.root());
     let (verdict, by_digest) = (model.verdict(repository, item), manifest_path(name, image.digest()));
-    let status = if verdict == Verdict::Served { 200 } else { 403 };
+    let (statuses, anonymous_statuses): (&[u16], &[u16]) = match verdict {
+        Verdict::Served => (&[200], &[200]),
+        Verdict::ManifestRefused | Verdict::Closed => (&[403], &[401, 403]),
+        // An archived image may be refused too.
+        Verdict::Archived => (&[403, 404], &[401, 403, 404]),
+    };
     for tag in tags(model, repository, item) {
-        let answer = send(&root, "GET", &manifest_path(name, &tag), &[status])?;
-        ensure(status != 200 || answer.body == image.manifest.bytes(), || format!("{name}:{tag} is another image"))?;
+        let answer = send(&root, "GET", &manifest_path(name, &tag), statuses)?;
+        let is_right = answer.status != 200 || answer.body == image.manifest.bytes();
+        ensure(is_right, || format!("{name}:{tag} is another image"))?;
     }
     let blobs = image.blobs.iter().map(|blob| (blob_path(name, blob), blob));
     let parts: Vec<_> = [(by_digest.clone(), &image.manifest)].into_iter().chain(blobs).collect();
     match verdict {
         Verdict::Served => parts.iter().try_for_each(|(path, content)| download(&root, path, content))?,
-        Verdict::ManifestRefused => _ = send(&root, "GET", &by_digest, &[403])?,
+        Verdict::ManifestRefused | Verdict::Archived => _ = send(&root, "GET", &by_digest, statuses)?,
         Verdict::Closed => parts.iter().try_for_each(|(path, _)| send(&root, "GET", path, &[403]).map(drop))?,
     }
     if REPOSITORIES[repository].is_private {
         parts.iter().try_for_each(|(path, _)| send(&node.anonymous(), "GET", path, &[401, 403]).map(drop))
     } else {
-        send(&node.anonymous(), "GET", &by_digest, if status == 200 { &[200] } else { &[401, 403] }).map(drop)
+        send(&node.anonymous(), "GET", &by_digest, anonymous_statuses).map(drop)
     }
 }
 

@@ -7,14 +7,15 @@ use cluster_tests::{
     scanning::Advisories,
     upstream::{Cut, Fault, On, Times},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     access,
     catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
-    compare, console, events,
+    compare, console, events, joining,
     plan::{FAR_NODE, Hiccup, Operation},
+    pushing,
     reference::{KeyState, Model, Verdict},
     robot, sign_on, signing,
     site::{FAR_REGION, LOGIN, PRIVATE_HOST, REMOTE_ACCOUNT, REMOTE_HOST, Site, eventually},
@@ -57,6 +58,7 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
         }
     }
     events::prepare(site, &node);
+    joining::prepare(site, &node);
     signing::prepare(&node);
     site.robot_keys = Some(robot::prepare(&node));
     site.sessions = Some(sign_on::prepare(site, &node));
@@ -83,7 +85,8 @@ pub fn is_predictable(node: &Node, operation: &Operation) -> Attempt<bool> {
     let Operation::Lifecycle { repository, .. } = operation else { return Ok(true) };
     let described = node.ecr("DescribeImages", &json!({"repositoryName": REPOSITORIES[*repository].name}))?;
     let images = described["imageDetails"].as_array().unwrap().iter().filter(|image| !signing::is_signature(image));
-    let times: Vec<_> = images.map(|image| image["imagePushedAt"].to_string()).collect();
+    let times: Vec<_> =
+        images.map(|it| it.get("lastActivatedAt").unwrap_or(&it["imagePushedAt"]).to_string()).collect();
     Ok(BTreeSet::from_iter(&times).len() == times.len())
 }
 
@@ -108,11 +111,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
     let run = |line: String| node.run(&line).map(drop);
     match *operation {
         O::Push { repository, item, ref tag, mount_from } => {
-            let pushed = push(node, model, repository, item, tag.as_deref(), mount_from);
-            match model.accepts_push(repository, item) {
-                true => pushed,
-                false => done_if("status 403", pushed.map(|()| panic!("a push that must be refused succeeded"))),
-            }
+            pushing::attempt(node, model, repository, item, tag.as_ref(), mount_from)
         }
         O::Import { repository, item, .. } if model.state.repositories[repository].images.contains(&item) => Ok(()),
         O::Import { repository, item, .. } => {
@@ -139,13 +138,30 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             let ids = json!([{"imageDigest": image(item).digest()}]);
             node.ecr("BatchDeleteImage", &json!({"repositoryName": name(repository), "imageIds": ids})).map(drop)
         }
+        O::Undelete { repository, item } => {
+            done_if("ImageNotFound", run(format!("image restore {}@{}", name(repository), image(item).digest())))
+        }
+        O::Archive { repository, item, is_on: true } => {
+            let parts = model.archived_with(repository, item);
+            parts.into_iter().try_for_each(|part| store_as(node, name(repository), image(part), "ARCHIVE"))
+        }
+        O::Archive { repository, item, is_on: false } => store_as(node, name(repository), image(item), "STANDARD"),
+        O::Freeze { repository, is_on } => {
+            let mutability = if is_on { "IMMUTABLE" } else { "MUTABLE" };
+            let input = json!({"repositoryName": name(repository), "imageTagMutability": mutability});
+            node.ecr("PutImageTagMutability", &input).map(drop)
+        }
+        O::Limit { prefix, is_on } => {
+            let input = json!({"name": "bytes", "prefix": format!("{prefix}/"), "value": is_on.then_some(1)});
+            node.flotilla("PutQuota", &input).map(drop)
+        }
         O::Recreate { repository } => {
             let input = json!({"repositoryName": name(repository), "force": true});
             done_if("RepositoryNotFound", node.ecr("DeleteRepository", &input))?;
             create_repository(site, node, repository)
         }
-        O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
-        O::OwnPolicy { repository, keep } => put_own_policy(node, name(repository), keep),
+        O::Lifecycle { repository, keep, archives } => keep_newest(node, name(repository), keep, archives),
+        O::OwnPolicy { repository, keep } => put_own_policy(node, name(repository), &policy_text(keep)),
         O::PrefixPolicy { prefix, keep: Some(keep) } => {
             let input = json!({"prefix": prefix, "lifecyclePolicyText": policy_text(keep), "ownPolicies": "KEEP"});
             node.flotilla("PutPrefixLifecyclePolicy", &input).map(drop)
@@ -183,6 +199,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             node.ecr("PutAccountSetting", &json!({"name": "AES256_ENCRYPTION", "value": value})).map(drop)
         }
         O::Replicate => put_rules(node, true),
+        O::Backfill => run(format!("replication backfill start {FAR_REGION}")),
         O::Export { repository, item, to, ref tag } => {
             let file = site.path("export.tar");
             run(format!("image export {}@{} -o {}", name(repository), image(item).digest(), file.display()))?;
@@ -222,34 +239,18 @@ fn put_rules(node: &Node, has_region: bool) -> Attempt {
     node.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}})).map(drop)
 }
 
+fn store_as(node: &Node, repository: &str, image: &Image, class: &str) -> Attempt {
+    let id = json!({"imageDigest": image.digest()});
+    let input = json!({"repositoryName": repository, "imageId": id, "targetStorageClass": class});
+    node.ecr("UpdateImageStorageClass", &input).map(drop)
+}
+
 fn create_repository(site: &Site<'_>, node: &Node, repository: RepositoryId) -> Attempt {
     let mut input = json!({"repositoryName": REPOSITORIES[repository].name});
     if let Some(key) = REPOSITORIES[repository].key {
         input["encryptionConfiguration"] = json!({"encryptionType": "KMS", "kmsKey": site.keys[key]});
     }
     done_if("RepositoryAlreadyExists", node.ecr("CreateRepository", &input))
-}
-
-fn push(
-    node: &Node,
-    model: &Model<'_>,
-    repository: RepositoryId,
-    item: ItemId,
-    tag: Option<&str>,
-    mount_from: Option<RepositoryId>,
-) -> Attempt {
-    let (name, items) = (REPOSITORIES[repository].name, &model.catalogue.items);
-    let client = node.pusher(name, mount_from.map(|source| REPOSITORIES[source].name))?;
-    for part in model.catalogue.with_children(item) {
-        let image = &items[part].image;
-        for blob in &image.blobs {
-            let has_blob = |held: &ItemId| items[*held].has_blob(blob.digest());
-            let source = mount_from.filter(|source| model.state.repositories[*source].images.iter().any(has_blob));
-            upload(&client, name, blob, source.map(|source| REPOSITORIES[source].name))?;
-        }
-        put_manifest(&client, name, tag.filter(|_| part == item).unwrap_or(image.digest()), image)?;
-    }
-    Ok(())
 }
 
 /// Warms an image on all nodes. During a fault that may fail, but success means that every disk has the image.
@@ -269,17 +270,22 @@ fn warm(site: &Site<'_>, node: &Node, model: &Model<'_>, repository: RepositoryI
 }
 
 pub fn policy_text(keep: usize) -> String {
-    let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": keep});
-    json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]}).to_string()
+    policy_with_action(keep, &json!({"type": "expire"}))
 }
 
-fn put_own_policy(node: &Node, repository: &str, keep: usize) -> Attempt {
-    let input = json!({"repositoryName": repository, "lifecyclePolicyText": policy_text(keep)});
+fn policy_with_action(keep: usize, action: &Value) -> String {
+    let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": keep});
+    json!({"rules": [{"rulePriority": 1, "selection": selection, "action": action}]}).to_string()
+}
+
+fn put_own_policy(node: &Node, repository: &str, text: &str) -> Attempt {
+    let input = json!({"repositoryName": repository, "lifecyclePolicyText": text});
     node.ecr("PutLifecyclePolicy", &input).map(drop)
 }
 
-fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
-    put_own_policy(node, repository, keep)?;
+fn keep_newest(node: &Node, repository: &str, keep: usize, archives: bool) -> Attempt {
+    let archive = json!({"type": "transition", "targetStorageClass": "archive"});
+    put_own_policy(node, repository, &if archives { policy_with_action(keep, &archive) } else { policy_text(keep) })?;
     node.run(&format!("lifecycle run {repository}"))?;
     // The hourly run must not apply the policy later.
     node.ecr("DeleteLifecyclePolicy", &json!({"repositoryName": repository})).map(drop)

@@ -46,7 +46,8 @@ pub enum Step {
 
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// Pushes an item with its children. Blobs that `mount_from` has are mounted.
+    /// Pushes an item with its children. Blobs that `mount_from` has are mounted. Without it, every third image goes
+    /// through ECR's API.
     Push {
         repository: RepositoryId,
         item: ItemId,
@@ -77,14 +78,36 @@ pub enum Operation {
         repository: RepositoryId,
         item: ItemId,
     },
+    /// Runs `image restore`.
+    Undelete {
+        repository: RepositoryId,
+        item: ItemId,
+    },
+    /// Archives an image and then its parts, as a lifecycle policy would, or restores just the image.
+    Archive {
+        repository: RepositoryId,
+        item: ItemId,
+        is_on: bool,
+    },
+    /// Makes the repository's tags immutable, or mutable again.
+    Freeze {
+        repository: RepositoryId,
+        is_on: bool,
+    },
+    /// Sets or removes a quota that leaves the prefix no room.
+    Limit {
+        prefix: &'static str,
+        is_on: bool,
+    },
     /// Deletes the repository with its images, and creates it again.
     Recreate {
         repository: RepositoryId,
     },
-    /// Runs a lifecycle policy that keeps the newest images.
+    /// Runs a lifecycle policy that keeps the newest images, and archives or deletes the others.
     Lifecycle {
         repository: RepositoryId,
         keep: usize,
+        archives: bool,
     },
     /// Gives a repository its own, lasting lifecycle policy.
     OwnPolicy {
@@ -135,6 +158,8 @@ pub enum Operation {
     },
     /// Creates the replication rule.
     Replicate,
+    /// Starts a backfill of the other region.
+    Backfill,
     /// Runs `image export`, and then `image import` into another repository.
     Export {
         repository: RepositoryId,
@@ -253,6 +278,11 @@ impl Step {
         Some(Self::Do(Operation::Warm { repository, item }))
     }
 
+    /// Returns the backfill that follows a new replication rule or a restore.
+    fn backfill_after(&self) -> Option<Self> {
+        matches!(self, Self::Do(Operation::Replicate | Operation::Restore)).then_some(Self::Do(Operation::Backfill))
+    }
+
     /// Returns the name of the step's variant.
     pub fn kind(&self) -> String {
         let text = match self {
@@ -292,6 +322,7 @@ impl Plan {
                     step.deny_after(&model),
                     step.authority_after(),
                     step.warming_after(),
+                    step.backfill_after(),
                 ];
                 steps.push(step);
                 drawn += 1;

@@ -25,7 +25,10 @@ pub struct Contents {
     pub tags: BTreeMap<String, ItemId>,
     /// Signatures and artifacts that may or may not exist, such as those of a deleted image. They must do no harm.
     pub leftovers: BTreeSet<ItemId>,
+    /// Those of `images` that are archived.
+    archived: BTreeSet<ItemId>,
     pub has_gate: bool,
+    pub is_frozen: bool,
     /// The number of images that the repository's lifecycle policy keeps.
     pub policy: Option<usize>,
     has_own_policy: bool,
@@ -35,8 +38,8 @@ pub struct Contents {
     pub unsent: BTreeSet<ItemId>,
     /// Deleted or refused images whose blobs the repository may keep until the next collection.
     uncollected: BTreeSet<ItemId>,
-    /// Deleted images that can be restored for days, and so keep their blobs.
-    restorable: BTreeSet<ItemId>,
+    /// Deleted images that can be restored for days, and so keep their blobs, with the tags that they had.
+    pub restorable: BTreeMap<ItemId, Vec<String>>,
 }
 
 /// Everything that a backup holds.
@@ -49,6 +52,8 @@ pub struct State {
     pub marked: BTreeSet<(RepositoryId, ItemId)>,
     /// The repositories that a policy keeps from the user of [`super::access`].
     pub denies: BTreeSet<(RepositoryId, Holder)>,
+    /// The prefixes whose quota leaves no room.
+    pub full_prefixes: BTreeSet<&'static str>,
     pub is_aes256_on: bool,
     /// Whether a restore or a new cluster key has ended the first sessions.
     pub has_ended_sessions: bool,
@@ -64,6 +69,16 @@ pub enum Verdict {
     ManifestRefused,
     /// The repository's key refuses the manifest and the blobs.
     Closed,
+    Archived,
+}
+
+/// Why a push fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Refusal {
+    Key,
+    Block,
+    Quota,
+    ImmutableTag,
 }
 
 pub struct Model<'a> {
@@ -111,6 +126,15 @@ impl State {
         }
     }
 
+    fn is_full(&self, repository: RepositoryId) -> bool {
+        self.full_prefixes.contains(REPOSITORIES[repository].prefix())
+    }
+
+    fn below_prefix_of(&self, repository: RepositoryId) -> impl Iterator<Item = &Contents> {
+        let all = REPOSITORIES.iter().zip(&self.repositories);
+        all.filter(move |(it, _)| it.prefix() == REPOSITORIES[repository].prefix()).map(|(_, contents)| contents)
+    }
+
     fn is_open(&self, repository: RepositoryId) -> bool {
         REPOSITORIES[repository].key.is_none_or(|key| self.keys[key] == KeyState::Enabled)
     }
@@ -142,7 +166,9 @@ impl<'a> Model<'a> {
 
     pub fn verdict(&self, repository: RepositoryId, item: ItemId) -> Verdict {
         let contents = &self.state.repositories[repository];
-        if !self.state.is_open(repository) {
+        if self.is_archived(repository, item) {
+            Verdict::Archived
+        } else if !self.state.is_open(repository) {
             Verdict::Closed
         } else if self.state.blocked.contains(&item) || contents.has_gate && self.has_vulnerable_part(item) {
             Verdict::ManifestRefused
@@ -151,9 +177,31 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Returns whether a push of the item must succeed. Otherwise it must be refused. A gate refuses no push.
-    pub fn accepts_push(&self, repository: RepositoryId, item: ItemId) -> bool {
-        self.state.is_open(repository) && !self.state.blocked.contains(&item)
+    pub fn is_archived(&self, repository: RepositoryId, item: ItemId) -> bool {
+        self.state.repositories[repository].archived.contains(&item)
+    }
+
+    /// Returns each reason that may refuse a push. Without any, it must succeed. A gate refuses no push.
+    pub fn refusals(&self, repository: RepositoryId, item: ItemId, tag: Option<&String>) -> Vec<Refusal> {
+        let (state, contents) = (&self.state, &self.state.repositories[repository]);
+        let adds_bytes = self.catalogue.items[item].children().is_empty()
+            && !state.below_prefix_of(repository).any(|contents| contents.images.contains(&item));
+        let moves_tag = tag.and_then(|tag| contents.tags.get(tag)).is_some_and(|tagged| *tagged != item);
+        let reasons = [
+            (!state.is_open(repository), Refusal::Key),
+            (state.blocked.contains(&item), Refusal::Block),
+            (adds_bytes && state.is_full(repository), Refusal::Quota),
+            (contents.is_frozen && moves_tag, Refusal::ImmutableTag),
+        ];
+        reasons.into_iter().filter_map(|(applies, reason)| applies.then_some(reason)).collect()
+    }
+
+    /// Returns the item, the children that no other active index lists, and what is attached to all of them.
+    pub fn archived_with(&self, repository: RepositoryId, item: ItemId) -> Vec<ItemId> {
+        let is_active = |part: ItemId| self.state.holds(repository, part) && !self.is_archived(repository, part);
+        let is_free = |child: &ItemId| self.parents(repository, *child).all(|it| it == item || !is_active(it));
+        let children = self.catalogue.items[item].children().iter().copied().filter(is_free);
+        self.catalogue.with_attached([item].into_iter().chain(children).collect(), is_active)
     }
 
     /// Returns the digests of the blobs that no disk and no new backup may have in plain text.
@@ -162,7 +210,7 @@ impl<'a> Model<'a> {
         let mut encrypted: BTreeSet<_> = self.state.held().flat_map(|(_, item)| blobs(&item)).collect();
         for (contents, repository) in self.state.repositories.iter().zip(&REPOSITORIES) {
             if repository.key.is_none() && !self.state.is_aes256_on {
-                let kept = [&contents.leftovers, &contents.uncollected, &contents.restorable].into_iter().flatten();
+                let kept = contents.leftovers.iter().chain(&contents.uncollected).chain(contents.restorable.keys());
                 for plain in contents.images.iter().chain(kept).flat_map(blobs) {
                     encrypted.remove(plain);
                 }
@@ -219,23 +267,33 @@ impl<'a> Model<'a> {
     fn perform(&mut self, operation: &Operation) {
         use Operation as O;
         match *operation {
-            O::Push { repository, item, .. } if !self.accepts_push(repository, item) => {
+            O::Push { repository, item, ref tag, .. } if !self.refusals(repository, item, tag.as_ref()).is_empty() => {
                 self.state.repositories[repository].uncollected.insert(item);
             }
             O::Push { repository, item, ref tag, .. } => self.add(repository, item, tag.clone()),
             O::Import { repository, item, .. } => self.add(repository, item, self.catalogue.fixed_tag(item)),
             O::Tag { repository, item, ref tag } => self.add(repository, item, Some(tag.clone())),
             O::DeleteTag { repository, ref tag } => {
-                let tags = &mut self.state.repositories[repository].tags;
-                let item = tags.remove(tag).unwrap();
-                if !tags.values().any(|tagged| *tagged == item) && !self.is_child(repository, item) {
+                let tags = &self.state.repositories[repository].tags;
+                let item = tags[tag];
+                if tags.values().filter(|tagged| **tagged == item).count() == 1 && !self.is_child(repository, item) {
                     self.delete(repository, item);
                 }
+                self.state.repositories[repository].tags.remove(tag);
             }
             O::DeleteImage { repository, item } => self.delete(repository, item),
+            O::Undelete { repository, item } => self.undelete(repository, item),
+            O::Archive { repository, item, is_on: true } => {
+                self.archive(repository, self.archived_with(repository, item));
+            }
+            O::Archive { repository, item, is_on: false } => self.add(repository, item, None),
+            O::Freeze { repository, is_on } => self.state.repositories[repository].is_frozen = is_on,
+            O::Limit { prefix, is_on: true } => _ = self.state.full_prefixes.insert(prefix),
+            O::Limit { prefix, is_on: false } => _ = self.state.full_prefixes.remove(prefix),
             O::Recreate { repository } => {
                 let old = std::mem::take(&mut self.state.repositories[repository]);
-                let all = old.images.into_iter().chain(old.leftovers).chain(old.uncollected).chain(old.restorable);
+                let deleted = old.uncollected.into_iter().chain(old.restorable.into_keys());
+                let all = old.images.into_iter().chain(old.leftovers).chain(deleted);
                 self.state.repositories[repository].uncollected = all.collect();
                 self.state.denies.remove(&(repository, Holder::Repository));
                 self.state.repositories[repository].policy =
@@ -244,8 +302,14 @@ impl<'a> Model<'a> {
             O::Deny { repository, holder, is_on: true } => _ = self.state.denies.insert((repository, holder)),
             O::Deny { repository, holder, is_on: false } => _ = self.state.denies.remove(&(repository, holder)),
             O::Use { repository, item } => _ = self.state.marked.insert((repository, item)),
-            O::Lifecycle { repository, keep } => {
-                self.keep_newest(repository, keep);
+            O::Lifecycle { repository, keep, archives } => {
+                let older = self.beyond_newest(repository, keep);
+                if archives {
+                    let parts = self.catalogue.with_attached(older, |item| self.state.holds(repository, item));
+                    self.archive(repository, parts);
+                } else {
+                    older.into_iter().for_each(|item| self.delete(repository, item));
+                }
                 self.state.set_own_policy(repository, None);
             }
             O::OwnPolicy { repository, keep } => self.state.set_own_policy(repository, Some(keep)),
@@ -257,6 +321,13 @@ impl<'a> Model<'a> {
             O::SetKey { key, state } => self.state.keys[key] = state,
             O::SetAes256 { is_on } => self.state.is_aes256_on = is_on,
             O::Replicate => self.state.has_replication_rule = true,
+            O::Backfill => {
+                let all = REPOSITORIES.iter().zip(&mut self.state.repositories);
+                for (_, contents) in all.filter(|(it, _)| it.is_replicated) {
+                    let images = contents.images.iter().filter(|item| self.catalogue.items[**item].subject().is_none());
+                    contents.replicated.extend(images.filter(|item| !contents.archived.contains(item)));
+                }
+            }
             O::Export { repository, item, to, ref tag } => {
                 let parts = self.catalogue.with_children(item);
                 let source = &self.state.repositories[repository];
@@ -295,14 +366,41 @@ impl<'a> Model<'a> {
         let is_newly_tagged = tag.is_some_and(|tag| contents.tags.insert(tag, item) != Some(item));
         for part in self.catalogue.with_children(item) {
             contents.leftovers.remove(&part);
+            contents.restorable.remove(&part);
+            // An image leaves the archive with its attachments, and counts as new.
+            let was_archived = contents.archived.contains(&part);
+            if was_archived {
+                let attached = self.catalogue.with_attached(vec![part], |_| true);
+                contents.archived.retain(|archived| !attached.contains(archived));
+                contents.images.retain(|held| *held != part);
+            }
             if !contents.images.contains(&part) {
                 contents.images.push(part);
             }
-            if (is_new || is_newly_tagged) && self.catalogue.items[part].subject().is_none() {
+            if (is_new || is_newly_tagged || was_archived) && self.catalogue.items[part].subject().is_none() {
                 contents.replicated.extend(is_covered.then_some(part));
                 contents.unsent.extend(REPOSITORIES[repository].is_replicated.then_some(part));
             }
         }
+    }
+
+    fn archive(&mut self, repository: RepositoryId, parts: Vec<ItemId>) {
+        let contents = &mut self.state.repositories[repository];
+        contents.replicated.retain(|item| !parts.contains(item));
+        contents.unsent.retain(|item| !parts.contains(item));
+        contents.archived.extend(parts);
+    }
+
+    /// Brings an image back with its deleted children. Each gets those of its tags that are still free.
+    fn undelete(&mut self, repository: RepositoryId, item: ItemId) {
+        let contents = &mut self.state.repositories[repository];
+        // The image itself has the first choice.
+        for part in self.catalogue.with_children(item).into_iter().rev() {
+            for tag in contents.restorable.remove(&part).unwrap_or_default() {
+                contents.tags.entry(tag).or_insert(part);
+            }
+        }
+        self.add(repository, item, None);
     }
 
     /// Deletes an image. Whatever is attached to it becomes a leftover.
@@ -310,22 +408,29 @@ impl<'a> Model<'a> {
         let is_covered = REPOSITORIES[repository].is_replicated;
         let contents = &mut self.state.repositories[repository];
         let gone = self.catalogue.with_attached(vec![item], |attached| contents.images.contains(&attached));
+        if is_covered {
+            let tags = contents.tags.iter().filter(|(_, tagged)| **tagged == item);
+            contents.restorable.insert(item, tags.map(|(tag, _)| tag.clone()).collect());
+        } else {
+            contents.uncollected.insert(item);
+        }
         contents.images.retain(|held| !gone.contains(held));
+        contents.archived.retain(|held| !gone.contains(held));
         contents.tags.retain(|_, tagged| !gone.contains(tagged));
         contents.replicated.remove(&item);
         contents.unsent.remove(&item);
         contents.leftovers.extend(&gone[1..]);
-        if is_covered { &mut contents.restorable } else { &mut contents.uncollected }.insert(item);
     }
 
-    /// Keeps the newest images with their children and signatures, which are not counted, and the images in use.
-    fn keep_newest(&mut self, repository: RepositoryId, keep: usize) {
+    /// Returns all but the newest images and those in use, with their children. Children, attachments and archived
+    /// images do not count.
+    fn beyond_newest(&self, repository: RepositoryId, keep: usize) -> Vec<ItemId> {
         let mut images = self.state.repositories[repository].images.clone();
-        images.retain(|item| self.catalogue.items[*item].subject().is_none());
+        images.retain(|item| self.catalogue.items[*item].subject().is_none() && !self.is_archived(repository, *item));
         let counted = images.iter().rev().filter(|item| !self.is_child(repository, **item));
         let mut kept: Vec<_> = counted.take(keep).flat_map(|item| self.catalogue.with_children(*item)).collect();
         kept.extend(self.in_use(repository, images.iter().copied()));
-        images.into_iter().filter(|item| !kept.contains(item)).for_each(|item| self.delete(repository, item));
+        images.into_iter().filter(|item| !kept.contains(item)).collect()
     }
 
     /// Returns those of `images` that are marked or that list a marked image, with their children.
@@ -338,7 +443,11 @@ impl<'a> Model<'a> {
     }
 
     fn is_child(&self, repository: RepositoryId, item: ItemId) -> bool {
-        let images = &self.state.repositories[repository].images;
-        images.iter().any(|index| self.catalogue.items[*index].children().contains(&item))
+        self.parents(repository, item).next().is_some()
+    }
+
+    fn parents(&self, repository: RepositoryId, item: ItemId) -> impl Iterator<Item = ItemId> {
+        let images = self.state.repositories[repository].images.iter().copied();
+        images.filter(move |index| self.catalogue.items[*index].children().contains(&item))
     }
 }

@@ -19,7 +19,7 @@ use super::{
     client::Node,
     compare, console, events,
     faults::Trouble,
-    logs, operations,
+    joining, logs, operations,
     plan::{Operation, Plan, Step},
     reference::Model,
     site::{Site, Tools, eventually},
@@ -172,6 +172,10 @@ impl Run<'_> {
         };
         nodes.iter().for_each(|node| eventually(|| compare::answers(&self.site, node, &self.model)));
         nodes.iter().filter(|_| is_thorough).for_each(|node| eventually(|| console::compare_link(&self.site, node)));
+        if is_thorough && self.trouble.is_none() {
+            let (via, token) = (self.rng.below(nodes.len() as u64), self.rng.below(1_000));
+            joining::compare(&self.site, via as usize, token as usize);
+        }
         nodes.first().iter().for_each(|node| eventually(|| logs::compare_downloads(node, &mut self.downloads)));
     }
 

@@ -18,6 +18,10 @@ pub fn prepare(node: &Node) {
     eventually(|| node.run(&format!("repository gate {PREFIX} --signed-by-profile model")));
 }
 
+pub fn covers(prefix: &str) -> bool {
+    PREFIX.strip_suffix('/') == Some(prefix)
+}
+
 /// Returns whether an entry of `DescribeImages` is a managed signature, or an imported copy of one.
 pub fn is_signature(details: &Value) -> bool {
     FORMATS.iter().any(|format| details["artifactMediaType"] == *format)
@@ -32,7 +36,8 @@ pub fn blobs(details: &Value) -> [(String, u64); 2] {
 /// Checks that the images below the prefix are signed, and that no others have a status.
 pub fn compare(node: &Node, model: &Model<'_>) -> Attempt {
     // An image waits for its signature while its repository's key is unusable.
-    let mut open = model.state.held().filter(|(at, item)| model.verdict(*at, *item) != Verdict::Closed);
+    let is_open = |verdict| matches!(verdict, Verdict::Served | Verdict::ManifestRefused);
+    let mut open = model.state.held().filter(|(at, item)| is_open(model.verdict(*at, *item)));
     open.try_for_each(|(repository, item)| {
         let (name, digest) = (REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
         let input = json!({"repositoryName": name, "imageId": {"imageDigest": digest}});

@@ -105,6 +105,8 @@ pub struct Site<'a> {
     pub upstreams: [Upstream; 2],
     pub remote: Upstream,
     pub webhook: WebhookReceiver,
+    /// The API destination of an EventBridge rule.
+    pub destination: WebhookReceiver,
     pub bucket: Option<Bucket>,
     /// The ARNs of the KMS keys.
     pub keys: Vec<String>,
@@ -121,6 +123,8 @@ pub struct Site<'a> {
     /// A session that must last, and one that was ended.
     pub sessions: Option<[Session; 2]>,
     pub browsers: Option<Browsers>,
+    /// The join tokens that were used or revoked.
+    pub spent_tokens: Vec<String>,
     pub scans: bool,
     pub fakes_clocks: bool,
     pub folder: TempDir,
@@ -153,6 +157,7 @@ impl<'a> Site<'a> {
             upstreams: [Upstream::start_at(upstream_address), Upstream::with_auth(Auth::Basic { user, password })],
             remote: Upstream::start(),
             webhook: WebhookReceiver::start(),
+            destination: WebhookReceiver::start(),
             bucket: None,
             keys: Vec::new(),
             restores: 0,
@@ -163,6 +168,7 @@ impl<'a> Site<'a> {
             issuer: Issuer::generate(),
             sessions: None,
             browsers: None,
+            spent_tokens: Vec::new(),
             scans: false,
             fakes_clocks: false,
             folder: TempDir::new().unwrap(),
@@ -240,7 +246,7 @@ impl<'a> Site<'a> {
         let bucket = self.bucket.as_ref().map(|bucket| bucket.section(node)).unwrap_or_default();
         let object_grace = if self.bucket.is_some() { "object_grace_seconds = 10\n" } else { "" };
         let (remote, issuer_keys, webhook) = (self.remote.url(), self.path("issuer-keys"), self.webhook.address);
-        let event_file = self.event_file(http);
+        let (event_file, destination) = (self.event_file(http), self.destination.address);
         let text = format!(
             "[events]\nfile = {event_file:?}\n\
              [node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
@@ -249,7 +255,8 @@ impl<'a> Site<'a> {
              [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
              [collection]\ngrace_seconds = 10\n{object_grace}every_seconds = 1\n[repair]\nevery_seconds = 5\n\
              [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
-             [upstream]\nallow_hosts = [\"{webhook}\"]\n[upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
+             [upstream]\nallow_hosts = [\"{webhook}\", \"{destination}\"]\n\
+             [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
              [rules]\nallowed_upstreams = [{REMOTE_HOST:?}]\n[upstream.hosts.{REMOTE_HOST:?}]\nbase_url = {remote:?}\n\
              [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n{bucket}"
         );
@@ -329,6 +336,7 @@ impl<'a> Site<'a> {
         let arguments = ["--join", &self.machines[via].peer.to_string(), "--token-file", file.to_str().unwrap()];
         let process = arguments.iter().fold(self.process(node), |process, argument| process.arg_once(argument));
         self.machines[node].process = Some(process.start());
+        self.spent_tokens.push(token["token"].as_str().unwrap().to_owned());
     }
 
     /// Switches a node of the home region off, removes it, and adds an empty one under its name.

@@ -34,7 +34,7 @@ const OPERATIONS: &[(usize, Propose<Vec<Operation>>)] = &[
     (1, |it, model| {
         let [push @ Operation::Push { repository, item, .. }] = it.push(model) else { unreachable!() };
         let [attach] = it.attach(model, repository, item);
-        let lifecycle = Operation::Lifecycle { repository, keep: 1 + it.below(3) };
+        let lifecycle = Operation::Lifecycle { repository, keep: 1 + it.below(3), archives: false };
         vec![push, attach, Operation::DeleteImage { repository, item }, lifecycle]
     }),
     // An image moves to another repository.
@@ -58,8 +58,38 @@ const OPERATIONS: &[(usize, Propose<Vec<Operation>>)] = &[
         let (repository, item) = it.held(model);
         vec![Operation::DeleteImage { repository, item }]
     }),
+    (1, |it, model| {
+        let (repository, item) = it.held(model);
+        vec![Operation::DeleteImage { repository, item }, Operation::Collect, Operation::Undelete { repository, item }]
+    }),
+    (1, |it, model| {
+        let repositories = model.state.repositories.iter().enumerate();
+        let deleted = repositories.flat_map(|(id, contents)| contents.restorable.keys().map(move |item| (id, *item)));
+        let (repository, item) = it.image_among(deleted);
+        vec![Operation::Undelete { repository, item }]
+    }),
+    (2, |it, model| {
+        let (repository, item) = it.held(model);
+        vec![Operation::Archive { repository, item, is_on: true }]
+    }),
+    (2, |it, model| {
+        let (repository, item) = it.image_among(model.state.held().filter(|(at, item)| model.is_archived(*at, *item)));
+        vec![Operation::Archive { repository, item, is_on: false }]
+    }),
+    (1, |it, model| {
+        let repository = it.held(model).0;
+        vec![Operation::Freeze { repository, is_on: !model.state.repositories[repository].is_frozen }]
+    }),
+    (1, |it, model| {
+        let full = model.state.full_prefixes.first().copied();
+        let prefix = full.unwrap_or_else(|| REPOSITORIES[it.repository()].prefix());
+        let [push] = it.push(model);
+        vec![Operation::Limit { prefix, is_on: full.is_none() }, push]
+    }),
     (1, |it, _| vec![Operation::Recreate { repository: it.repository() }]),
-    (1, |it, model| vec![Operation::Lifecycle { repository: it.held(model).0, keep: 1 + it.below(3) }]),
+    (2, |it, model| {
+        vec![Operation::Lifecycle { repository: it.held(model).0, keep: 1 + it.below(3), archives: it.rng.chance(0.5) }]
+    }),
     (1, |_, _| vec![Operation::Collect]),
     (1, |_, _| vec![Operation::Evict]),
     (2, |it, model| {
@@ -181,8 +211,12 @@ impl Chooser {
 
     /// Returns an image that exists, if there is one.
     fn held(&mut self, model: &Model<'_>) -> (RepositoryId, ItemId) {
-        let held: Vec<_> = model.state.held().collect();
-        if held.is_empty() { (0, 0) } else { self.pick(&held) }
+        self.image_among(model.state.held())
+    }
+
+    fn image_among(&mut self, images: impl Iterator<Item = (RepositoryId, ItemId)>) -> (RepositoryId, ItemId) {
+        let images = Vec::from_iter(images);
+        if images.is_empty() { (0, 0) } else { self.pick(&images) }
     }
 
     fn repository(&mut self) -> RepositoryId {
