@@ -65,7 +65,7 @@ use crate::{
     iam::{
         principals::{ActivePrincipal, active_principal},
         token,
-        token::{Body, Claims, InvalidToken, Purpose, Session},
+        token::{Body, Claims, InvalidToken, Purpose, Session, SessionId},
     },
     proposer::Proposer,
 };
@@ -457,16 +457,14 @@ impl Access {
         source: Option<IpAddr>,
     ) -> Result<SignedIn, SignInFailure> {
         let claims = self.open_token(purpose, token)?;
-        let (session, body) = match claims.body {
-            Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
-            body => (None, body),
-        };
+        let (session, body) = claims.body.split_session();
         let scope = match body {
             Body::Login => Scope::Everything,
             Body::Bearer(grants) => Scope::Only(grants),
             Body::Page { .. }
             | Body::Keys(_)
             | Body::OfSession(..)
+            | Body::OfSessionWithId(..)
             | Body::Upload { .. }
             | Body::BoundUpload { .. }
             | Body::Layer { .. }
@@ -496,11 +494,19 @@ impl Access {
         let cluster = self.view.load().meta.cluster.ok_or(unfounded)?;
         let issued_at = self.clock.now();
         let SignedIn { principal, key, session, ends_at, .. } = signed_in;
-        let body = match session {
-            Some(session) => Body::OfSession(Box::new(Session::clone(&session)), Box::new(body)),
+        let expires_at = ends_at.into_iter().fold(issued_at.plus(ttl), Timestamp::min);
+        let body = match session.map(Arc::unwrap_or_clone) {
+            Some(mut session) => {
+                if let Body::Keys(key) = &body
+                    && session.role.is_some()
+                    && self.view.load().meta.reads_session_ids()
+                {
+                    session.id = Some(SessionId::of(&key.id, expires_at));
+                }
+                body.in_session(session)
+            }
             None => body,
         };
-        let expires_at = ends_at.into_iter().fold(issued_at.plus(ttl), Timestamp::min);
         let claims = Claims { cluster, principal, key, issued_at, expires_at, body };
         let token =
             token::issue(&self.keyring, purpose, &claims).map_err(|_| ServiceError::Unexpected("issuing a token"))?;

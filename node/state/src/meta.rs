@@ -216,6 +216,11 @@ impl Meta {
         self.level >= 28
     }
 
+    /// Whether all nodes can read a token that has a session's id.
+    pub fn reads_session_ids(&self) -> bool {
+        self.level >= 28
+    }
+
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.
     pub(crate) fn subject_in(&self, tag: &Tag) -> Option<ShortDigest> {
         tag.subject().filter(|subject| self.level >= 19 || subject.whole().is_some())

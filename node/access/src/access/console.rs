@@ -241,10 +241,7 @@ impl ConsoleSessions {
     async fn open(&self, purpose: Purpose, token: &str) -> Result<Option<ValidToken>, ServiceError> {
         let opened = self.access.open_token(purpose, token);
         let Ok(token::Claims { principal, key, expires_at, body, .. }) = opened else { return Ok(None) };
-        let (session, body) = match body {
-            Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
-            body => (None, body),
-        };
+        let (session, body) = body.split_session();
         let Body::Console(claims) = body else { return Ok(None) };
         if self.access.view.load().tables().is_token_used(claims.id, expires_at)? {
             return Ok(None);

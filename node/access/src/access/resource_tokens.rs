@@ -1,7 +1,7 @@
 //! Encrypted tokens that identify an upload or authorize a layer download. They are valid on every node, and are bound
 //! to the principal they were issued to.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use flotilla_base::NodeId;
 use flotilla_oci::{Digest, Name};
@@ -111,10 +111,7 @@ impl Access {
         token: &str,
     ) -> Option<SignedIn> {
         let claims = self.open_token(purpose, token).ok()?;
-        let (session, body) = match claims.body {
-            Body::OfSession(session, body) => (Some(Arc::new(*session)), *body),
-            body => (None, body),
-        };
+        let (session, body) = claims.body.split_session();
         let is_for_this_blob = body == Body::Layer { repository: repository.clone(), digest: *digest };
         let (principal, ends_at) = (claims.principal, Some(claims.expires_at));
         let signed_in = SignedIn { principal, scope: Scope::Everything, key: claims.key, session, ends_at };

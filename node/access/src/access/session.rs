@@ -12,7 +12,7 @@ use flotilla_state::Op;
 use super::{Access, KeyLookup, SignInError, SignInFailure, SignedIn};
 use crate::{
     Caller, Permit, ServiceError,
-    iam::token::{Body, Purpose, SessionKey},
+    iam::token::{Body, Purpose, SessionId, SessionKey},
 };
 
 /// The temporary credentials of a session. They are returned once and not stored.
@@ -25,10 +25,11 @@ pub struct SessionKeys {
 }
 
 impl SignedIn {
-    /// Identifies a role session by its ARN and its end, both of which its passwords and console sessions inherit.
-    fn session_id(&self) -> Option<(u128, Timestamp)> {
-        self.session.as_ref()?.role.as_ref()?;
-        Some((u128::from_be_bytes(*blake3::hash(self.principal.0.as_bytes()).as_bytes().first_chunk()?), self.ends_at?))
+    /// Returns the id of a role session. One from before level 28 is known by its ARN and its end, which its passwords
+    /// and console sessions inherit.
+    fn session_id(&self) -> Option<SessionId> {
+        let session = self.session.as_ref().filter(|session| session.role.is_some())?;
+        session.id.or_else(|| Some(SessionId::of(&self.principal.0, self.ends_at?)))
     }
 }
 
@@ -45,8 +46,10 @@ impl Access {
     /// [`SignInFailure::Refused`] if the token is invalid or expired, or if its access key or role no longer exists.
     pub async fn session_key(&self, id: &str, token: &str) -> Result<(Arc<SignedIn>, Secret), SignInFailure> {
         let claims = self.open_token(Purpose::Session, token)?;
-        let Body::OfSession(session, body) = claims.body else { return Err(SignInError::Wrong.into()) };
-        let Body::Keys(SessionKey { id: token_key_id, secret }) = *body else { return Err(SignInError::Wrong.into()) };
+        let (session @ Some(_), Body::Keys(SessionKey { id: token_key_id, secret })) = claims.body.split_session()
+        else {
+            return Err(SignInError::Wrong.into());
+        };
         let secret = Secret::from(secret);
         if token_key_id != id {
             return Err(SignInError::Wrong.into());
@@ -55,7 +58,7 @@ impl Access {
             principal: claims.principal,
             scope: super::Scope::Everything,
             key: claims.key,
-            session: Some(Arc::new(*session)),
+            session,
             ends_at: Some(claims.expires_at),
         };
         let signed_in = self.revalidate(signed_in).await?.ok_or(SignInError::Wrong)?;
@@ -111,8 +114,8 @@ impl Access {
         {
             return Ok(None);
         }
-        if let Some((id, end)) = signed_in.session_id()
-            && self.view.load().tables().is_token_used(id, end)?
+        if let Some(id) = signed_in.session_id()
+            && self.view.load().tables().is_token_used(id.number, id.expires_at)?
         {
             return Ok(None);
         }
@@ -126,7 +129,8 @@ impl Access {
     pub async fn end_session(&self, permit: Permit<'_>) -> Result<(), ServiceError> {
         let session = permit.caller().session.as_ref();
         let role = session.and_then(|it| it.session.as_ref()?.role.clone());
-        let Some(((id, expires_at), (owner, _))) = session.and_then(|it| it.session_id()).zip(role) else {
+        let Some((SessionId { number: id, expires_at }, (owner, _))) = session.and_then(|it| it.session_id()).zip(role)
+        else {
             return Err(ServiceError::NotNow("only the session of a role can be ended".into()));
         };
         match self.proposer.propose_as_node(Op::UseToken { id, expires_at, owner }).await {

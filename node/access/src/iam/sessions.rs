@@ -169,7 +169,7 @@ impl Sessions {
         } else {
             Duration::MAX
         });
-        let own = signed_in.in_session(Session { role: None, policy: None });
+        let own = signed_in.in_session(Session { role: None, policy: None, id: None });
         self.access.session_keys(self.make_key(), own, duration)
     }
 
@@ -217,7 +217,8 @@ impl Sessions {
             self.uses.note(&KeyUse::id_of_role(&role.name), "sts", region, self.clock.now());
         }
         let principal = PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{}/{name}", role.name));
-        let session = Session { role: Some((role.name.clone(), role.id.clone())), policy: policy.map(Arc::from) };
+        let session =
+            Session { role: Some((role.name.clone(), role.id.clone())), policy: policy.map(Arc::from), id: None };
         SignedIn::for_assumed_role(requester, principal, session)
     }
 

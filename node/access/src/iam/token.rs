@@ -109,6 +109,26 @@ pub enum Body {
         incarnation: u64,
     },
     Console(ConsoleClaims),
+    /// Like [`Body::OfSession`], for a session that has an id.
+    OfSessionWithId(SessionId, Box<Session>, Box<Body>),
+}
+
+impl Body {
+    pub(crate) fn in_session(self, session: Session) -> Self {
+        match session.id {
+            Some(id) => Self::OfSessionWithId(id, Box::new(session), Box::new(self)),
+            None => Self::OfSession(Box::new(session), Box::new(self)),
+        }
+    }
+
+    /// Returns the session to which the token was issued, and the body inside.
+    pub(crate) fn split_session(self) -> (Option<Arc<Session>>, Self) {
+        match self {
+            Self::OfSession(session, body) => (Some(Arc::new(*session)), *body),
+            Self::OfSessionWithId(id, session, body) => (Some(Arc::new(Session { id: Some(id), ..*session })), *body),
+            body => (None, body),
+        }
+    }
 }
 
 /// The body of a console session's token, and of a link to one.
@@ -130,6 +150,24 @@ pub struct Session {
     pub role: Option<(String, String)>,
     /// The session policy, which caps the session's permissions.
     pub policy: Option<Arc<str>>,
+    /// The [`Body`] stores this, because earlier releases read the other fields.
+    #[serde(skip)]
+    pub id: Option<SessionId>,
+}
+
+/// Identifies a role session in all tokens that stem from it. Ending the session records this as a used token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionId {
+    pub number: u128,
+    pub expires_at: Timestamp,
+}
+
+impl SessionId {
+    pub(crate) fn of(name: &str, expires_at: Timestamp) -> Self {
+        let mut number = [0; 16];
+        blake3::Hasher::new().update(name.as_bytes()).finalize_xof().fill(&mut number);
+        Self { number: u128::from_be_bytes(number), expires_at }
+    }
 }
 
 /// The temporary key with which a session signs its requests.

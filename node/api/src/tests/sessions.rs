@@ -11,8 +11,8 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use flotilla_aws::{
-    ecr::{GetAuthorizationToken, GetAuthorizationTokenInput},
-    flotilla::{GetStatus, GetStatusInput},
+    ecr::{GetAuthorizationToken, GetAuthorizationTokenInput, NoInput},
+    flotilla::{EndSession, GetStatus, GetStatusInput},
     iam, json,
     sigv4::{self, Credentials},
     sts::{
@@ -147,6 +147,29 @@ async fn a_session_is_revoked_with_its_key_or_role() {
     assert_eq!(caller_arn(&world, &assumed_role).await, gone());
     self::role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
     assert_eq!(caller_arn(&world, &assumed_role).await, gone(), "recreating a role must not revive its sessions");
+}
+
+#[tokio::test]
+async fn ending_a_session_ends_its_tokens_and_no_other_session() {
+    let world = World::new(false).await;
+    let open = role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
+    let policy_arn = "arn:aws:iam::aws:policy/AdministratorAccess".to_owned();
+    world.call::<iam::role::AttachRolePolicy>(&iam::role::PolicyAt { owner: "open".into(), policy_arn }).await.unwrap();
+    // Sessions with one name end at the same time if they stem from a shorter one, or begin in the same millisecond.
+    let short = AssumeRoleInput { duration_seconds: Some(900), role_session_name: "first".into(), ..assume(&open) };
+    let first = keys_of(&world.call::<AssumeRole>(&short).await.unwrap().credentials);
+    let begin = async || keys_of(&world.call_with::<AssumeRole>(&first, &assume(&open)).await.unwrap().credentials);
+    let (ended, other) = (begin().await, begin().await);
+    let login = world.call_with::<GetAuthorizationToken>(&ended, &GetAuthorizationTokenInput::default()).await.unwrap();
+    let login = format!("Authorization: Basic {}", login.authorization_data[0].authorization_token);
+    let reply: serde_json::Value = serde_json::from_slice(&world.get("/v2/token", &[&login]).await.body).unwrap();
+    let bearer = format!("Authorization: Bearer {}", reply["token"].as_str().unwrap());
+    assert_eq!(world.get("/v2/", &[&bearer]).await.status, 200);
+
+    world.call_with::<EndSession>(&ended, &NoInput {}).await.unwrap();
+    let works = async |keys| caller_arn(&world, &keys).await.is_ok();
+    let sessions = [works(ended).await, works(other).await, works(begin().await).await];
+    assert_eq!((sessions, world.get("/v2/", &[&bearer]).await.status), ([false, true, true], 401));
 }
 
 #[tokio::test]
