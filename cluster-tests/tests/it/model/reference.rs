@@ -270,7 +270,7 @@ impl<'a> Model<'a> {
             O::Push { repository, item, ref tag, .. } if !self.refusals(repository, item, tag.as_ref()).is_empty() => {
                 self.state.repositories[repository].uncollected.insert(item);
             }
-            O::Push { repository, item, ref tag, .. } => self.add(repository, item, tag.clone()),
+            O::Push { repository, item, ref tag, .. } => self.push(repository, item, tag.clone()),
             O::Import { repository, item, .. } => self.add(repository, item, self.catalogue.fixed_tag(item)),
             O::Tag { repository, item, ref tag } => self.add(repository, item, Some(tag.clone())),
             O::DeleteTag { repository, ref tag } => {
@@ -334,7 +334,7 @@ impl<'a> Model<'a> {
                 let possible = self.catalogue.with_attached(parts.clone(), |attached| {
                     source.images.contains(&attached) || source.leftovers.contains(&attached)
                 });
-                self.add(to, item, Some(tag.clone()));
+                self.push(to, item, Some(tag.clone()));
                 self.exported(repository, item)[parts.len()..].iter().for_each(|part| self.add(to, *part, None));
                 let target = &mut self.state.repositories[to];
                 target.leftovers.extend(possible.into_iter().filter(|part| !target.images.contains(part)));
@@ -359,6 +359,16 @@ impl<'a> Model<'a> {
         }
     }
 
+    /// Adds an image whose children are pushed too, and so leave the archive on their own account.
+    fn push(&mut self, repository: RepositoryId, item: ItemId, tag: Option<String>) {
+        for child in self.catalogue.items[item].children() {
+            if self.is_archived(repository, *child) {
+                self.add(repository, *child, None);
+            }
+        }
+        self.add(repository, item, tag);
+    }
+
     fn add(&mut self, repository: RepositoryId, item: ItemId, tag: Option<String>) {
         let is_covered = self.state.has_replication_rule && REPOSITORIES[repository].is_replicated;
         let contents = &mut self.state.repositories[repository];
@@ -367,12 +377,12 @@ impl<'a> Model<'a> {
         for part in self.catalogue.with_children(item) {
             contents.leftovers.remove(&part);
             contents.restorable.remove(&part);
-            // An image leaves the archive with its attachments, and counts as new.
+            // An image leaves the archive with its children and attachments. It counts as new, but they do not.
             let was_archived = contents.archived.contains(&part);
             if was_archived {
                 let attached = self.catalogue.with_attached(vec![part], |_| true);
                 contents.archived.retain(|archived| !attached.contains(archived));
-                contents.images.retain(|held| *held != part);
+                contents.images.retain(|held| part != item || *held != item);
             }
             if !contents.images.contains(&part) {
                 contents.images.push(part);

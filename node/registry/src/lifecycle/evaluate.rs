@@ -68,7 +68,7 @@ impl LifecyclePolicy {
     ///
     /// The second list keeps a signature from being removed before the image that it signs. It covers all attachments
     /// whose tag names an image, such as `sha256-<hex>.sig`. An attachment gets this protection only if the rule
-    /// selects its image too.
+    /// selects its image too, or would if that were not archived.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -82,8 +82,10 @@ impl LifecyclePolicy {
         for rule in &self.rules {
             let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
-            let mut below_selected = vec![false; images.len()];
-            relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
+            let below_selected = relations.below(selected.clone());
+            let is_archived_match =
+                |at: &usize| images[*at].archived_at.is_some() && rule.tags.matches(&images[*at].tags);
+            let below_archived = relations.below((0..images.len()).filter(is_archived_match).collect());
             // A rule such as "keep the newest 10 images" does not count images that are just parts of other images.
             // These count as parts:
             // - A child or attachment of an image that this rule selects.
@@ -106,7 +108,7 @@ impl LifecyclePolicy {
                 let rank = newer(&counted) + if is_detached { newer(&detached) } else { 0 };
                 if rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
                     decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
-                    kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at]);
+                    kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at] || below_archived[at]);
                 }
             }
         }
@@ -172,6 +174,13 @@ impl Relations {
         let mut children =
             self.dependents[at].iter().filter(|other| self.lists_of[**other].binary_search(&at).is_ok()).peekable();
         children.peek().is_some() && children.all(|child| images[*child].subject.is_some())
+    }
+
+    /// Returns for each image whether it depends on one in `from`.
+    fn below(&self, from: Vec<usize>) -> Vec<bool> {
+        let mut is_below = vec![false; self.dependents.len()];
+        self.visit_dependents(from, |at| !std::mem::replace(&mut is_below[at], true));
+        is_below
     }
 
     /// Calls `enter` for every image that depends on an image in `from`, directly or indirectly. An image's dependents

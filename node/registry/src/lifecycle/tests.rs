@@ -220,6 +220,16 @@ fn signatures_under_a_tag_are_ranked_with_their_image() {
 }
 
 #[test]
+fn signatures_under_a_tag_stay_with_an_image_that_the_rule_has_archived() {
+    let index = LifecycleImage { archived_at: Some(days_ago(1)), ..image(0, 9, &["v1"]) };
+    let signatures = [tagged_for(3, 9, 0, ".sig"), tagged_for(4, 9, 1, ".att")];
+    let images = [[index, child(1, 9, &[], &[0]), image(2, 1, &["v2"])].as_slice(), &signatures].concat();
+    let tagged = keep(r#""tagStatus":"tagged","tagPatternList":["*"]"#, 1);
+    assert_eq!(acted(&policy(&[rule(1, &tagged, ARCHIVE)]), &images), [(3, 1)]);
+    assert_eq!(acted(&policy(&[rule(1, &tagged, EXPIRE)]), &images), []);
+}
+
+#[test]
 fn invalid_policies_are_refused_with_the_messages_of_aws() {
     let one = |selection: &str, action: &str| format!(r#"{{"rules":[{}]}}"#, rule(1, selection, action));
     let any = r#""tagStatus":"any""#;

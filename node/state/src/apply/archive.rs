@@ -1,17 +1,27 @@
 //! Moves images into the archive, which hides them from pulls, and out of it.
 //!
-//! Invariant from level 28 on: an active index lists no archived image. So an index takes its parts out of the archive
-//! whenever it is restored, pushed or imported, and they cannot return there before it.
+//! Invariant from level 28 on: an active index needs no archived image. So an index takes its parts out of the archive
+//! whenever it is restored, pushed or imported, and they cannot return there before it. An index needs all that it
+//! lists, except the referrers of an image outside it. Any reader can make a node import a list of those.
 
-use flotilla_base::store::StoreError;
+use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name, Walk};
 use flotilla_registry::{Refusal, event::EventKind, image::ImageRecord};
 
 use super::{Applier, OpError};
 use crate::{
     ArchiveRecord, Outcome,
-    format::{ARCHIVED_IMAGES, digest_key},
+    format::{ARCHIVED_IMAGES, digest_key, read_digest_key},
 };
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Move {
+    In,
+    /// The image counts as new for lifecycle policies.
+    Out,
+    /// The image keeps its age, because it only follows another one.
+    OutAsPart,
+}
 
 impl Applier<'_, '_> {
     pub(super) fn archive_image(&mut self, name: &Name, digest: &Digest, archived: bool) -> Result<Outcome, OpError> {
@@ -27,27 +37,36 @@ impl Applier<'_, '_> {
             if self.has_active_index(name, digest)? {
                 return Err(Refusal::Moved.into());
             }
-            self.change_storage_class(name, image, true)?;
+            self.change_storage_class(name, image, Move::In)?;
         }
         Ok(Outcome::Done)
     }
 
     /// Takes an image out of the archive, with its children and the attachments that went there with one of them.
     pub(super) fn unarchive(&mut self, name: &Name, image: &Digest) -> Result<(), StoreError> {
-        let (mut walk, is_whole) = (Walk::new([*image]), self.meta.restores_whole_images());
-        if is_whole {
-            walk.follow(self.tables().children(name, image)?);
+        let is_whole = self.meta.restores_whole_images();
+        let mut parts = if is_whole { self.needed_children(name, image)? } else { Vec::new() };
+        if self.is_archived(name, image)?
+            && let Some(record) = self.tables().image(name, image)?
+        {
+            if is_whole {
+                parts.extend(self.archived_along(name, image)?);
+            }
+            self.change_storage_class(name, record, Move::Out)?;
         }
+        self.unarchive_as_parts(name, parts)
+    }
+
+    fn unarchive_as_parts(&mut self, name: &Name, parts: Vec<Digest>) -> Result<(), StoreError> {
+        let mut walk = Walk::new(parts);
         while let Some(part) = walk.next() {
             // The walk ends at an active part, whose own children are active.
             if self.is_archived(name, &part)?
                 && let Some(record) = self.tables().image(name, &part)?
             {
-                if is_whole {
-                    walk.follow(self.tables().children(name, &part)?);
-                    walk.follow(self.archived_along(name, &part)?);
-                }
-                self.change_storage_class(name, record, false)?;
+                walk.follow(self.needed_children(name, &part)?);
+                walk.follow(self.archived_along(name, &part)?);
+                self.change_storage_class(name, record, Move::OutAsPart)?;
             }
         }
         Ok(())
@@ -61,6 +80,40 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
+    /// Ends the archiving of an image that is being deleted. While it can be restored, the time of its archiving stays.
+    pub(super) fn forget_archiving(&mut self, name: &Name, image: &Digest) -> Result<(), StoreError> {
+        match self.tables().archive(name, image)?.filter(|it| it.archived && self.meta.restores_whole_images()) {
+            Some(record) if self.tables().deleted_image(name, image)?.is_some() => {
+                self.put(ARCHIVED_IMAGES, digest_key(name, image), &ArchiveRecord { archived: false, ..record })
+            }
+            _ => self.remove(ARCHIVED_IMAGES, digest_key(name, image)),
+        }
+    }
+
+    /// Takes the parts of a deleted image out of the archive, once that image is back.
+    pub(super) fn unarchive_undeleted(&mut self, name: &Name, image: &Digest) -> Result<(), StoreError> {
+        if self.tables().archive(name, image)?.is_some() {
+            self.unarchive_as_parts(name, self.archived_along(name, image)?)?;
+        }
+        self.unarchive_parts(name, image)
+    }
+
+    /// Completes the indexes that earlier levels have restored without their children.
+    pub(super) fn migrate_to_level_28(&mut self) -> Result<(), StoreError> {
+        let mut after = None;
+        loop {
+            let mut page = self.tables().scan_prefix(ARCHIVED_IMAGES, &[], after.as_deref(), PAGE_ROWS)?;
+            for (key, _) in &page {
+                let (name, image) = read_digest_key(ARCHIVED_IMAGES, key)?;
+                if self.has_active_index(&name, &image)? {
+                    self.unarchive_as_parts(&name, vec![image])?;
+                }
+            }
+            let Some((last, _)) = page.pop() else { return Ok(()) };
+            after = Some(last);
+        }
+    }
+
     pub(super) fn is_archived(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         Ok(self.tables().archive(name, digest)?.is_some_and(|record| record.archived))
     }
@@ -69,7 +122,7 @@ impl Applier<'_, '_> {
     pub(super) fn has_active_index(&self, name: &Name, image: &Digest) -> Result<bool, StoreError> {
         if self.meta.restores_whole_images() {
             for index in self.tables().parent_lists(name, image)? {
-                if !self.is_archived(name, &index)? {
+                if !self.is_archived(name, &index)? && self.tables().needs_child(name, &index, image)? {
                     return Ok(true);
                 }
             }
@@ -77,12 +130,25 @@ impl Applier<'_, '_> {
         Ok(false)
     }
 
-    fn change_storage_class(&mut self, name: &Name, image: ImageRecord, archived: bool) -> Result<(), StoreError> {
+    /// Returns the archived images that an index needs.
+    fn needed_children(&self, name: &Name, index: &Digest) -> Result<Vec<Digest>, StoreError> {
+        let mut needed = Vec::new();
+        for child in self.tables().children(name, index)? {
+            if self.is_archived(name, &child)? && self.tables().needs_child(name, index, &child)? {
+                needed.push(child);
+            }
+        }
+        Ok(needed)
+    }
+
+    fn change_storage_class(&mut self, name: &Name, image: ImageRecord, to: Move) -> Result<(), StoreError> {
         let (digest, now) = (&image.digest, Some(self.meta.time));
         let stored = self.tables().archive(name, digest)?.unwrap_or_default();
-        let record = match archived {
-            true => ArchiveRecord { archived, archived_at: now, ..stored },
-            false => ArchiveRecord { archived, activated_at: now, ..stored },
+        let archived = to == Move::In;
+        let record = match to {
+            Move::In => ArchiveRecord { archived, archived_at: now, ..stored },
+            Move::Out => ArchiveRecord { archived, activated_at: now, ..stored },
+            Move::OutAsPart => ArchiveRecord { archived, ..stored },
         };
         self.put(ARCHIVED_IMAGES, digest_key(name, digest), &record)?;
         if !archived {

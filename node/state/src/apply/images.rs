@@ -18,8 +18,8 @@ use super::Applier;
 use crate::{
     BlobRecord, LinkRecord, ManifestRecord,
     format::{
-        ARCHIVED_IMAGES, BLOBS, CHILDREN, IMAGES, LINKS, MANIFEST_BYTES, MANIFESTS, REFERRER_LISTS, REFERRERS,
-        SIGNATURE_FETCHES, corrupt, digest_key, digest_pair_key, empty_row, encode_verbatim,
+        BLOBS, CHILDREN, IMAGES, LINKS, MANIFEST_BYTES, MANIFESTS, REFERRER_LISTS, REFERRERS, SIGNATURE_FETCHES,
+        corrupt, digest_key, digest_pair_key, empty_row, encode_verbatim,
     },
 };
 
@@ -131,7 +131,7 @@ impl Applier<'_, '_> {
         }
         self.forget_arrival(name, digest)?;
         self.forget_signings(name, digest)?;
-        self.remove(ARCHIVED_IMAGES, digest_key(name, digest))?;
+        self.forget_archiving(name, digest)?;
         self.remove(REFERRER_LISTS, digest_key(name, digest))?;
         if self.meta.signs_images() {
             self.remove(SIGNATURE_FETCHES, digest_key(name, digest))?;

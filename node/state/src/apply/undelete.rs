@@ -62,6 +62,9 @@ impl Applier<'_, '_> {
         self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
         self.forget_arrival(name, digest)?;
+        if self.meta.restores_whole_images() && self.tables().image(name, digest)?.is_none() {
+            self.forget_archiving(name, digest)?;
+        }
         self.forget_signings(name, digest)?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
         match self.tables().deleted_image_count(digest)?.saturating_sub(1) {
@@ -110,7 +113,7 @@ impl Applier<'_, '_> {
         }
         for image in &images {
             self.send_restored(&name, image)?;
-            self.unarchive_parts(&name, image)?;
+            self.unarchive_undeleted(&name, image)?;
         }
         Ok(Outcome::Blobs(images))
     }

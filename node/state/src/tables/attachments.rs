@@ -9,7 +9,9 @@ use flotilla_registry::{document::Destination, image::ImageRecord};
 use super::Tables;
 use crate::{
     ReplicationState,
-    format::{IMAGES, REFERRERS, TAGS, digest_prefix, read_digest, read_tag, repository_prefix},
+    format::{
+        CHILDREN, IMAGES, REFERRERS, TAGS, digest_pair_key, digest_prefix, read_digest, read_tag, repository_prefix,
+    },
 };
 
 impl Tables<'_> {
@@ -43,6 +45,12 @@ impl Tables<'_> {
         let index = self.image(repository, image)?.filter(|image| image.media_type.is_index());
         let index = index.map_or(Ok(None), |index| self.parsed_manifest(&index))?;
         Ok(index.map(|index| index.child_digests().collect()).unwrap_or_default())
+    }
+
+    /// Returns whether `index` needs an image that it lists. It does not if that is attached to an image outside it.
+    pub(crate) fn needs_child(&self, repository: &Name, index: &Digest, child: &Digest) -> Result<bool, StoreError> {
+        let subject = self.image(repository, child)?.and_then(|child| child.subject);
+        subject.map_or(Ok(true), |it| Ok(self.raw_row(CHILDREN, &digest_pair_key(repository, &it, index))?.is_some()))
     }
 
     /// Returns the indexes that list an image, and the images that it is attached to.

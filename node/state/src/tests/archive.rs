@@ -3,8 +3,8 @@
 use flotilla_oci::Digest;
 use flotilla_registry::{Refusal, image::ImageId};
 
-use super::{following::run_lifecycle, foreign_layers::world_at, recount};
-use crate::{MAX_LEVEL, Op, tests::support::*};
+use super::{following::run_lifecycle, foreign_layers::world_at, recount, undelete::advance_by};
+use crate::{MAX_LEVEL, Op, UNDELETE_WINDOW, tests::support::*};
 
 const OWN: &str = "own/app";
 const CACHED: &str = "hub/app";
@@ -104,11 +104,53 @@ fn the_child_of_an_active_index_stays_out_of_the_archive() {
 }
 
 #[test]
-fn a_restore_completes_an_index_that_an_earlier_level_left_without_its_parts() {
+fn level_28_completes_an_index_that_was_restored_without_its_parts() {
     let mut world = all_archived(27);
     world.ok(set_archived(OWN, parts()[0].digest, false));
     world.ok(Op::PutNode(Box::new(node(1))));
     world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
-    world.ok(set_archived(OWN, parts()[0].digest, false));
+    assert_eq!([archived(&world, OWN), archived(&world, CACHED)], [[false; 4], [true; 4]]);
+}
+
+/// Any reader can make a node cache such a list, and an archived signature must not count again for that.
+#[test]
+fn a_list_of_referrers_restores_none_of_them() {
+    let (mut world, [.., platform, sbom]) = (all_archived(MAX_LEVEL), parts());
+    world.pull(CACHED, None, &index(&[&sbom]));
+    assert!(world.tables().archive(&name(CACHED), &sbom.digest).unwrap().unwrap().archived);
+    world.ok(set_archived(CACHED, platform.digest, false));
+    world.ok(set_archived(CACHED, sbom.digest, true));
+    // An index that lists an attestation beside its platform needs both.
+    world.pull(CACHED, None, &index(&[&platform, &sbom]));
+    assert_eq!(archived(&world, CACHED), [true, true, false, false]);
+}
+
+#[test]
+fn an_image_that_was_deleted_from_the_archive_returns_with_its_attachments() {
+    let (mut world, [top, inner, platform, sbom]) = (all_archived(MAX_LEVEL), parts());
+    let delete = |world: &mut World, image: &Image| {
+        let images = vec![ImageId { digest: Some(image.digest), tag: None }];
+        world.ok(Op::DeleteImages { repository: name(OWN), images });
+        recount::check(&world.replica);
+    };
+    let restore = || Op::RestoreImage { repository: name(OWN), digest: platform.digest, tag: None };
+    [&top, &inner, &platform].into_iter().for_each(|image| delete(&mut world, image));
+    world.ok(restore());
     assert_eq!(archived(&world, OWN), [false; 4]);
+
+    world.ok(set_archived(OWN, sbom.digest, true));
+    delete(&mut world, &platform);
+    world.ok(restore());
+    assert_eq!(archived(&world, OWN), [false, false, false, true]);
+    advance_by(&mut world, UNDELETE_WINDOW);
+    assert_eq!(world.tables().archive(&name(OWN), &top.digest).unwrap(), None);
+}
+
+/// A platform may have a tag, and would then push a newer release out of a policy that keeps the newest ones.
+#[test]
+fn only_the_image_that_was_restored_counts_as_new() {
+    let mut world = all_archived(MAX_LEVEL);
+    world.ok(set_archived(OWN, parts()[0].digest, false));
+    let activated = |part: Image| world.tables().archive(&name(OWN), &part.digest).unwrap().unwrap().activated_at;
+    assert_eq!(parts().map(activated), [Some(world.now), None, None, None]);
 }

@@ -129,11 +129,13 @@ pub(crate) fn check(replica: &Replica) {
         assert!(tables.blob(&digest).unwrap().is_some(), "blob {digest} has a root but no record");
     }
     for (key, _) in replica.rows(ARCHIVED_IMAGES) {
-        assert!(replica.rows(IMAGES).iter().any(|(image, _)| *image == key), "an archive record has no image");
+        let mut images = replica.rows(IMAGES).into_iter().chain(replica.rows(DELETED_IMAGES));
+        assert!(images.any(|(image, _)| image == key), "an archive record has no image");
         let (name, digest) = read_digest_key(ARCHIVED_IMAGES, &key).unwrap();
         let is_archived = |digest: &Digest| tables.archive(&name, digest).unwrap().is_some_and(|it| it.archived);
         if tables.meta().unwrap().restores_whole_images() && is_archived(&digest) {
-            let indexes = tables.parent_lists(&name, &digest).unwrap();
+            let mut indexes = tables.parent_lists(&name, &digest).unwrap();
+            indexes.retain(|index| tables.needs_child(&name, index, &digest).unwrap());
             assert!(indexes.iter().all(is_archived), "an active index lists the archived image {digest}");
         }
     }

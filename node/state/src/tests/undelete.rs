@@ -70,7 +70,7 @@ fn no_image(image: &Image) -> Reply {
 }
 
 /// Advances the state time by `time`, and applies a tick.
-fn advance_by(world: &mut World, time: Duration) {
+pub(super) fn advance_by(world: &mut World, time: Duration) {
     let to = world.tables().meta().unwrap().time.plus(time);
     world.ok(Op::AdvanceTime { to, clocks: vec![(NodeId(1), to)] });
     world.ok(Op::Tick);

@@ -53,6 +53,7 @@ impl Applier<'_, '_> {
         let counted_foreign_layers = self.meta.counts_foreign_layers();
         let knew_teams = self.meta.knows_teams();
         let had_strict_policies = self.meta.has_strict_policies();
+        let restored_whole_images = self.meta.restores_whole_images();
         self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
@@ -65,6 +66,9 @@ impl Applier<'_, '_> {
         }
         if !had_strict_policies && self.meta.has_strict_policies() {
             self.end_jobs_without_owner()?;
+        }
+        if !restored_whole_images && self.meta.restores_whole_images() {
+            self.migrate_to_level_28()?;
         }
         Ok(Outcome::Done)
     }
