@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::atomic::Ordering};
 use flotilla_aws::{
     Operation, Service,
     ecr::*,
-    flotilla::{PutQuota, PutQuotaInput, RunLifecycle, RunLifecycleInput},
+    flotilla::{ExplainImage, ExplainImageInput, PullStep, PutQuota, PutQuotaInput, RunLifecycle, RunLifecycleInput},
 };
 use flotilla_oci::MediaType;
 use futures_util::future::join_all;
@@ -179,6 +179,8 @@ async fn an_archived_image_is_hidden_until_it_is_restored() {
     let reply = pull().await;
     assert_eq!(reply.status, 404);
     assert!(reply.text().contains("MANIFEST_UNKNOWN"), "{}", reply.text());
+    let question = ExplainImageInput { image: format!("{REPOSITORY}:v1"), ..ExplainImageInput::default() };
+    assert_eq!(world.call::<ExplainImage>(&question).await.unwrap().failed_step, Some(PullStep::Tag));
     assert_eq!(listed(&world, None).await, ["latest", "v2", "v3", "v4", "v5"]);
     assert_eq!(listed(&world, Some("ARCHIVED")).await, ["v1"]);
     assert_eq!(listed(&world, Some("ANY")).await.len(), 6);

@@ -50,7 +50,6 @@ impl Pull {
         let mut steps = vec![
             of_rule(self.examine_rule(&view, target, cached.manifest().is_some())),
             examine_template(&view, target, exists),
-            examine_tag(target, reference, &cached, exists),
         ];
         drop(view);
         let (upstream, named) = self.examine_upstream(target, reference, &cached, live).await;
@@ -63,8 +62,17 @@ impl Pull {
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
         };
         let digest = cached.manifest().map(|manifest| manifest.digest);
+        let served = if matches!(cached, CacheState::Fresh(_)) { digest } else { named.or(digest) };
+        let archive = served.map(|served| self.context.view.load().tables().archive(&target.repository, &served));
+        steps.push(match archive.transpose()?.flatten() {
+            Some(record) if record.archived => {
+                let hint = "`aws ecr update-image-storage-class --target-storage-class STANDARD` restores it";
+                ExplainedStep::failed(Step::Tag, "the image is archived, which hides it from pulls", hint)
+                    .due_to(Setting::Images, &target.repository)
+            }
+            _ => examine_tag(target, reference, &cached, exists),
+        });
         if let Some(origin) = target.origin.as_ref().filter(|_| live && upstream.finding != StepResult::Failed) {
-            let served = if matches!(cached, CacheState::Fresh(_)) { digest } else { named.or(digest) };
             let served = served.map_or_else(|| reference.clone(), Reference::Digest);
             let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served)).await?);
             if digest.is_some() {
