@@ -19,6 +19,7 @@ mod joining;
 mod life;
 mod logs;
 mod operations;
+mod other_ways;
 mod plan;
 mod pushing;
 mod reference;

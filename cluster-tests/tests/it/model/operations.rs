@@ -42,7 +42,8 @@ pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
     ] {
         node.aws.ecr("CreatePullThroughCacheRule", &rule);
     }
-    eventually(|| node.run("rule set docker-hub --allow-push"));
+    eventually(|| node.run("rule set docker-hub --allow-push --mirror"));
+    eventually(|| node.run("rule set private --mirror"));
     site.remote.fault(On::any(), Times::Always, Fault::status(503));
     let remote = json!({"name": "down", "host": REMOTE_HOST, "registryId": REMOTE_ACCOUNT, "region": FAR_REGION});
     eventually(|| node.flotilla("PutRemote", &remote));

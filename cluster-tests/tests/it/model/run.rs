@@ -19,7 +19,7 @@ use super::{
     client::Node,
     compare, console, events,
     faults::Trouble,
-    joining, logs, operations,
+    joining, logs, operations, other_ways,
     plan::{Operation, Plan, Step},
     reference::Model,
     site::{Site, Tools, eventually},
@@ -172,6 +172,13 @@ impl Run<'_> {
         };
         nodes.iter().for_each(|node| eventually(|| compare::answers(&self.site, node, &self.model)));
         nodes.iter().filter(|_| is_thorough).for_each(|node| eventually(|| console::compare_link(&self.site, node)));
+        if let Some(node) = nodes.last() {
+            let held = Vec::from_iter(self.model.state.held());
+            let drawn = self.rng.below(held.len().max(1) as u64) as usize;
+            for (_, &(repository, item)) in held.iter().enumerate().filter(|(at, _)| is_thorough || *at == drawn) {
+                eventually(|| other_ways::compare(node, &self.model, repository, item));
+            }
+        }
         if is_thorough && self.trouble.is_none() {
             let (via, token) = (self.rng.below(nodes.len() as u64), self.rng.below(1_000));
             joining::compare(&self.site, via as usize, token as usize);
