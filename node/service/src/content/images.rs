@@ -312,14 +312,8 @@ impl Images {
         let mut found = self.describe(permit, repository, std::slice::from_ref(id)).await?;
         let image = found.pop().ok_or(ServiceError::Unexpected("describe"))?;
         let digest = image.record.digest;
-        if archived {
-            let view = self.view.load();
-            let tables = view.tables();
-            for list in tables.parent_lists(repository, &digest)? {
-                if !tables.archive(repository, &list)?.unwrap_or_default().archived {
-                    return Err(ServiceError::NotNow(format!("{digest} is a part of {list}: archive that first")));
-                }
-            }
+        if archived && let Some(index) = self.view.load().tables().active_index_of(repository, &digest)? {
+            return Err(ServiceError::NotNow(format!("{digest} is a part of {index}: archive that first")));
         }
         let op = Op::ArchiveImage { repository: repository.clone(), digest, archived };
         self.proposer.propose(permit, op).await?;

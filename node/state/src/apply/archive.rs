@@ -2,7 +2,10 @@
 //!
 //! Invariant from level 28 on: an active index needs no archived image. So an index takes its parts out of the archive
 //! whenever it is restored, pushed or imported, and they cannot return there before it. An index needs all that it
-//! lists, except the referrers of an image outside it. Any reader can make a node import a list of those.
+//! lists, except signatures.
+//!
+//! A signature opens gates, and any reader can cause an import. So a signature returns only when a writer asks for it
+//! or for its image.
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name, Walk};
@@ -21,6 +24,12 @@ enum Move {
     Out,
     /// The image keeps its age, because it only follows another one.
     OutAsPart,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Signatures {
+    Follow,
+    Stay,
 }
 
 impl Applier<'_, '_> {
@@ -54,14 +63,20 @@ impl Applier<'_, '_> {
             }
             self.change_storage_class(name, record, Move::Out)?;
         }
-        self.unarchive_as_parts(name, parts)
+        self.unarchive_as_parts(name, parts, Signatures::Follow)
     }
 
-    fn unarchive_as_parts(&mut self, name: &Name, parts: Vec<Digest>) -> Result<(), StoreError> {
+    fn unarchive_as_parts(
+        &mut self,
+        name: &Name,
+        parts: Vec<Digest>,
+        signatures: Signatures,
+    ) -> Result<(), StoreError> {
         let mut walk = Walk::new(parts);
         while let Some(part) = walk.next() {
             // The walk ends at an active part, whose own children are active.
             if self.is_archived(name, &part)?
+                && (signatures == Signatures::Follow || !self.tables().holds_signatures(name, &part)?)
                 && let Some(record) = self.tables().image(name, &part)?
             {
                 walk.follow(self.needed_children(name, &part)?);
@@ -72,10 +87,10 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Takes the parts of an active index out of the archive. Call it when an index arrives other than by a push.
+    /// Takes the parts of an active index out of the archive. Call it when an index is imported.
     pub(super) fn unarchive_parts(&mut self, name: &Name, index: &Digest) -> Result<(), StoreError> {
         if self.meta.restores_whole_images() && !self.is_archived(name, index)? {
-            self.unarchive(name, index)?;
+            self.unarchive_as_parts(name, self.needed_children(name, index)?, Signatures::Stay)?;
         }
         Ok(())
     }
@@ -92,10 +107,14 @@ impl Applier<'_, '_> {
 
     /// Takes the parts of a deleted image out of the archive, once that image is back.
     pub(super) fn unarchive_undeleted(&mut self, name: &Name, image: &Digest) -> Result<(), StoreError> {
-        if self.tables().archive(name, image)?.is_some() {
-            self.unarchive_as_parts(name, self.archived_along(name, image)?)?;
+        if !self.meta.restores_whole_images() {
+            return Ok(());
         }
-        self.unarchive_parts(name, image)
+        let mut parts = self.needed_children(name, image)?;
+        if self.tables().archive(name, image)?.is_some() {
+            parts.extend(self.archived_along(name, image)?);
+        }
+        self.unarchive_as_parts(name, parts, Signatures::Follow)
     }
 
     /// Completes the indexes that earlier levels have restored without their children.
@@ -106,7 +125,7 @@ impl Applier<'_, '_> {
             for (key, _) in &page {
                 let (name, image) = read_digest_key(ARCHIVED_IMAGES, key)?;
                 if self.has_active_index(&name, &image)? {
-                    self.unarchive_as_parts(&name, vec![image])?;
+                    self.unarchive_as_parts(&name, vec![image], Signatures::Stay)?;
                 }
             }
             let Some((last, _)) = page.pop() else { return Ok(()) };
@@ -115,26 +134,19 @@ impl Applier<'_, '_> {
     }
 
     pub(super) fn is_archived(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        Ok(self.tables().archive(name, digest)?.is_some_and(|record| record.archived))
+        self.tables().is_archived(name, digest)
     }
 
     /// Returns whether an index keeps the image out of the archive.
     pub(super) fn has_active_index(&self, name: &Name, image: &Digest) -> Result<bool, StoreError> {
-        if self.meta.restores_whole_images() {
-            for index in self.tables().parent_lists(name, image)? {
-                if !self.is_archived(name, &index)? && self.tables().needs_child(name, &index, image)? {
-                    return Ok(true);
-                }
-            }
-        }
-        Ok(false)
+        Ok(self.meta.restores_whole_images() && self.tables().active_index_of(name, image)?.is_some())
     }
 
     /// Returns the archived images that an index needs.
     fn needed_children(&self, name: &Name, index: &Digest) -> Result<Vec<Digest>, StoreError> {
         let mut needed = Vec::new();
         for child in self.tables().children(name, index)? {
-            if self.is_archived(name, &child)? && self.tables().needs_child(name, index, &child)? {
+            if self.is_archived(name, &child)? && !self.tables().holds_signatures(name, &child)? {
                 needed.push(child);
             }
         }
@@ -186,15 +198,10 @@ impl Applier<'_, '_> {
         }
         for digest in self.archived_along(name, image)? {
             // A signature of a signature stays, which keeps the depth of this recursion at two.
-            if self.holds_signatures(name, &digest)? && !self.holds_signatures(name, image)? {
+            if self.tables().holds_signatures(name, &digest)? && !self.tables().holds_signatures(name, image)? {
                 self.unarchive(name, &digest)?;
             }
         }
         Ok(())
-    }
-
-    fn holds_signatures(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        let Some(record) = self.tables().image(name, digest)? else { return Ok(false) };
-        Ok(self.stored_manifest(&record)?.holds_signatures())
     }
 }

@@ -9,9 +9,7 @@ use flotilla_registry::{document::Destination, image::ImageRecord};
 use super::Tables;
 use crate::{
     ReplicationState,
-    format::{
-        CHILDREN, IMAGES, REFERRERS, TAGS, digest_pair_key, digest_prefix, read_digest, read_tag, repository_prefix,
-    },
+    format::{IMAGES, REFERRERS, TAGS, digest_prefix, read_digest, read_tag, repository_prefix},
 };
 
 impl Tables<'_> {
@@ -47,10 +45,23 @@ impl Tables<'_> {
         Ok(index.map(|index| index.child_digests().collect()).unwrap_or_default())
     }
 
-    /// Returns whether `index` needs an image that it lists. It does not if that is attached to an image outside it.
-    pub(crate) fn needs_child(&self, repository: &Name, index: &Digest, child: &Digest) -> Result<bool, StoreError> {
-        let subject = self.image(repository, child)?.and_then(|child| child.subject);
-        subject.map_or(Ok(true), |it| Ok(self.raw_row(CHILDREN, &digest_pair_key(repository, &it, index))?.is_some()))
+    pub fn is_archived(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        Ok(self.archive(repository, image)?.is_some_and(|record| record.archived))
+    }
+
+    pub(crate) fn holds_signatures(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        let Some(record) = self.image(repository, image)? else { return Ok(false) };
+        Ok(self.parsed_manifest(&record)?.is_some_and(|manifest| manifest.holds_signatures()))
+    }
+
+    /// Returns an index that is not archived and needs `image`. An index needs all that it lists, except signatures.
+    pub fn active_index_of(&self, repository: &Name, image: &Digest) -> Result<Option<Digest>, StoreError> {
+        for index in self.parent_lists(repository, image)? {
+            if !self.is_archived(repository, &index)? {
+                return Ok((!self.holds_signatures(repository, image)?).then_some(index));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the indexes that list an image, and the images that it is attached to.
@@ -132,7 +143,6 @@ impl Tables<'_> {
     }
 
     pub(crate) fn is_unqueued(&self, repository: &Name, image: &Digest, region: &str) -> Result<bool, StoreError> {
-        Ok(self.valid_replication(repository, image, region)?.is_none()
-            && !self.archive(repository, image)?.is_some_and(|record| record.archived))
+        Ok(self.valid_replication(repository, image, region)?.is_none() && !self.is_archived(repository, image)?)
     }
 }

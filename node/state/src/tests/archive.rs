@@ -3,7 +3,12 @@
 use flotilla_oci::Digest;
 use flotilla_registry::{Refusal, image::ImageId};
 
-use super::{following::run_lifecycle, foreign_layers::world_at, recount, undelete::advance_by};
+use super::{
+    following::{run_lifecycle, signature},
+    foreign_layers::world_at,
+    recount,
+    undelete::advance_by,
+};
 use crate::{MAX_LEVEL, Op, UNDELETE_WINDOW, tests::support::*};
 
 const OWN: &str = "own/app";
@@ -112,17 +117,32 @@ fn level_28_completes_an_index_that_was_restored_without_its_parts() {
     assert_eq!([archived(&world, OWN), archived(&world, CACHED)], [[false; 4], [true; 4]]);
 }
 
-/// Any reader can make a node cache such a list, and an archived signature must not count again for that.
+/// Any reader can make a node cache an index, and an archived signature must not open a gate again for that.
 #[test]
-fn a_list_of_referrers_restores_none_of_them() {
-    let (mut world, [.., platform, sbom]) = (all_archived(MAX_LEVEL), parts());
-    world.pull(CACHED, None, &index(&[&sbom]));
-    assert!(world.tables().archive(&name(CACHED), &sbom.digest).unwrap().unwrap().archived);
-    world.ok(set_archived(CACHED, platform.digest, false));
-    world.ok(set_archived(CACHED, sbom.digest, true));
-    // An index that lists an attestation beside its platform needs both.
-    world.pull(CACHED, None, &index(&[&platform, &sbom]));
-    assert_eq!(archived(&world, CACHED), [true, true, false, false]);
+fn a_cached_index_restores_no_signature() {
+    let platform = image(&[1], None);
+    let (referrer, tagged) = (signature(3, Some(&platform)), signature(4, None));
+    for listed in [&[&referrer][..], &[&tagged], &[&platform, &referrer], &[&platform, &platform]] {
+        let mut world = all_archived(MAX_LEVEL);
+        for signature in [&referrer, &tagged] {
+            world.pull(CACHED, None, signature);
+            world.ok(set_archived(CACHED, signature.digest, true));
+        }
+        world.pull(CACHED, None, &index(listed));
+        let is_archived = |it: &Image| world.tables().archive(&name(CACHED), &it.digest).unwrap().unwrap().archived;
+        assert_eq!([&referrer, &tagged].map(is_archived), [true; 2]);
+        assert_eq!(archived(&world, CACHED)[2], listed[0].digest != platform.digest);
+        // The index does not keep its owner from archiving a signature either.
+        world.ok(set_archived(CACHED, referrer.digest, false));
+        world.ok(set_archived(CACHED, referrer.digest, true));
+    }
+}
+
+#[test]
+fn an_index_needs_a_child_whose_subject_is_elsewhere() {
+    let (mut world, [.., referrer]) = (all_archived(MAX_LEVEL), parts());
+    push(&mut world, None, &index(&[&referrer]));
+    assert_eq!(archived(&world, OWN), [true, true, true, false]);
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn app() -> Image {
 }
 
 /// Returns a manifest whose only layer, blob `byte`, is one of cosign's signatures.
-fn signature(byte: u8, subject: Option<&Image>) -> Image {
+pub(super) fn signature(byte: u8, subject: Option<&Image>) -> Image {
     let text = String::from_utf8(image(&[byte], subject).bytes.to_vec()).unwrap();
     Image::of(text.replace("vnd.oci.image.layer.v1.tar", "vnd.dev.cosign.simplesigning.v1+json"))
 }

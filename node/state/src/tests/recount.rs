@@ -133,9 +133,9 @@ pub(crate) fn check(replica: &Replica) {
         assert!(images.any(|(image, _)| image == key), "an archive record has no image");
         let (name, digest) = read_digest_key(ARCHIVED_IMAGES, &key).unwrap();
         let is_archived = |digest: &Digest| tables.archive(&name, digest).unwrap().is_some_and(|it| it.archived);
-        if tables.meta().unwrap().restores_whole_images() && is_archived(&digest) {
-            let mut indexes = tables.parent_lists(&name, &digest).unwrap();
-            indexes.retain(|index| tables.needs_child(&name, index, &digest).unwrap());
+        let is_needed = !tables.holds_signatures(&name, &digest).unwrap();
+        if tables.meta().unwrap().restores_whole_images() && is_archived(&digest) && is_needed {
+            let indexes = tables.parent_lists(&name, &digest).unwrap();
             assert!(indexes.iter().all(is_archived), "an active index lists the archived image {digest}");
         }
     }
