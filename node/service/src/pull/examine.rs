@@ -5,7 +5,7 @@ mod layers;
 use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_base::causes;
 use flotilla_oci::{Digest, Manifest, Reference};
-use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
+use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, image::Provenance, template::Scenario};
 use flotilla_state::View;
 use flotilla_transfer::Presence;
 use flotilla_upstream::{Priority, UpstreamError};
@@ -42,7 +42,10 @@ impl Pull {
     ) -> Result<Explanation, ServiceError> {
         let view = self.context.view.load();
         let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
-        let exists = view.tables().repository(&target.repository)?.is_some();
+        let repository = view.tables().repository(&target.repository)?;
+        let exists = repository.is_some();
+        let is_frozen =
+            repository.zip(reference.tag()).is_some_and(|(it, tag)| it.settings.mutability.is_immutable(tag));
         let of_rule = |step: ExplainedStep| match target.rule().filter(|_| step.hint.is_some()) {
             Some(rule) => step.due_to(Setting::CacheRule, rule),
             None => step,
@@ -62,16 +65,10 @@ impl Pull {
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
         };
         let digest = cached.manifest().map(|manifest| manifest.digest);
-        let served = if matches!(cached, CacheState::Fresh(_)) { digest } else { named.or(digest) };
-        let archive = served.map(|served| self.context.view.load().tables().archive(&target.repository, &served));
-        steps.push(match archive.transpose()?.flatten() {
-            Some(record) if record.archived => {
-                let hint = "`aws ecr update-image-storage-class --target-storage-class STANDARD` restores it";
-                ExplainedStep::failed(Step::Tag, "the image is archived, which hides it from pulls", hint)
-                    .due_to(Setting::Images, &target.repository)
-            }
-            _ => examine_tag(target, reference, &cached, exists),
-        });
+        let may_move = matches!(cached, CacheState::Due(_)) && !is_frozen;
+        let served = if may_move { named.or(digest) } else { digest.or(named) };
+        let archived = self.examine_archive(target, served, may_move && named.is_none())?;
+        steps.push(archived.unwrap_or_else(|| examine_tag(target, reference, &cached, exists)));
         if let Some(origin) = target.origin.as_ref().filter(|_| live && upstream.finding != StepResult::Failed) {
             let served = served.map_or_else(|| reference.clone(), Reference::Digest);
             let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served)).await?);
@@ -107,6 +104,27 @@ impl Pull {
             Err(Failure::Absent) => Ok(CacheState::NotCached),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Returns a failed step if the image or a manifest that it lists is archived.
+    fn examine_archive(
+        &self,
+        target: &Target,
+        image: Option<Digest>,
+        may_move: bool,
+    ) -> Result<Option<ExplainedStep>, ServiceError> {
+        let (Some(image), view) = (image, self.context.view.load()) else { return Ok(None) };
+        let (name, tables) = (&target.repository, view.tables());
+        for part in [image].into_iter().chain(tables.children(name, &image)?) {
+            if tables.is_archived(name, &part)? {
+                let what = if part == image { "the image".to_owned() } else { format!("its part {part}") };
+                let unless = if may_move { ", unless the upstream has moved the tag" } else { "" };
+                let text = format!("{what} is archived, so a pull fails{unless}");
+                let hint = "`aws ecr update-image-storage-class --target-storage-class STANDARD` restores it";
+                return Ok(Some(ExplainedStep::failed(Step::Tag, text, hint).due_to(Setting::Images, name)));
+            }
+        }
+        Ok(None)
     }
 
     fn examine_rule(&self, view: &View, target: &Target, is_stored: bool) -> ExplainedStep {
@@ -200,10 +218,13 @@ impl Pull {
             return Ok(Vec::new());
         };
         let layers = self.context.view.load().tables().blobs_of(&target.repository, &parsed)?;
+        let image = self.context.view.load().tables().image(&target.repository, &manifest.digest)?;
+        let is_fetchable = target.origin.is_some() && image.is_none_or(|image| image.provenance == Provenance::Cached);
+        let absent = if is_fetchable { BlobState::Fetchable } else { BlobState::Missing };
         let mut blobs = Vec::with_capacity(layers.len() + parsed.children.len());
         for child in parsed.children {
             let is_stored = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
-            let state = if is_stored { BlobState::Stored } else { absent(target) };
+            let state = if is_stored { BlobState::Stored } else { absent };
             blobs.push(ExplainedBlob { digest: child.digest, size: child.size, state });
         }
         let nowhere = self.context.transfer.stored_nowhere(layers.iter().map(|blob| blob.digest).collect()).await;
@@ -213,16 +234,12 @@ impl Pull {
                 _ if !nowhere.contains(&blob.digest) => BlobState::Stored,
                 Presence::Complete => BlobState::Stored,
                 Presence::Growing => BlobState::Growing,
-                Presence::Absent => absent(target),
+                Presence::Absent => absent,
             };
             blobs.push(ExplainedBlob { digest: blob.digest, size: blob.size, state });
         }
         Ok(blobs)
     }
-}
-
-fn absent(target: &Target) -> BlobState {
-    if target.origin.is_some() { BlobState::Fetchable } else { BlobState::Missing }
 }
 
 fn examine_template(view: &View, target: &Target, exists: bool) -> ExplainedStep {
@@ -304,7 +321,7 @@ fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
         _ => ExplainedStep::failed(
             Step::Blobs,
             format!("{text}; {missing} are lost, and no rule can fetch them again"),
-            "recreate the cache rule that fetched them",
+            "push the image again, or recreate the cache rule that fetched it",
         )
         .due_to(Setting::CacheRules, ""),
     }
