@@ -5,6 +5,7 @@ use std::{fs, process::Command};
 use cluster_tests::{
     Content, Image, Upstream,
     clients::{Containerd, Cosign, installed, required, run},
+    upstream::{Fault, On, Times},
 };
 
 use crate::{
@@ -137,19 +138,23 @@ fn assert_clients_replace_lost_layers(allows_anonymous: bool) {
 /// The upstream never had the layer, so its answer says nothing about it. A copy may return with a node or a disk.
 #[test]
 fn an_unreadable_pushed_layer_below_a_cache_rule_is_not_called_unknown() {
-    let (hub, image, repository) = (Upstream::start(), Image::oci(7_600, &[900]), "docker-hub/team/app");
+    let (hub, image, repository) = (Upstream::start(), Image::oci(7_600, &[900, 901]), "docker-hub/team/app");
     let mut site = Site::start_with(FIRST, 1, &[], |builder| builder.upstream(DOCKER_HUB, &hub));
     create_rule(&site.aws(), "docker-hub", DOCKER_HUB);
     site.run("rule set docker-hub --allow-push");
     site.push(repository, "v1", &image);
-    fs::remove_file(blob_file(&site.cluster, 0, &image.layers()[0])).unwrap();
+    image.layers().iter().for_each(|layer| fs::remove_file(blob_file(&site.cluster, 0, layer)).unwrap());
     site.cluster.kill(0);
     site.cluster.restart(0);
-    let answer = || {
-        let answer = site.client().get(&blob_path(repository, &image.layers()[0]));
+    let answer = |layer: usize| {
+        let answer = site.client().get(&blob_path(repository, &image.layers()[layer]));
         (answer.status, answer.json()["errors"][0]["detail"]["reason"].as_str().unwrap().to_owned())
     };
-    let online = answer();
+    // Docker Hub denies a repository that it does not have.
+    hub.fault(On::blob(image.layers()[1].digest()), Times::Always, Fault::status(403));
+    let (unknown, denied) = (answer(0), answer(1));
+    let explained = site.command(&format!("explain {repository}:v1")).output().unwrap();
+    assert_eq!(explained.status.code(), Some(17), "{}", String::from_utf8_lossy(&explained.stdout));
     site.run("rule set docker-hub --offline");
-    assert_eq!([online, answer()], [(); 2].map(|()| (502, "lost".to_owned())));
+    assert_eq!([unknown, denied, answer(0)], [(); 3].map(|()| (502, "lost".to_owned())));
 }

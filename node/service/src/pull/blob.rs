@@ -246,20 +246,22 @@ impl BlobProver {
 
     /// Opens a linked blob. If no node has a copy any more, the blob is fetched from the upstream again.
     ///
-    /// Fails with `Absent` if the upstream no longer has a blob that was only cached. Any other that cannot be found is
-    /// `Lost`, since a copy may come back.
+    /// The upstream's failure counts only for a blob that was merely cached. Any other that cannot be found is `Lost`,
+    /// since a copy may come back.
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
-        let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
-        if is_unavailable && Box::pin(self.context.servable.wait_for_holder(&wanted.digest)).await? {
+        let is_unavailable = |it: &Failure| matches!(it, Failure::Absent | Failure::Upstream(_));
+        if opened.as_ref().is_err_and(is_unavailable)
+            && Box::pin(self.context.servable.wait_for_holder(&wanted.digest)).await?
+        {
             opened = Box::pin(self.open(caller, wanted)).await;
         }
-        match opened {
-            Err(Failure::Absent) if wanted.origin.is_none() || self.context.servable.is_durable(&wanted.digest)? => {
-                Err(Failure::Transfer(TransferError::Lost(wanted.digest)))
-            }
-            opened => opened,
+        if opened.as_ref().is_err_and(is_unavailable)
+            && (wanted.origin.is_none() || self.context.servable.is_durable(&wanted.digest)?)
+        {
+            return Err(Failure::Transfer(TransferError::Lost(wanted.digest)));
         }
+        opened
     }
 
     /// Opens a blob that the repository is already allowed to serve. If this starts a fill, it counts against the

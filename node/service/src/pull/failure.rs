@@ -72,7 +72,6 @@ impl Failure {
     pub(super) fn upstream_status(&self) -> Option<u16> {
         match self {
             Self::Upstream(error) => error.status(),
-            Self::Transfer(TransferError::Upstream(error)) => error.status(),
             Self::Absent => Some(404),
             _ => None,
         }
