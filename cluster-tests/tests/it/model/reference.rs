@@ -25,7 +25,7 @@ pub struct Contents {
     pub tags: BTreeMap<String, ItemId>,
     /// Signatures and artifacts that may or may not exist, such as those of a deleted image. They must do no harm.
     pub leftovers: BTreeSet<ItemId>,
-    /// Those of `images` that are archived.
+    /// The archived images. Each of them is in `images` too.
     archived: BTreeSet<ItemId>,
     pub has_gate: bool,
     pub is_frozen: bool,
