@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, Host, SingleFlight, TtlCache};
@@ -99,13 +99,7 @@ impl Core {
     }
 
     /// Downloads the blob through another node, which has it or fetches it. Used when this node cannot store the blob.
-    /// Asks `holders` first.
-    pub(crate) async fn download_via_peer(
-        &self,
-        wanted: &BlobRequest,
-        origin: Option<&Origin>,
-        holders: Vec<NodeId>,
-    ) -> Option<Download> {
+    pub(crate) async fn download_via_peer(&self, wanted: &BlobRequest, origin: Option<&Origin>) -> Option<Download> {
         if self.cluster.is_alone() {
             return None;
         }
@@ -119,7 +113,8 @@ impl Core {
             seen: self.cluster.applied(),
         };
         let heads = self.cluster.other_candidates(&wanted.digest).into_iter().take(MAX_PASS_THROUGH_NODES);
-        for node in holders.into_iter().chain(heads) {
+        let holders = self.cluster.holders(&wanted.digest).await;
+        for node in holders.iter().filter(|holder| holder.is_complete()).map(|holder| holder.node).chain(heads) {
             match self.cluster.want(node, &request).await {
                 Ok(remote) => return Some(Download { len: remote.len, body: remote.body.into_stream() }),
                 Err(cut) => {
@@ -146,9 +141,7 @@ impl Core {
     ) -> Result<(ByteLen, ByteStream), TransferError> {
         let (digest, len) = (wanted.digest, wanted.len);
         let opened = match opened {
-            None if reason != PassThroughReason::Unproven => {
-                self.download_via_peer(wanted, Some(origin), Vec::new()).await
-            }
+            None if reason != PassThroughReason::Unproven => self.download_via_peer(wanted, Some(origin)).await,
             opened => opened,
         };
         let (permit, opened) = match self.fetch.upstream_host(origin) {

@@ -35,9 +35,8 @@ impl Core {
 
     /// Streams the blob from another node, which spares the bucket a read, or else from its object.
     async fn stream_copy(self: &Arc<Self>, wanted: &BlobRequest) -> Result<(ByteLen, ByteStream), TransferError> {
-        let (digest, holders) = (wanted.digest, self.cluster.holders(&wanted.digest).await);
-        let holders = holders.iter().filter(|holder| holder.is_complete()).map(|holder| holder.node).collect();
-        let download = match self.download_via_peer(wanted, None, holders).await {
+        let digest = wanted.digest;
+        let download = match self.download_via_peer(wanted, None).await {
             Some(download) => download,
             None => self.open_object(&digest, 0).await?,
         };

@@ -14,13 +14,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Client, Cluster, Image, cluster::Builder, wait_for, wait_for_some};
+use cluster_tests::{
+    Client, Cluster, Content, Image, Upstream,
+    cluster::Builder,
+    upstream::{Fault, On, Times},
+    wait_for, wait_for_some,
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::{
     cluster::assert_served,
-    common::{MIB, WAIT_TIMEOUT, assert_complete, blob_path, manifest_path},
+    common::{
+        APP as CACHED, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, create_rule, manifest_path, pull,
+    },
     damage::{intact_copies, start_accepting_pushes, wait_for_copies},
     push,
     runbook::{command, run_on_node},
@@ -120,13 +127,19 @@ fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
 }
 
 /// After a promotion, the other surviving node restarts and rejoins under a new id. A layer that only this node has
-/// must not be reported as lost in the meantime.
+/// must not be reported as lost in the meantime, nor fail with its upstream.
 #[test]
 fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 4));
-    let image = Image::oci(815, &[500; 40]);
+    let hub = Upstream::start();
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 4).upstream(DOCKER_HUB, &hub));
+    let [image, cached] = [815, 816].map(|seed| Image::oci(seed, &[500; 40]));
     push(&push::root(&cluster, 0), "early", &image);
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    hub.put("library/app", "latest", &cached);
+    pull(&cluster.client(0), CACHED, "latest", &cached);
     image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    cached.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 2));
+    hub.fault(On::blobs(), Times::Always, Fault::status(404));
     let seen = cluster.nodes_seen_by(0).unwrap();
     let votes =
         |node: &usize| seen.iter().any(|seen| seen["nodeName"] == cluster.name(*node) && seen["role"] != "LEARNER");
@@ -140,9 +153,18 @@ fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
         survivors().find(|node| run_on_node(&cluster, *node, &promote).is_ok())
     });
 
-    let elsewhere = image.layers().iter().find(|layer| !intact_copies(&cluster, layer).contains(&promoted));
-    let layer = elsewhere.expect("a layer that the promoted node lacks");
-    assert_complete(&push::root(&cluster, promoted).fetch(&blob_path(APP, layer), &[]), layer);
+    let is_elsewhere = |layer: &&Content| {
+        let holders = intact_copies(&cluster, layer);
+        !holders.contains(&promoted) && survivors().any(|node| holders.contains(&node))
+    };
+    // The pulls run side by side, because the first would outlast the rejoin.
+    thread::scope(|scope| {
+        for (repository, image) in [(APP, &image), (CACHED, &cached)] {
+            let layer = image.layers().iter().find(is_elsewhere).expect("a layer that only the other survivor has");
+            let root = push::root(&cluster, promoted);
+            scope.spawn(move || assert_complete(&root.fetch(&blob_path(repository, layer), &[]), layer));
+        }
+    });
 }
 
 /// A normal shutdown waits for load balancers and clients, here for an hour each. The restart during a promotion must

@@ -73,8 +73,9 @@ impl ClusterHandle {
             return Vec::new();
         }
         let read_set = self.read_set(digest);
-        let holders = self.holders_among(&read_set, digest).await;
-        if !holders.is_empty() {
+        let mut holders = self.holders_among(&read_set, digest).await;
+        // A partial copy may be the empty file of the node that waits for this search.
+        if holders.iter().any(Holder::is_complete) {
             return holders;
         }
         let nodes = self.nodes();
@@ -82,9 +83,8 @@ impl ClusterHandle {
         // A lost node may run and have the blob, while this node cannot learn that it has resumed.
         let all = nodes.map.nodes().iter().map(|node| node.id).chain(nodes.resumable.iter().copied());
         let rest = all.filter(|node| !read_set.contains(node));
-        let rest: Vec<NodeId> = if self.is_durable(digest) {
-            // The blob must never be lost. For example, a node that rejoins after a disaster recovery still has its
-            // blobs, but the hash ring now assigns them to other nodes.
+        let rest: Vec<NodeId> = if self.was_stored(digest) {
+            // An edge copy may be the last one, and a node that rejoins has blobs that the ring assigns to others.
             rest.collect()
         } else if self.is_cut_off() {
             // The neighbours may have stored the blob by another ring.
@@ -92,7 +92,9 @@ impl ClusterHandle {
         } else {
             return holders;
         };
-        self.holders_among(&rest, digest).await
+        holders.extend(self.holders_among(&rest, digest).await);
+        holders.sort_by_key(|holder| !holder.is_complete());
+        holders
     }
 
     /// Returns the region head if it answers, and has the blob or is fetching it from the upstream. Returns `None` if
@@ -109,6 +111,12 @@ impl ClusterHandle {
     pub(crate) async fn has_blob_or_lease(&self, node: NodeId, digest: &Digest) -> bool {
         let held = self.holders_among(&[node], digest).await.pop().map(|holder| holder.held);
         matches!(held, Some(Holding::Complete { .. } | Holding::Partial { has_lease: true, .. }))
+    }
+
+    /// Returns whether some node has had the blob. A search for any other would only delay its first download.
+    fn was_stored(&self, digest: &Digest) -> bool {
+        let record = self.view.load().tables().blob(digest).ok().flatten();
+        record.is_some_and(|record| record.size.is_some() || record.is_durable())
     }
 
     pub(crate) fn is_durable(&self, digest: &Digest) -> bool {

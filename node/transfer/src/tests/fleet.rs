@@ -24,7 +24,7 @@ use flotilla_peer::{
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{BoxFuture, ByteStream, Host, Publisher, StreamError, Tasks};
-use flotilla_state::{Cluster, Command, CommandBatch, MAX_LEVEL, Op, Overlay, PushBlob, View};
+use flotilla_state::{Cluster, Command, CommandBatch, LinkBlob, MAX_LEVEL, Op, Overlay, PushBlob, View};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
@@ -220,6 +220,14 @@ impl Fleet {
         let create = Op::CreateRepository { name: repository.clone(), settings: Box::default() };
         let push = PushBlob { repository, incarnation: 1, digest, size, home: "r".into(), copies, from: None };
         self.replace_state([create, Op::PushBlob(Box::new(push))]);
+    }
+
+    /// Records in the state of every node that a repository has cached the blob.
+    pub(super) fn record_link(&self, digest: Digest, size: ByteLen) {
+        let repository: Name = "hub/app".parse().unwrap();
+        let create = Op::CreateRepository { name: repository.clone(), settings: Box::default() };
+        let link = LinkBlob { repository, expect_incarnation: Some(1), origin: None, digest, size, copies: Vec::new() };
+        self.replace_state([create, Op::LinkBlob(link)]);
     }
 
     fn replace_state(&self, ops: impl IntoIterator<Item = Op>) {

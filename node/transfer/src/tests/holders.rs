@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{
     LEN, expect_local,
-    fake::{Reply, blob_of, digest_of, read_all, store_blob},
+    fake::{Reply, blob_of, digest_of, read_all, read_stream, store_blob},
     fleet::Fleet,
     ignore_delivery, pull_blob, wanted,
 };
@@ -62,6 +62,34 @@ async fn a_stored_blob_is_copied_without_waiting_for_a_lease() {
     store_blob(&fleet.node(order[1]).blobs, &bytes).await;
     let took = took(&fleet, order[0], &wanted).await;
     assert!(took < Duration::from_secs(1), "{took:?}");
+}
+
+/// The owners may have evicted their copies, or a rejoin may have given the holder another place in the ring.
+#[tokio::test(start_paused = true)]
+async fn a_blob_is_served_from_any_node_even_if_the_others_have_no_room() {
+    for (room, is_pushed) in
+        [(ByteLen::gib(1), true), (ByteLen::gib(1), false), (ByteLen(1), true), (ByteLen(1), false)]
+    {
+        let (nodes, bytes) = (Vec::from_iter((1..=8).map(|id| (NodeId(id), "r"))), blob_of(30, LEN));
+        let wanted = BlobRequest { len: Some(ByteLen(LEN as u64)), ..wanted(&bytes, "a") };
+        let likely = Fleet::new(8).await.node(NodeId(1)).transfer.core.cluster.read_set(&wanted.digest);
+        let holder = (1..=8).map(NodeId).find(|node| !likely.contains(node)).unwrap();
+        let fleet = Fleet::with_store_sizes(&nodes, |node| if node == holder { ByteLen::gib(1) } else { room }).await;
+        fleet.fetch.script("a", (0..8).map(|_| Reply::Throttled));
+        match is_pushed {
+            true => fleet.record_push(wanted.digest, ByteLen(LEN as u64), Vec::new()),
+            false => fleet.record_link(wanted.digest, ByteLen(LEN as u64)),
+        }
+        store_blob(&fleet.node(holder).blobs, &bytes).await;
+        let blob = fleet
+            .node(likely[3])
+            .transfer
+            .open(&wanted)
+            .await
+            .unwrap_or_else(|error| panic!("{room}, {is_pushed}: {error}"));
+        assert_eq!(read_stream(blob.into_stream()).await.unwrap(), bytes);
+        assert!(fleet.fetch.opened().is_empty(), "a stored blob must not be fetched again");
+    }
 }
 
 #[tokio::test(start_paused = true)]
