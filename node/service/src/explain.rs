@@ -64,14 +64,18 @@ impl Explain {
         }
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
         let (reference, allowed) = (&request.reference, self.decision(request, &target)?);
-        let decision = match self
-            .servable
-            .check_manifest(&target.repository, reference.tag(), examined.digest.as_ref().or(reference.digest()))
-            .await
+        let (name, digest) = (&target.repository, examined.digest.as_ref().or(reference.digest()));
+        let (mut checked, mut concerns) =
+            (self.servable.check_manifest(name, reference.tag(), digest).await, String::new());
+        if let (Ok(()), Some(digest)) = (&checked, digest)
+            && let Some((part, refusal)) = self.servable.blocked_part(name, *digest)?
         {
+            (checked, concerns) = (Err(refusal), format!("; this concerns the index's image {part}"));
+        }
+        let decision = match checked {
             Err(ref blocked @ ServiceError::Blocked { ref what, .. }) => {
-                ExplainedStep::failed(Step::Decision, blocked.to_string(), "`flotilla image unblock` removes the block")
-                    .due_to(Setting::Block, what)
+                let hint = "`flotilla image unblock` removes the block";
+                ExplainedStep::failed(Step::Decision, format!("{blocked}{concerns}"), hint).due_to(Setting::Block, what)
             }
             _ if allowed.finding != StepResult::Ok => allowed,
             Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {

@@ -43,7 +43,8 @@ pub struct ExplainedBlob {
     pub state: BlobState,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The variants go from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BlobState {
     /// Stored completely, on this node or another.
     Stored,

@@ -78,6 +78,16 @@ impl Servable {
         self.blocks.check(repository, tag, digest)
     }
 
+    /// Returns the first blocked manifest that an image lists at any depth, with its refusal.
+    pub(crate) fn blocked_part(
+        &self,
+        name: &Name,
+        image: Digest,
+    ) -> Result<Option<(Digest, ServiceError)>, StoreError> {
+        let parts = self.view.load().tables().with_parts(name, image)?;
+        Ok(parts.into_iter().skip(1).find_map(|part| Some((part, self.blocks.check(name, None, Some(&part)).err()?))))
+    }
+
     /// Checks that a blob may be read.
     pub(crate) async fn check_blob(&self, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
         self.check_open(repository).await?;

@@ -55,7 +55,8 @@ fn through_mirror(node: &Node, model: &Model<'_>, repository: RepositoryId, item
 fn explanation(node: &Node, model: &Model<'_>, repository: RepositoryId, item: ItemId) -> Attempt {
     let image = format!("{}@{}", REPOSITORIES[repository].name, model.catalogue.items[item].image.digest());
     let (found, verdict) = (node.flotilla("ExplainImage", &json!({"image": image}))?, model.verdict(repository, item));
-    let is_right = found["failedStep"].is_null() == (verdict == Verdict::Served);
+    let is_served = |part| model.verdict(repository, part) == Verdict::Served;
+    let is_right = found["failedStep"].is_null() == model.catalogue.with_children(item).into_iter().all(is_served);
     ensure(is_right, || format!("item {item} is {verdict:?}, but its explanation is {}", found["steps"]))
 }
 

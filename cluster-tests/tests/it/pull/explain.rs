@@ -2,14 +2,18 @@
 //! first step that fails.
 
 use cluster_tests::{
-    Flotilla, Image,
+    Content, Flotilla, Image,
     aws::Aws,
     upstream::{Cut, Fault, On, Times},
     wait_for,
 };
 use serde_json::{Value, json};
 
-use crate::support::common::{APP, WAIT_TIMEOUT, client, pull, with_image};
+use crate::support::{
+    common::{APP, WAIT_TIMEOUT, blob_path, client, manifest_path, pull, with_image},
+    damage::blob_file_in,
+    push,
+};
 
 /// Runs `flotilla explain --json` and returns its exit code and parsed output.
 fn explain(flotilla: &Flotilla, arguments: &[&str]) -> (i32, Value) {
@@ -102,6 +106,54 @@ fn a_live_explanation_tries_the_missing_layers() {
     hub.heal();
     hub.fault(On::blob(layer), Times::Always, Fault::CutBody { after_bytes: 0, how: Cut::Fin });
     assert_eq!(explain(&flotilla, &[APP, "--live"]).0, 17);
+}
+
+/// Deletes a blob's file while the node is off, because a running one would serve the open file.
+fn lose(flotilla: &mut Flotilla, blob: &Content) {
+    flotilla.kill();
+    std::fs::remove_file(blob_file_in(&flotilla.folder().join("n1"), blob)).unwrap();
+    flotilla.start_again();
+}
+
+/// A client goes on from an index to a platform and its layers, at any depth.
+#[test]
+fn an_index_fails_if_one_of_its_parts_cannot_be_pulled() {
+    let (kept, part) = (Image::oci(114, &[1000]), Image::oci_for("arm64", 115, &[1000]));
+    let inner = Image::index(vec![part.clone()]);
+    let (_hub, mut flotilla) = with_image(&kept);
+    let root = push::signed_in(client(&flotilla), &Aws::root(&flotilla));
+    Aws::root(&flotilla).ecr("CreateRepository", &json!({"repositoryName": "own"}));
+    [&kept, &part, &inner].iter().for_each(|image| push::image(&root, "own", image.digest(), image));
+    push::image(&root, "own", "latest", &Image::index(vec![kept, inner.clone()]));
+    assert_eq!(explain(&flotilla, &["own"]).0, 0);
+
+    let by_digest = format!("own@{}", part.digest());
+    flotilla.run(&["image", "block", &by_digest, "--reason", "a test"]);
+    assert_eq!(root.get(&manifest_path("own", part.digest())).status, 403);
+    let (code, explained) = explain(&flotilla, &["own"]);
+    assert!(code == 14 && step(&explained, "DECISION")["text"].to_string().contains(part.digest()), "{explained:#}");
+    flotilla.run(&["image", "unblock", &by_digest]);
+    assert_eq!(explain(&flotilla, &["own"]).0, 0);
+
+    lose(&mut flotilla, &part.layers()[0]);
+    assert_eq!(root.get(&blob_path("own", &part.layers()[0])).status, 502);
+    let (code, explained) = explain(&flotilla, &["own"]);
+    let parts = &explained["blobs"];
+    assert!(code == 17 && parts[0]["state"] == "HELD" && parts[1]["state"] == "MISSING", "{explained:#}");
+    assert_eq!(parts[1]["digest"], inner.digest());
+}
+
+#[test]
+fn a_live_explanation_of_a_lost_pushed_layer_advises_a_new_push() {
+    let (_hub, mut flotilla) = with_image(&Image::oci(116, &[1000]));
+    let (root, pushed) = (push::signed_in(client(&flotilla), &Aws::root(&flotilla)), Image::oci(117, &[1000]));
+    pull(&root, APP, "latest", &Image::oci(116, &[1000]));
+    flotilla.run(&["rule", "update", "docker-hub", "--allow-push"]);
+    push::image(&root, APP, "own", &pushed);
+    lose(&mut flotilla, &pushed.layers()[0]);
+    assert_eq!(root.get(&blob_path(APP, &pushed.layers()[0])).status, 502);
+    let (code, explained) = explain(&flotilla, &[&format!("{APP}:own"), "--live"]);
+    assert!(code == 17 && step(&explained, "BLOBS")["hint"].to_string().contains("push the image"), "{explained:#}");
 }
 
 #[test]

@@ -43,7 +43,7 @@ shapes! {
         image_digest: String,
         /// The steps in the order of a pull. Steps that depend on a failed step are skipped.
         steps: Vec<ExplainedStep>,
-        /// The blobs and child manifests that the stored manifest refers to.
+        /// The blobs and child manifests that the stored manifest refers to. A child has the worst state of its parts.
         blobs: Vec<ExplainedBlob>,
         + /// Whether the stored image could be pulled without its upstream; absent when no manifest is stored.
         complete: bool,

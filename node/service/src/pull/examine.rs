@@ -1,13 +1,13 @@
 //! Evaluates the individual steps of a pull for `explain`, without side effects.
 
 mod layers;
+mod parts;
 
 use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_base::causes;
-use flotilla_oci::{Digest, Manifest, Reference};
-use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, image::Provenance, template::Scenario};
+use flotilla_oci::{Digest, Reference};
+use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template::Scenario};
 use flotilla_state::View;
-use flotilla_transfer::Presence;
 use flotilla_upstream::{Priority, UpstreamError};
 
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
@@ -59,7 +59,7 @@ impl Pull {
         let mut blobs = Vec::new();
         let mut of_blobs = match cached.manifest() {
             Some(manifest) => {
-                blobs = self.blobs_of(target, manifest).await?;
+                blobs = self.parts_of(target, manifest).await?;
                 examine_blobs(&blobs)
             }
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
@@ -75,7 +75,9 @@ impl Pull {
             if digest.is_some() {
                 tried.text = format!("{}; {}", of_blobs.text, tried.text);
             }
-            of_blobs = tried;
+            // The upstream cannot be blamed for lacking what was pushed.
+            let are_lost = of_blobs.finding == StepResult::Failed && tried.finding != StepResult::Ok;
+            of_blobs = if are_lost { ExplainedStep { text: tried.text, ..of_blobs } } else { tried };
         }
         steps.extend([of_rule(upstream), of_blobs]);
         Ok(Explanation { steps, blobs, digest, ..Explanation::default() })
@@ -106,7 +108,7 @@ impl Pull {
         }
     }
 
-    /// Returns a failed step if the image or a manifest that it lists is archived.
+    /// Returns a failed step if the image or one of its parts is archived.
     fn examine_archive(
         &self,
         target: &Target,
@@ -115,7 +117,7 @@ impl Pull {
     ) -> Result<Option<ExplainedStep>, ServiceError> {
         let (Some(image), view) = (image, self.context.view.load()) else { return Ok(None) };
         let (name, tables) = (&target.repository, view.tables());
-        for part in [image].into_iter().chain(tables.children(name, &image)?) {
+        for part in tables.with_parts(name, image)? {
             if tables.is_archived(name, &part)? {
                 let what = if part == image { "the image".to_owned() } else { format!("its part {part}") };
                 let unless = if may_move { ", unless the upstream has moved the tag" } else { "" };
@@ -211,34 +213,6 @@ impl Pull {
             }
         };
         (step, digest)
-    }
-
-    async fn blobs_of(&self, target: &Target, manifest: &ServedManifest) -> Result<Vec<ExplainedBlob>, ServiceError> {
-        let Ok(parsed) = Manifest::parse(Some(&manifest.media_type.0), &manifest.bytes) else {
-            return Ok(Vec::new());
-        };
-        let layers = self.context.view.load().tables().blobs_of(&target.repository, &parsed)?;
-        let image = self.context.view.load().tables().image(&target.repository, &manifest.digest)?;
-        let is_fetchable = target.origin.is_some() && image.is_none_or(|image| image.provenance == Provenance::Cached);
-        let absent = if is_fetchable { BlobState::Fetchable } else { BlobState::Missing };
-        let mut blobs = Vec::with_capacity(layers.len() + parsed.children.len());
-        for child in parsed.children {
-            let is_stored = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
-            let state = if is_stored { BlobState::Stored } else { absent };
-            blobs.push(ExplainedBlob { digest: child.digest, size: child.size, state });
-        }
-        let nowhere = self.context.transfer.stored_nowhere(layers.iter().map(|blob| blob.digest).collect()).await;
-        let nowhere = nowhere.map_err(ServiceError::Transfer)?;
-        for blob in layers {
-            let state = match self.context.transfer.presence(&blob.digest).await.map_err(ServiceError::Transfer)? {
-                _ if !nowhere.contains(&blob.digest) => BlobState::Stored,
-                Presence::Complete => BlobState::Stored,
-                Presence::Growing => BlobState::Growing,
-                Presence::Absent => absent,
-            };
-            blobs.push(ExplainedBlob { digest: blob.digest, size: blob.size, state });
-        }
-        Ok(blobs)
     }
 }
 

@@ -45,6 +45,12 @@ impl Tables<'_> {
         Ok(index.map(|index| index.child_digests().collect()).unwrap_or_default())
     }
 
+    /// Returns an image, followed by the manifests that it lists at any depth.
+    pub fn with_parts(&self, repository: &Name, image: Digest) -> Result<Vec<Digest>, StoreError> {
+        let parts = Walk::reach(self.children(repository, &image)?, |part| self.children(repository, part))?;
+        Ok([image].into_iter().chain(parts).collect())
+    }
+
     pub fn is_archived(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
         Ok(self.archive(repository, image)?.is_some_and(|record| record.archived))
     }

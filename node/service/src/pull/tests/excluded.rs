@@ -75,10 +75,16 @@ async fn a_listed_signature_can_be_archived_and_the_explanation_of_its_index_say
     let child = json!({"mediaType": MediaType::OCI_MANIFEST, "digest": digest.to_string(), "size": signature.len()});
     let index = json!({"schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": [child]});
     bench.upstream.put_manifest_as(MediaType::OCI_INDEX, TRUSTED, "library/nginx", "list", &index.to_string().into());
-    for tag in ["part", "list"] {
+    let (listed, size) = (digest_of(index.to_string().as_bytes()).to_string(), index.to_string().len());
+    let child = json!({"mediaType": MediaType::OCI_INDEX, "digest": listed, "size": size});
+    let outer = json!({"schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": [child]});
+    bench.upstream.put_manifest_as(MediaType::OCI_INDEX, TRUSTED, "library/nginx", "outer", &outer.to_string().into());
+    for tag in ["part", "list", "outer"] {
         bench.manifest("dh/nginx", tag).await.unwrap();
     }
     assert!(is_explained_as_served(&bench, "dh/nginx", "list").await);
     bench.propose(Op::ArchiveImage { repository: "dh/nginx".parse().unwrap(), digest, archived: true }).await;
-    assert!(!is_explained_as_served(&bench, "dh/nginx", "list").await);
+    for tag in ["list", "outer"] {
+        assert!(!is_explained_as_served(&bench, "dh/nginx", tag).await, "{tag}");
+    }
 }

@@ -1,0 +1,81 @@
+//! Finds out which of an image's blobs and child manifests are stored.
+
+use std::collections::BTreeMap;
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Descriptor, Digest, Manifest, Walk};
+use flotilla_registry::{cache_rule::Target, image::Provenance};
+use flotilla_transfer::Presence;
+
+use crate::{
+    BlobState, ExplainedBlob, ServiceError,
+    pull::{Pull, ServedManifest},
+};
+
+/// What one stored manifest names.
+struct Contents {
+    children: Vec<Descriptor>,
+    blobs: Vec<Descriptor>,
+    /// The state of a part that is not stored.
+    absent: BlobState,
+}
+
+impl Pull {
+    /// Returns what a manifest names. A child has the worst state among its own parts, at any depth.
+    pub(super) async fn parts_of(
+        &self,
+        target: &Target,
+        image: &ServedManifest,
+    ) -> Result<Vec<ExplainedBlob>, ServiceError> {
+        let (stored, order) = self.stored_contents(target, image)?;
+        let (transfer, mut presence) = (&self.context.transfer, BTreeMap::new());
+        let blobs = stored.values().flat_map(|contents| &contents.blobs).map(|blob| blob.digest).collect();
+        let unlikely = Vec::from_iter(transfer.stored_nowhere(blobs).await.map_err(ServiceError::Transfer)?);
+        // A pull finds edge copies too.
+        let surveyed = transfer.survey_all_nodes(&unlikely).await;
+        for (blob, _) in unlikely.into_iter().zip(surveyed).filter(|(_, found)| found.holders.is_empty()) {
+            presence.insert(blob, transfer.presence(&blob).await.map_err(ServiceError::Transfer)?);
+        }
+        let (mut states, mut parts) = (BTreeMap::new(), Vec::new());
+        for digest in order {
+            let Contents { children, blobs, absent } = &stored[&digest];
+            let children = children.iter().map(|child| (child, *states.get(&child.digest).unwrap_or(absent)));
+            let blobs = blobs.iter().map(|blob| match presence.get(&blob.digest) {
+                None | Some(Presence::Complete) => (blob, BlobState::Stored),
+                Some(Presence::Growing) => (blob, BlobState::Growing),
+                Some(Presence::Absent) => (blob, *absent),
+            });
+            let explained =
+                |(part, state): (&Descriptor, _)| ExplainedBlob { digest: part.digest, size: part.size, state };
+            parts = children.chain(blobs).map(explained).collect();
+            states.insert(digest, parts.iter().map(|part| part.state).max().unwrap_or(BlobState::Stored));
+        }
+        Ok(parts)
+    }
+
+    /// Reads the image's stored manifests. Also returns their digests with children first, and so the image's last.
+    fn stored_contents(
+        &self,
+        target: &Target,
+        image: &ServedManifest,
+    ) -> Result<(BTreeMap<Digest, Contents>, Vec<Digest>), StoreError> {
+        let (view, name) = (self.context.view.load(), &target.repository);
+        let (tables, mut walk, mut stored) = (view.tables(), Walk::new([image.digest]), BTreeMap::new());
+        while let Some(digest) = walk.next() {
+            let record = tables.image(name, &digest)?;
+            let manifest = match &record {
+                Some(record) => tables.parsed_manifest(record)?,
+                // Without a majority, the state may lack the image.
+                None if digest == image.digest => Manifest::parse(Some(&image.media_type.0), &image.bytes).ok(),
+                None => None,
+            };
+            let Some(manifest) = manifest else { continue };
+            walk.descend(digest, &manifest);
+            let is_fetchable = target.origin.is_some() && record.is_none_or(|it| it.provenance == Provenance::Cached);
+            let absent = if is_fetchable { BlobState::Fetchable } else { BlobState::Missing };
+            let blobs = tables.blobs_of(name, &manifest)?;
+            stored.insert(digest, Contents { children: manifest.children, blobs, absent });
+        }
+        Ok((stored, walk.children_first().concat()))
+    }
+}
