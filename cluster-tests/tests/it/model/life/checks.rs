@@ -36,6 +36,7 @@ impl World<'_> {
     /// Checks what the nodes promise during the current faults.
     pub fn probe(&mut self) {
         self.probe_pulls();
+        self.probe_other_copies();
         self.probe_failover();
         if let Some(node) = self.node_of_majority() {
             let base = self.clients.layer(1_000);
@@ -65,6 +66,30 @@ impl World<'_> {
                 });
             }
         });
+    }
+
+    /// Pulls through each node an image that it must copy from another one.
+    fn probe_other_copies(&mut self) {
+        let (clients, files) = (self.clients.clone(), Files::of(&self.site));
+        let usable = {
+            let ledger = clients.ledger.lock();
+            &(&self.established & &ledger.serving) - &ledger.left_behind
+        };
+        for node in usable.iter().copied() {
+            let near = Nodes::from_iter(usable.iter().copied().filter(|other| self.are_connected(node, *other)));
+            let is_near = |files: &Files, entry: &Entry| {
+                entry.image.blobs.iter().all(|blob| files.holders(blob).iter().any(|holder| near.contains(holder)))
+            };
+            let lacks = |entry: &Entry| entry.image.blobs.iter().any(|blob| !files.holders(blob).contains(&node));
+            let entries = clients.ledger.lock().select(|it| it.is_settled && lacks(it) && is_near(&files, it));
+            let Some(entry) = pick(&mut self.rng, &entries) else { continue };
+            self.expect(Promise::AnyCopyServes, PROMPTLY, |world| match clients.pull(node, &entry) {
+                Err(error) if is_near(&Files::of(&world.site), &entry) => {
+                    Err(format!("n{} reaches the machines {near:?}, but fails to serve {entry}: {error}", node + 1))
+                }
+                _ => Ok(()),
+            });
+        }
     }
 
     /// Pushes through each node an image whose base layer another node took. The node may refuse that.
@@ -190,7 +215,7 @@ impl World<'_> {
         self.expect_all(Promise::CachedImageStays, PROMPTLY, cached, |_, entry| {
             // Another node knows the image only once it is recorded.
             let other = members.iter().rfind(|node| **node != entry.origin).unwrap_or(&entry.origin);
-            clients.pull(entry.origin, entry).and_then(|()| clients.pull_manifest(*other, entry))
+            clients.pull(*other, entry).and_then(|()| clients.pull(entry.origin, entry))
         });
         self.end(&Fault::UpstreamDown);
         // A node that knows a later image has applied the changes of all these.

@@ -17,6 +17,8 @@ pub enum Promise {
     CachedImageStays,
     /// A running node serves the images whose manifest it has served and whose blobs it has.
     NodeServes,
+    /// It also serves those whose blobs are on any node that it can reach.
+    AnyCopyServes,
     /// A node that has served neither exits nor refuses connections.
     NodeStaysUp,
     /// An intact majority accepts pushes.
