@@ -70,7 +70,7 @@ pub use overlay::{Changes, Overlay};
 pub use payloads::{
     config::{CacheRuleUpdate, Founding, TemplateSettingsUpdate, TemplateUpdate},
     images::{ImageDeletion, ImportImage, LinkBlob, PushBlob, PushImage, TagUpdate, UsageReport},
-    lifecycle::{DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, policy_hash, tags_hash},
+    lifecycle::{DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, policy_hash},
     membership::{Authority, Join, JoinRequest, JoinToken},
     promotion::Promotion,
     referrers::{RecordReferrers, ReferrerList},

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 28;
+pub const MAX_LEVEL: u16 = 29;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -212,13 +212,18 @@ impl Meta {
     }
 
     /// Whether an image leaves the archive with all its parts.
-    pub(crate) fn restores_whole_images(&self) -> bool {
+    pub fn restores_whole_images(&self) -> bool {
         self.level >= 28
     }
 
     /// Whether all nodes can read a token that has a session's id.
     pub fn reads_session_ids(&self) -> bool {
         self.level >= 28
+    }
+
+    /// Whether a lifecycle run notices that an image, or one that it belongs to, was restored or pushed again.
+    pub(crate) fn notices_restored_images(&self) -> bool {
+        self.level >= 29
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

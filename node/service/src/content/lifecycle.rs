@@ -21,7 +21,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Host, Published, TtlCache};
 use flotilla_state::{
-    ArchiveRecord, DueImage, ImageRows, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
+    ArchiveRecord, DueImage, ImageRows, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash,
 };
 use tokio::sync::Semaphore;
 
@@ -80,7 +80,8 @@ pub struct AffectedImage {
     pub digest: Digest,
     pub tags: Vec<Tag>,
     pub pushed_at: Timestamp,
-    pub is_archived: bool,
+    pub archived_at: Option<Timestamp>,
+    activated_at: Option<Timestamp>,
     pub decision: LifecycleDecision,
 }
 
@@ -276,30 +277,29 @@ impl Lifecycle {
             let last = self.view.load().tables().lifecycle_run(name)?;
             let is_old = last.is_none_or(|last| self.view.load().meta.time.since(last) >= IDLE_RUN_RECORD_INTERVAL);
             if always_recorded || is_old {
-                self.propose(repository, text, &[]).await?;
+                self.propose(repository, text, Vec::new()).await?;
             }
             return Ok(LifecycleCounts::default());
         }
-        let counts = self.retire(repository, text, &due).await?;
+        let counts = self.retire(repository, text, Order::of(&self.view, name, &due).await?).await?;
         let LifecycleCounts { expired, archived } = counts;
         tracing::info!(repository = %name, expired, archived, "lifecycle policy applied");
         Ok(counts)
     }
 
-    /// Expires or archives those of the `due` images that nothing has spared since the evaluation.
+    /// Expires or archives those of the due images that nothing has spared since the evaluation.
     async fn retire(
         &self,
         repository: &Repository,
         text: &str,
-        due: &[AffectedImage],
+        mut order: Order<'_>,
     ) -> Result<LifecycleCounts, ServiceError> {
-        let mut order = Order::of(&self.view, &repository.name, due).await?;
         loop {
             let batch = order.next_batch().await?;
             if batch.is_empty() {
                 return Ok(order.counts);
             }
-            self.propose(repository, text, &batch).await?.iter().for_each(|digest| order.finish(digest));
+            self.propose(repository, text, batch).await?.iter().for_each(|digest| order.finish(digest));
         }
     }
 
@@ -308,19 +308,14 @@ impl Lifecycle {
         &self,
         repository: &Repository,
         text: &str,
-        images: &[AffectedImage],
+        images: Vec<DueImage>,
     ) -> Result<Vec<Digest>, ServiceError> {
         self.proposer.check_clock()?;
-        let due = images.iter().map(|image| DueImage {
-            digest: image.digest,
-            tags: tags_hash(&image.tags),
-            archive: image.decision.action == LifecycleAction::Archive,
-        });
         let run = LifecycleRun {
             repository: repository.name.clone(),
             incarnation: repository.incarnation,
             policy: policy_hash(text),
-            images: due.collect(),
+            images,
         };
         match self.proposer.propose_as_node(Op::RunLifecycle(Box::new(run))).await? {
             Outcome::Blobs(done) => Ok(done),
@@ -396,8 +391,8 @@ fn evaluate(
     let in_use = tables.images_in_use(name)?;
     let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
         let decision = decision.filter(|_| !in_use.contains(&image.digest))?;
-        let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;
-        Some(AffectedImage { digest, tags, pushed_at, is_archived: archived_at.is_some(), decision })
+        let LifecycleImage { digest, tags, pushed_at, archived_at, activated_at, .. } = image;
+        Some(AffectedImage { digest, tags, pushed_at, archived_at, activated_at, decision })
     });
     // The list may have taken over the memory of all images.
     let mut affected: Vec<_> = affected.collect();

@@ -119,14 +119,36 @@ impl Applier<'_, '_> {
 
     /// Completes the indexes that earlier levels have restored without their children.
     pub(super) fn migrate_to_level_28(&mut self) -> Result<(), StoreError> {
+        self.unarchive_for_each_record(|this, name, image| {
+            Ok(Vec::from_iter(this.has_active_index(name, image)?.then_some(*image)))
+        })
+    }
+
+    /// Completes the images that levels below 28 have restored without their attachments.
+    pub(super) fn migrate_to_level_29(&mut self) -> Result<(), StoreError> {
+        self.unarchive_for_each_record(|this, name, image| {
+            let (tables, mut left) = (this.tables(), Vec::new());
+            let Some(record) = tables.archive(name, image)?.filter(|it| !it.archived) else { return Ok(left) };
+            for attachment in tables.image(name, image)?.map_or(Ok(Vec::new()), |_| this.archived_along(name, image))? {
+                if tables.archive(name, &attachment)?.is_some_and(|it| it.archived_at < record.activated_at) {
+                    left.push(attachment);
+                }
+            }
+            Ok(left)
+        })
+    }
+
+    /// Restores what `parts` returns for each image that was ever archived, except signatures.
+    fn unarchive_for_each_record(
+        &mut self,
+        parts: impl Fn(&Self, &Name, &Digest) -> Result<Vec<Digest>, StoreError>,
+    ) -> Result<(), StoreError> {
         let mut after = None;
         loop {
             let mut page = self.tables().scan_prefix(ARCHIVED_IMAGES, &[], after.as_deref(), PAGE_ROWS)?;
             for (key, _) in &page {
                 let (name, image) = read_digest_key(ARCHIVED_IMAGES, key)?;
-                if self.has_active_index(&name, &image)? {
-                    self.unarchive_as_parts(&name, vec![image], Signatures::Stay)?;
-                }
+                self.unarchive_as_parts(&name, parts(self, &name, &image)?, Signatures::Stay)?;
             }
             let Some((last, _)) = page.pop() else { return Ok(()) };
             after = Some(last);

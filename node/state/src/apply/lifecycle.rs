@@ -9,7 +9,7 @@ use flotilla_registry::Refusal;
 use super::{Applier, OpError, deletion::Reach};
 use crate::{
     DeletionCause, DueImage, ImageDeletion, LifecycleRun, MAX_LIFECYCLE_IMAGES, Outcome, format::LIFECYCLE_RUNS,
-    policy_hash, tags_hash,
+    policy_hash,
 };
 
 impl Applier<'_, '_> {
@@ -23,9 +23,19 @@ impl Applier<'_, '_> {
             return Err(Refusal::Limit { what: "images at once".into(), limit: MAX_LIFECYCLE_IMAGES as u64 }.into());
         }
         let in_use = if images.is_empty() { BTreeSet::new() } else { self.tables().images_in_use(&name)? };
-        let mut done = Vec::new();
-        for image in images {
-            if !in_use.contains(&image.digest) && self.is_unchanged(&name, &image)? && self.retire(&name, &image)? {
+        let (mut images, mut done) = (images, Vec::new());
+        // Retiring an image changes the hashes of those that belong to it, so all are compared first.
+        let compares_first = self.meta.notices_restored_images();
+        if compares_first {
+            let unchanged = images.into_iter().map(|image| Ok(self.is_unchanged(&name, &image)?.then_some(image)));
+            images = unchanged.filter_map(Result::transpose).collect::<Result<_, OpError>>()?;
+        }
+        for image in images.into_iter().filter(|image| !in_use.contains(&image.digest)) {
+            let is_due = match compares_first {
+                true => self.tables().image(&name, &image.digest)?.is_some(),
+                false => self.is_unchanged(&name, &image)?,
+            };
+            if is_due && self.retire(&name, &image)? {
                 done.push(image.digest);
             }
         }
@@ -35,8 +45,8 @@ impl Applier<'_, '_> {
     }
 
     fn is_unchanged(&self, name: &Name, image: &DueImage) -> Result<bool, OpError> {
-        let exists = self.tables().image(name, &image.digest)?.is_some();
-        Ok(exists && tags_hash(&self.tables().tags_of(name, &image.digest)?) == image.tags)
+        let Some(record) = self.tables().image(name, &image.digest)? else { return Ok(false) };
+        Ok(self.tables().due_hash(&self.meta, name, &record)? == image.hash)
     }
 
     /// Archives or deletes an image. Returns `false` if it must stay because a manifest list refers to it, or because

@@ -9,7 +9,7 @@ use super::{
     recount,
     undelete::advance_by,
 };
-use crate::{MAX_LEVEL, Op, UNDELETE_WINDOW, tests::support::*};
+use crate::{LifecycleRun, MAX_LEVEL, Op, Outcome, UNDELETE_WINDOW, policy_hash, tests::support::*};
 
 const OWN: &str = "own/app";
 const CACHED: &str = "hub/app";
@@ -115,6 +115,43 @@ fn level_28_completes_an_index_that_was_restored_without_its_parts() {
     world.ok(Op::PutNode(Box::new(node(1))));
     world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
     assert_eq!([archived(&world, OWN), archived(&world, CACHED)], [[false; 4], [true; 4]]);
+}
+
+#[test]
+fn level_29_returns_the_attachments_that_a_restore_has_left_behind() {
+    for (is_archived_first, is_archived_last) in [(false, false), (true, false), (false, true)] {
+        let (mut world, [.., platform, sbom]) = (all_archived(27), parts());
+        let mut changes = vec![(&platform, false)];
+        if is_archived_first {
+            changes.extend([(&platform, true), (&platform, false)]);
+        }
+        if is_archived_last {
+            changes.extend([(&sbom, false), (&sbom, true)]);
+        }
+        for (part, archived) in changes {
+            world.now.0 += 1;
+            world.ok(set_archived(OWN, part.digest, archived));
+        }
+        world.ok(Op::PutNode(Box::new(node(1))));
+        world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
+        assert_eq!(archived(&world, OWN), [true, true, false, is_archived_first || is_archived_last]);
+    }
+}
+
+/// A node proposes a batch by its own view, so the change may come first in the log.
+#[test]
+fn a_lifecycle_run_spares_what_was_restored_since_its_proposal() {
+    for (level, is_spared) in [(MAX_LEVEL, true), (28, false)] {
+        let (mut world, [top, ..], signature) = (all_archived(level), parts(), signature(3, None));
+        push(&mut world, Some(&top.digest.attachment_tag(".sig").to_string()), &signature);
+        world.ok(Op::PutLifecyclePolicy { name: name(OWN), policy: Some("p".into()) });
+        let incarnation = world.tables().repository(&name(OWN)).unwrap().unwrap().incarnation;
+        let images = vec![world.due(OWN, signature.digest, true), world.due(OWN, top.digest, false)];
+        world.ok(set_archived(OWN, top.digest, false));
+        let run = LifecycleRun { repository: name(OWN), incarnation, policy: policy_hash("p"), images };
+        let retired = if is_spared { Vec::new() } else { vec![signature.digest, top.digest] };
+        assert_eq!(world.ok(Op::RunLifecycle(Box::new(run))), Outcome::Blobs(retired), "level {level}");
+    }
 }
 
 /// Any reader can make a node cache an index, and an archived signature must not open a gate again for that.

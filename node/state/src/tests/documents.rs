@@ -9,7 +9,7 @@ use flotilla_registry::{
 };
 
 use super::recount;
-use crate::{DueImage, KeyUse, LifecycleRun, Op, Outcome, Reply, View, policy_hash, tags_hash, tests::support::*};
+use crate::{KeyUse, LifecycleRun, Op, Outcome, Reply, View, policy_hash, tests::support::*};
 
 fn put(world: &mut World, expect_revision: u64, document: impl Into<Document>) -> Reply {
     world.run(Op::PutDocument { expect_revision, document: Box::new(document.into()) })
@@ -181,14 +181,7 @@ fn a_lifecycle_run_skips_images_that_changed_since_their_evaluation() {
     world.pull("hub/a", None, &list);
     world.ok(Op::PutLifecyclePolicy { name: name("hub/a"), policy: Some("{}".into()) });
     let incarnation = world.tables().repository(&name("hub/a")).unwrap().unwrap().incarnation;
-    let due =
-        |image: &Image, text: &str, archive| DueImage { digest: image.digest, tags: tags_hash(&[tag(text)]), archive };
-    let due = vec![
-        due(&images[0], "old", false),
-        due(&images[1], "tagged", false),
-        due(&images[2], "kept", false),
-        due(&images[3], "cold", true),
-    ];
+    let due = Vec::from_iter((0..4).map(|at| world.due("hub/a", images[at].digest, at == 3)));
     world.pull("hub/a", Some("prod"), &images[1]);
     let run = |images| {
         let run = LifecycleRun { repository: name("hub/a"), incarnation, policy: policy_hash("{}"), images };

@@ -6,8 +6,8 @@ use flotilla_registry::{Refusal, image::ImageId};
 
 use super::{foreign_layers::world_at, recount};
 use crate::{
-    DueImage, ImageDeletion, KeepSignatures, LifecycleRun, MAX_LEVEL, Op, Outcome, SigningState,
-    format::SIGNATURE_FETCHES, policy_hash, tags_hash, tests::support::*,
+    ImageDeletion, KeepSignatures, LifecycleRun, MAX_LEVEL, Op, Outcome, SigningState, format::SIGNATURE_FETCHES,
+    policy_hash, tests::support::*,
 };
 
 const OWN: &str = "own/app";
@@ -65,8 +65,7 @@ fn restore(world: &mut World) {
 pub(super) fn run_lifecycle(world: &mut World, digests: &[Digest], archive: bool) {
     let incarnation = world.tables().repository(&name(OWN)).unwrap().unwrap().incarnation;
     world.ok(Op::PutLifecyclePolicy { name: name(OWN), policy: Some("p".into()) });
-    let tags = |digest| tags_hash(&world.tables().tags_of(&name(OWN), digest).unwrap());
-    let images = digests.iter().map(|digest| DueImage { digest: *digest, tags: tags(digest), archive }).collect();
+    let images = digests.iter().map(|digest| world.due(OWN, *digest, archive)).collect();
     let run = LifecycleRun { repository: name(OWN), incarnation, policy: policy_hash("p"), images };
     world.ok(Op::RunLifecycle(Box::new(run)));
 }

@@ -62,7 +62,7 @@ fn a_mark_that_arrives_after_the_selection_stops_expiry_archiving_and_idle_reten
     let incarnation = world.tables().repository(&name(APP)).unwrap().unwrap().incarnation;
     world.ok(mark("prod", &images[0]));
     for archive in [true, false] {
-        let due = images[..2].iter().map(|it| DueImage { digest: it.digest, tags: tags_hash(&[]), archive }).collect();
+        let due = images[..2].iter().map(|it| world.due(APP, it.digest, archive)).collect();
         let run = LifecycleRun { repository: name(APP), incarnation, policy: policy_hash("{}"), images: due };
         assert_eq!(world.ok(Op::RunLifecycle(Box::new(run))), Outcome::Blobs(vec![images[1].digest]));
     }

@@ -14,9 +14,9 @@ use flotilla_registry::{
 
 use super::{recount, remotes::*};
 use crate::{
-    DeletionCause, DeletionCounts, DueImage, LifecycleRun, MAX_REMOTE_DELETIONS, Op,
+    DeletionCause, DeletionCounts, LifecycleRun, MAX_REMOTE_DELETIONS, Op,
     format::{REMOTE_DELETION_COUNTS, encode_row},
-    policy_hash, tags_hash,
+    policy_hash,
     tests::support::*,
 };
 
@@ -72,7 +72,7 @@ fn a_lifecycle_policy_deletes_at_the_remote_but_housekeeping_does_not() {
     world.push_app(None, &a);
     world.ok(Op::PutLifecyclePolicy { name: name(APP), policy: Some("{}".into()) });
     let incarnation = world.tables().repository(&name(APP)).unwrap().unwrap().incarnation;
-    let images = vec![DueImage { digest: a.digest, tags: tags_hash(&[]), archive: false }];
+    let images = vec![world.due(APP, a.digest, false)];
     let run = LifecycleRun { repository: name(APP), incarnation, policy: policy_hash("{}"), images };
     world.run_as(PrincipalArn::system(), Op::RunLifecycle(Box::new(run)));
     deletes(&mut world, &[(&a, None)]);

@@ -11,7 +11,7 @@ use flotilla_registry::{Refusal, image::ImageId};
 
 use super::{foreign_layers::world_at, recount};
 use crate::{
-    CommandBatch, DueImage, LifecycleRun, MAX_LEVEL, MAX_LIFECYCLE_IMAGES, Op, Overlay, apply, policy_hash, tags_hash,
+    CommandBatch, DueImage, LifecycleRun, MAX_LEVEL, MAX_LIFECYCLE_IMAGES, Op, Overlay, apply, policy_hash,
     tests::support::*,
 };
 
@@ -57,8 +57,8 @@ fn with_images(count: usize) -> (World, Vec<DueImage>) {
     for number in 0..count {
         let image = Image::of(format!(r#"{{"config":{{"digest":"{}","size":{number}}}}}"#, blob(0)));
         let push = world.push_image(APP, Some(&format!("v{number}")), &image);
-        due.push(DueImage { digest: image.digest, tags: tags_hash(push.tag.as_slice()), archive: false });
         world.ok(Op::PushImage(Box::new(push)));
+        due.push(world.due(APP, image.digest, false));
     }
     due.sort_by_key(|image| image.digest);
     (world, due)

@@ -169,6 +169,13 @@ impl World {
         self.ok(self.import_op(import))
     }
 
+    /// Returns a stored image as a lifecycle run would propose it now.
+    pub(crate) fn due(&self, repository: &str, digest: Digest, archive: bool) -> DueImage {
+        let (tables, name) = (self.tables(), name(repository));
+        let image = tables.image(&name, &digest).unwrap().unwrap();
+        DueImage { digest, hash: tables.due_hash(&tables.meta().unwrap(), &name, &image).unwrap(), archive }
+    }
+
     /// Wraps `import` in the operation that a pull would propose: `ImportNewTag` for a new tag, otherwise
     /// `ImportImage`.
     pub(crate) fn import_op(&self, import: ImportImage) -> Op {

@@ -134,7 +134,7 @@ fn result(image: AffectedImage) -> LifecyclePolicyPreviewResult {
         image_pushed_at: image.pushed_at.seconds(),
         action: LifecyclePolicyRuleAction { r#type: kind.to_owned(), target_storage_class: target },
         applied_rule_priority: image.decision.priority,
-        storage_class: if image.is_archived { "ARCHIVE" } else { "STANDARD" }.to_owned(),
+        storage_class: if image.archived_at.is_some() { "ARCHIVE" } else { "STANDARD" }.to_owned(),
     }
 }
 

@@ -1,18 +1,20 @@
 //! Orders the work of a lifecycle run from the top down.
 //!
-//! An image may be spared after the evaluation, for example by a new tag. So its children and attachments wait until it
-//! has really gone. They then come next, so that an interrupted run leaves few of them behind.
+//! An image may be spared after the evaluation, for example by a new tag or a restore. So its children and attachments
+//! wait until it has really gone. They then come next, so that an interrupted run leaves few of them behind.
+//!
+//! This module notices the changes up to an image's proposal, and the state notices later ones by the proposed hash.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{image::ImageRecord, lifecycle::LifecycleAction};
 use flotilla_runtime::Published;
-use flotilla_state::View;
+use flotilla_state::{DueImage, View};
 use tokio::task::coop::consume_budget;
 
 use super::{AffectedImage, BATCH_SIZE, LifecycleCounts};
@@ -22,6 +24,7 @@ pub(super) struct Order<'a> {
     view: &'a Published<View>,
     name: &'a Name,
     actions: BTreeMap<Digest, LifecycleAction>,
+    finished: BTreeSet<Digest>,
     /// The images to examine, the next one last.
     ready: Vec<&'a AffectedImage>,
     /// The other images, by the image that must go first.
@@ -36,11 +39,11 @@ impl<'a> Order<'a> {
         images: &'a [AffectedImage],
     ) -> Result<Self, StoreError> {
         let actions = images.iter().map(|image| (image.digest, image.decision.action)).collect();
-        let counts = LifecycleCounts::default();
-        let mut order = Self { view, name, actions, ready: Vec::new(), waiting: BTreeMap::new(), counts };
+        let (finished, ready, waiting, counts) = Default::default();
+        let mut order = Self { view, name, actions, finished, ready, waiting, counts };
         for image in images.iter().rev() {
             consume_budget().await;
-            if order.examine(image)?.is_some() {
+            if order.examine(&view.load(), image)?.is_some() {
                 order.ready.push(image);
             }
         }
@@ -48,16 +51,19 @@ impl<'a> Order<'a> {
     }
 
     /// Returns the images of the next operation, or none if all that are left must stay.
-    pub(super) async fn next_batch(&mut self) -> Result<Vec<AffectedImage>, StoreError> {
+    pub(super) async fn next_batch(&mut self) -> Result<Vec<DueImage>, StoreError> {
         let (mut batch, mut weight) = (Vec::new(), 0);
         while batch.len() < BATCH_SIZE
             && weight < MAX_BATCH_REFERENCES
             && let Some(image) = self.ready.pop()
         {
             consume_budget().await;
-            if let Some(record) = self.examine(image)? {
-                weight += references(&self.view.load(), &record)?;
-                batch.push(image.clone());
+            let view = self.view.load();
+            if let Some(record) = self.examine(&view, image)? {
+                weight += references(&view, &record)?;
+                let hash = view.tables().due_hash(&view.meta, self.name, &record)?;
+                let archive = image.decision.action == LifecycleAction::Archive;
+                batch.push(DueImage { digest: image.digest, hash, archive });
             }
         }
         Ok(batch)
@@ -65,7 +71,7 @@ impl<'a> Order<'a> {
 
     /// Counts an image as expired or archived, and lets those follow that have waited for it.
     pub(super) fn finish(&mut self, digest: &Digest) {
-        match self.actions.remove(digest) {
+        match self.actions.get(digest).filter(|_| self.finished.insert(*digest)) {
             Some(LifecycleAction::Expire) => self.counts.expired += 1,
             Some(LifecycleAction::Archive) => self.counts.archived += 1,
             None => {}
@@ -73,15 +79,21 @@ impl<'a> Order<'a> {
         self.ready.extend(self.waiting.remove(digest).unwrap_or_default());
     }
 
-    /// Returns the image's record if the image may go now. Otherwise the image waits, or has gone already.
-    fn examine(&mut self, image: &'a AffectedImage) -> Result<Option<ImageRecord>, StoreError> {
-        let view = self.view.load();
+    /// Returns the image's record if the image may go now. Otherwise it waits, is spared, or has gone already.
+    fn examine(&mut self, view: &View, image: &'a AffectedImage) -> Result<Option<ImageRecord>, StoreError> {
         let Some(record) = view.tables().image(self.name, &image.digest)? else {
             // An image takes some of its signatures along.
             self.finish(&image.digest);
             return Ok(None);
         };
-        let Some(keeper) = self.keeper(&view, &record, image.decision.action)? else { return Ok(Some(record)) };
+        let archive = view.tables().archive(self.name, &image.digest)?.unwrap_or_default();
+        let times = (record.pushed_at, archive.archived_at.filter(|_| archive.archived), archive.activated_at);
+        if times != (image.pushed_at, image.archived_at, image.activated_at)
+            || view.tables().tags_of(self.name, &image.digest)? != image.tags
+        {
+            return Ok(None);
+        }
+        let Some(keeper) = self.keeper(view, &record, image.decision.action)? else { return Ok(Some(record)) };
         self.waiting.entry(keeper).or_default().push(image);
         Ok(None)
     }
@@ -96,7 +108,7 @@ impl<'a> Order<'a> {
             if has_gone || other == image.digest || tables.children(name, &image.digest)?.contains(&other) {
                 continue;
             }
-            // A rule may select an attachment's tag alone. So only an image that is due too keeps such an attachment.
+            // A rule may select an attachment's tag alone. So only an image that was due too keeps such an attachment.
             if self.actions.get(&other) >= Some(&action)
                 || image.subject == Some(other)
                 || tables.parent_lists(name, &image.digest)?.contains(&other)

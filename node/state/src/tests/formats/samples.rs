@@ -20,7 +20,7 @@ use crate::{
     Backfill, BackfillPage, BackfillStatus, CacheRuleUpdate, Command, CommandBatch, DeletedImage, DueImage,
     IdempotencyKey, ImportImage, Join, JoinRequest, KeyUse, LifecycleRun, ListedImages, Op, PushBlob, PushImage,
     RecordReferrers, ReferrerList, ReplicationOutcome, ReplicationReport, TagUpdate, TemplateSettingsUpdate,
-    TemplateUpdate, UsageReport, WaitingImage, policy_hash, tags_hash, tests::support::*,
+    TemplateUpdate, UsageReport, WaitingImage, policy_hash, tests::support::*,
 };
 
 /// Returns the first operations of [`Op`], up to those of membership.
@@ -265,7 +265,7 @@ pub(crate) fn push_ops() -> Vec<Op> {
             repository: repository(),
             incarnation: 1,
             policy: policy_hash("{}"),
-            images: vec![DueImage { digest, tags: tags_hash(&[tag("v1")]), archive: true }],
+            images: vec![DueImage { digest, hash: *blake3::hash(b"v1\n").as_bytes(), archive: true }],
         })),
         Op::ArchiveImage { repository: repository(), digest, archived: true },
         Op::CreateRepositoryOnPush { name: repository() },

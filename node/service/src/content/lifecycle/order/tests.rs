@@ -9,14 +9,25 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{Services, ServicesConfig, test_machine::NetworkedMachine};
 
+/// What happens to the top index after the evaluation.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Change {
+    None,
+    Tag,
+    Restore,
+    /// The run retires the index, which is then pushed again.
+    ReturnMidway,
+}
+
 #[tokio::test]
-async fn an_index_that_is_tagged_after_the_evaluation_keeps_all_that_is_below_it() {
+async fn an_index_that_is_tagged_or_restored_after_the_evaluation_keeps_all_that_is_below_it() {
     let machine = NetworkedMachine::start(&MemoryNetwork::default(), NodeId(1), None).await;
     let services = Services::new(&machine.parts, ServicesConfig::default(), &mut Default::default());
     let lifecycle = &services.lifecycle;
     let propose = async |op| drop(lifecycle.proposer.propose_as_node(op).await.unwrap());
-    let cases = [LifecycleAction::Expire, LifecycleAction::Archive].map(|action| [(action, true), (action, false)]);
-    for (incarnation, (action, is_tagged)) in (1..).zip(cases.concat()) {
+    let changes = [Change::None, Change::Tag, Change::Restore, Change::ReturnMidway];
+    let cases = [LifecycleAction::Expire, LifecycleAction::Archive].map(|action| changes.map(|it| (action, it)));
+    for (incarnation, (action, change)) in (1..).zip(cases.concat()) {
         let name: Name = format!("app{incarnation}").parse().unwrap();
         propose(Op::CreateRepository { name: name.clone(), settings: Box::default() }).await;
         propose(Op::PutLifecyclePolicy { name: name.clone(), policy: Some("{}".into()) }).await;
@@ -43,16 +54,36 @@ async fn an_index_that_is_tagged_after_the_evaluation_keeps_all_that_is_below_it
             digest: row.record.digest,
             tags: row.tags,
             pushed_at: row.record.pushed_at,
-            is_archived: false,
+            archived_at: None,
+            activated_at: None,
             decision: LifecycleDecision { priority: 1, action },
         }));
-        if is_tagged {
-            push(Some("release".into()), index).await;
-        }
         let (repository, text) = lifecycle.stored_policy(&name).await.unwrap();
-        let counts = lifecycle.retire(&repository, &text, &due).await.unwrap();
+        let digest = top["digest"].as_str().unwrap().parse().unwrap();
+        let mut order = Order::of(&lifecycle.view, &name, &due).await.unwrap();
+        match change {
+            Change::None => {}
+            Change::Tag => drop(push(Some("release".into()), index).await),
+            Change::Restore => {
+                for archived in [true, false] {
+                    propose(Op::ArchiveImage { repository: name.clone(), digest, archived }).await;
+                }
+            }
+            Change::ReturnMidway => {
+                let first = order.next_batch().await.unwrap();
+                assert_eq!(lifecycle.propose(&repository, &text, first).await.unwrap(), [digest]);
+                order.finish(&digest);
+                push(None, index).await;
+            }
+        }
+        let counts = lifecycle.retire(&repository, &text, order).await.unwrap();
         let rows = lifecycle.view.load().tables().image_rows(&name, None, 100).unwrap();
         let active = rows.iter().filter(|row| !row.archive.archived).count();
-        assert_eq!((active, counts.expired + counts.archived), if is_tagged { (32, 0) } else { (0, 32) }, "{action:?}");
+        let expected = match change {
+            Change::None => (0, 32),
+            Change::Tag | Change::Restore => (32, 0),
+            Change::ReturnMidway => (32, 1),
+        };
+        assert_eq!((active, counts.expired + counts.archived), expected, "{action:?}, {change:?}");
     }
 }
