@@ -21,7 +21,7 @@ pub enum ReplicationFailure {
     Rejected,
     /// The author of the replication rules, or of the remote, may not read the repository.
     SourceDenied,
-    /// The image is blocked, or its repository's key is unusable.
+    /// The image is blocked, a part of it is archived, or its repository's key is unusable.
     SourceUnavailable,
     /// The remote's secret or role cannot be used.
     Credential,
@@ -72,7 +72,7 @@ impl ReplicationFailure {
             Self::NoRepository => "the other registry lacks the repository, and does not create it",
             Self::Rejected => "the other registry refuses the image; the nodes' logs say why",
             Self::SourceDenied => "the principal who set up the replication may not pull from the repository",
-            Self::SourceUnavailable => "the image is blocked, or the key of its repository is unusable",
+            Self::SourceUnavailable => "the image is blocked, a part of it is archived, or its key is unusable",
             Self::Credential => "the remote's secret or role cannot be used",
             Self::TagDiffers => "the other registry keeps one of its tags on another image",
             Self::Missing => "the other registry has deleted or archived the image",

@@ -12,6 +12,8 @@ use self::sites::{APP, FIXED, Sites, delete, has};
 use super::sending::fixture::{FIRST, SECOND, Site, rule};
 use crate::support::common::WAIT_TIMEOUT;
 
+const COSIGN_LAYER: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
+
 fn images<const N: usize>() -> [Image; N] {
     std::array::from_fn(|seed| Image::oci(seed as u64, &[100]))
 }
@@ -118,6 +120,32 @@ fn a_comparison_repairs_losses_and_reports_what_may_have_expired() {
     assert!(main.compare("plain").contains_key("failure"));
     let metrics = main.cluster.node(0).metrics();
     assert!(metrics.sum("flotilla_job_last_success_timestamp_seconds", &["task=\"remote_comparison\""]) > Some(0.0));
+}
+
+/// Either side may archive a signature to withdraw it.
+#[test]
+fn an_archived_attachment_neither_travels_nor_returns_with_a_new_tag() {
+    let Some(sites @ Sites { main, standby, .. }) = &Sites::start() else { return };
+    let ([image, other], [_, cluster, registry]) = (images(), sites.clients());
+    let withdrawn = Image::referrer(9, &image);
+    main.push(APP, "v1", &image);
+    main.push(APP, withdrawn.digest(), &withdrawn);
+    sites.settle();
+    standby.store_as(APP, withdrawn.digest(), "ARCHIVE");
+    for tag in ["before-a-comparison", "after-a-comparison"] {
+        main.push(APP, tag, &image);
+        sites.settle();
+        assert!(!has(&cluster, APP, withdrawn.digest(), &withdrawn), "{tag}");
+        assert!(main.compare("standby").contains_key("MISSING"));
+    }
+
+    sites.links[1..].iter().for_each(|link| link.close());
+    let signature = Image::with_typed_layer(COSIGN_LAYER, Content::from_bytes("proof"));
+    main.push(APP, "bundle", &Image::index(vec![other, signature.clone()]));
+    main.store_as(APP, signature.digest(), "ARCHIVE");
+    sites.connect();
+    assert_eq!(main.wait_for_status(APP, "bundle", "FAILED"), "SOURCE_IMAGE_UNAVAILABLE");
+    assert!([cluster, registry].iter().all(|there| !has(there, APP, signature.digest(), &signature)));
 }
 
 /// Follows "Fail over and return" in `docs/remotes.md`.

@@ -14,7 +14,9 @@ use flotilla_oci::{Digest, Name, Reference, Tag, Walk};
 use flotilla_registry::{ReplicationFailure, document::Remote, replica::History};
 use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
 use flotilla_service::{OutboundBlob, OutboundImage};
-use flotilla_state::{ComparisonStep, MAX_REPLICATIONS, ReplicationOutcome, ReplicationState, WantedImage, WantedTag};
+use flotilla_state::{
+    ComparisonStep, MAX_REPLICATIONS, ReplicationOutcome, ReplicationRecord, ReplicationState, WantedImage, WantedTag,
+};
 use flotilla_upstream::{BlobPut, EcrCallError, WriteRefusal, Writer};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde_json::json;
@@ -158,7 +160,7 @@ impl Attempt<'_> {
     /// Sends an image with all its parts. Its children get no tags.
     fn image(&self, root: Digest, with_tags: bool) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
-            let Sender { job, remote, .. } = self.sender;
+            let Sender { job, .. } = self.sender;
             let item = |digest| Item::Manifest(self.there.clone(), digest);
             let _lock = self.sender.lock(&item(root)).await?;
             // Reading a deleted image of a cache rule would import it again.
@@ -167,7 +169,7 @@ impl Attempt<'_> {
             }
             let mut walk = Walk::new([root]);
             while let Some(digest) = walk.next() {
-                walk.descend(digest, &job.outbound.image(remote, self.here, &digest).await?.manifest);
+                walk.descend(digest, &self.read(&digest).await?.manifest);
                 tokio::task::yield_now().await;
             }
             let send_child = |child| async move {
@@ -185,14 +187,23 @@ impl Attempt<'_> {
         })
     }
 
+    /// Reads a manifest, unless it is archived. An active index may list such a signature, which would arrive active.
+    async fn read(&self, digest: &Digest) -> Result<OutboundImage, Fault> {
+        let Sender { job, remote, .. } = self.sender;
+        if job.view.load().tables().is_archived(self.here, digest)? {
+            return Err(Fault::new(Some(ReplicationFailure::SourceUnavailable), format!("{digest} is archived")));
+        }
+        Ok(job.outbound.image(remote, self.here, digest).await?)
+    }
+
     /// Sends one manifest with its blobs.
     async fn part(&self, digest: Digest, with_tags: bool) -> Result<(), Fault> {
-        let Sender { job, remote, present, .. } = self.sender;
+        let Sender { job, present, .. } = self.sender;
         let read = || async {
             if job.view.load().tables().image(self.here, &digest)?.is_none() {
                 return Err(Fault::new(None, "the image was deleted while it was sent"));
             }
-            Ok(job.outbound.image(remote, self.here, &digest).await?)
+            self.read(&digest).await
         };
         each(read().await?.blobs, |blob| Box::pin(self.blob(blob))).await?;
         // A large upload takes long enough for a block, a deletion or a revoked permission to come in between.
@@ -278,25 +289,20 @@ impl Attempt<'_> {
     }
 
     /// Queues the attachments that the remote has lost. Harbor, for one, deletes them with their image.
+    ///
+    /// One that is still archived there stays so, because the image has just restored those that went with it.
     async fn queue_lost_parts(&self, image: &Digest) -> Result<(), Fault> {
         let (parts, mut sent) = (self.sender.job.view.load().tables().dependents(self.here, image)?, Vec::new());
-        let mut corrections = Vec::new();
         for (digest, is_attachment) in parts {
-            match self.wanted(&digest)?.record {
-                Some(record) if record.state == ReplicationState::MISSING => {
-                    corrections.push((digest, record, ReplicationOutcome::NotYet));
-                }
-                Some(record) if is_attachment && !record.is_waiting() => {
-                    sent.push((digest, record, ReplicationOutcome::NotYet));
-                }
-                _ => {}
-            }
+            let may_be_lost =
+                |it: &ReplicationRecord| it.state == ReplicationState::MISSING || is_attachment && !it.is_waiting();
+            sent.extend(self.wanted(&digest)?.record.filter(may_be_lost).map(|record| (digest, record)));
         }
-        let found = self.inventory(sent.iter().map(|(digest, ..)| Reference::Digest(*digest)).collect()).await?;
-        let lost =
-            sent.into_iter().zip(found.entries).filter(|(_, entry)| entry.as_ref().is_none_or(|it| it.is_archived));
-        corrections.extend(lost.map(|(correction, _)| correction));
-        self.correct(corrections).await
+        let found = self.inventory(sent.iter().map(|(digest, _)| Reference::Digest(*digest)).collect()).await?;
+        let lost = sent.into_iter().zip(found.entries).filter(|((_, record), entry)| {
+            entry.as_ref().is_none_or(|entry| record.state == ReplicationState::MISSING && !entry.is_archived)
+        });
+        self.correct(lost.map(|((digest, record), _)| (digest, record, ReplicationOutcome::NotYet)).collect()).await
     }
 
     async fn blob(&self, blob: OutboundBlob) -> Result<(), Fault> {

@@ -230,6 +230,9 @@ impl<'a> Visit<'a> {
                 self.run.source.referrers(self.name, &subject).await?.into_iter().flatten().map(Reference::Digest),
             );
             for attachment in attachments {
+                if self.follows_out_of_archive(&attachment, &subject)? {
+                    continue;
+                }
                 match self.bring(&attachment, true).await {
                     // The walk reaches such an attachment again, and notes it.
                     Ok(_) | Err(Trouble::Unsupported(_) | Trouble::Absent(_)) => {}
@@ -238,6 +241,17 @@ impl<'a> Visit<'a> {
             }
             Ok(())
         })
+    }
+
+    /// Returns whether the state decides about an archived attachment. It restores those that went with their subject.
+    fn follows_out_of_archive(&self, attachment: &Reference, subject: &Digest) -> Result<bool, Trouble> {
+        let view = self.run.migrations.view.load();
+        let digest = match attachment {
+            Reference::Digest(digest) => Some(*digest),
+            Reference::Tag(tag) => view.tables().tag(self.here, tag)?.map(|tag| tag.digest),
+        };
+        let Some(digest) = digest.filter(|_| view.meta.restores_whole_images()) else { return Ok(false) };
+        Ok(view.tables().is_archived(self.here, subject)? && view.tables().is_archived(self.here, &digest)?)
     }
 
     fn take_attached_tags(&self, image: &ShortDigest) -> Vec<Tag> {

@@ -13,18 +13,22 @@ use crate::support::common::WAIT_TIMEOUT;
 #[test]
 fn a_new_tag_brings_a_deleted_or_archived_image_back_with_its_parts() {
     let Some(Sites { main, plain, .. }) = &Sites::start() else { return };
-    let ([deleted, child, signature], here) = (images(), main.client());
+    let ([deleted, child, signature, withdrawn, along], here) = (images(), main.client());
     let (archived, signature_tag) = (Image::index(vec![child.clone()]), deleted.attachment_tag(".sig"));
     for (tag, image) in [("one", &deleted), ("two", &archived), (&signature_tag, &signature)] {
         plain.push(APP, tag, image);
     }
+    plain.push(APP, &archived.attachment_tag(".sig"), &withdrawn);
+    plain.push(APP, &archived.attachment_tag(".att"), &along);
     main.run("migrate plain.example.com --every 10s");
+    main.store_as(APP, withdrawn.digest(), "ARCHIVE");
     [&signature, &deleted].iter().for_each(|image| main.delete(APP, image.digest()));
-    [&archived, &child].iter().for_each(|image| main.store_as(APP, image.digest(), "ARCHIVE"));
+    [&archived, &child, &along].iter().for_each(|image| main.store_as(APP, image.digest(), "ARCHIVE"));
     plain.push(APP, "prod", &deleted);
     plain.push(APP, "stage", &archived);
     wait_for("the next run", WAIT_TIMEOUT, || ["prod", "stage"].iter().all(|tag| main.digest_of(APP, tag).is_some()));
     assert_eq!((has(&here, APP, &signature_tag, &signature), has(&here, APP, "stage", &archived)), (true, true));
+    assert_eq!([&along, &withdrawn].map(|it| has(&here, APP, it.digest(), it)), [true, false]);
 }
 
 #[test]
