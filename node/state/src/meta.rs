@@ -221,8 +221,8 @@ impl Meta {
         self.level >= 28
     }
 
-    /// Whether a lifecycle run notices that an image, or one that it belongs to, was restored or pushed again.
-    pub(crate) fn notices_restored_images(&self) -> bool {
+    /// Whether lifecycle runs and expiries spare an image that was restored or pushed after its selection.
+    pub(crate) fn spares_changed_images(&self) -> bool {
         self.level >= 29
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::Refusal;
+use flotilla_registry::{Refusal, image::Provenance};
 
 use super::{Applier, OpError, collection::check_batch_size, deletion::Reach};
 use crate::{
@@ -84,16 +84,26 @@ impl Applier<'_, '_> {
         expired.map_or(Ok(()), |reporter| self.remove_marks(reporter))
     }
 
-    /// Deletes the images that some node found idle a moment ago, unless they are in use or follow another image.
+    /// Deletes the images that some node found idle a moment ago, unless they are in use, follow another image or
+    /// are no longer idle.
     pub(super) fn expire_images(&mut self, repository: &Name, images: &[Digest]) -> Result<Outcome, OpError> {
         check_batch_size("images", images.len(), MAX_LIFECYCLE_IMAGES)?;
         let in_use = self.tables().images_in_use(repository)?;
         for image in images.iter().filter(|image| !in_use.contains(image)) {
-            if self.followed_image(repository, image)?.is_none() {
+            if self.followed_image(repository, image)?.is_none() && self.is_idle(repository, image)? {
                 self.delete_by_digest(repository, image, Reach::Here)?;
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Returns whether an image is still merely cached, untagged and active. Levels below 29 do not check that.
+    fn is_idle(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        let tables = self.tables();
+        Ok(!self.meta.spares_changed_images()
+            || tables.image(repository, image)?.is_some_and(|image| image.provenance == Provenance::Cached)
+                && tables.tags_of(repository, image)?.is_empty()
+                && !tables.is_archived(repository, image)?)
     }
 
     /// Removes some of a reporter's marks, and the reporter itself with the last of them.

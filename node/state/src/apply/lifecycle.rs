@@ -25,7 +25,7 @@ impl Applier<'_, '_> {
         let in_use = if images.is_empty() { BTreeSet::new() } else { self.tables().images_in_use(&name)? };
         let (mut images, mut done) = (images, Vec::new());
         // Retiring an image changes the hashes of those that belong to it, so all are compared first.
-        let compares_first = self.meta.notices_restored_images();
+        let compares_first = self.meta.spares_changed_images();
         if compares_first {
             let unchanged = images.into_iter().map(|image| Ok(self.is_unchanged(&name, &image)?.then_some(image)));
             images = unchanged.filter_map(Result::transpose).collect::<Result<_, OpError>>()?;

@@ -42,7 +42,7 @@ impl Tables<'_> {
         for tag in self.tags_of(name, &image.digest)? {
             hasher.update(tag.as_str().as_bytes()).update(b"\n");
         }
-        if meta.notices_restored_images() {
+        if meta.spares_changed_images() {
             let archived_at = self.archive(name, &image.digest)?.filter(|it| it.archived).and_then(|it| it.archived_at);
             for time in [Some(image.pushed_at), archived_at] {
                 hasher.update(&time.map_or(u64::MAX, |time| time.0).to_be_bytes());

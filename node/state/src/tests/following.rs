@@ -126,7 +126,7 @@ fn cached_signatures_expire_only_with_their_image_from_level_16() {
     world.ok(Op::PushImage(Box::new(world.push_image(CACHED, Some("prod"), &app()))));
     world.ok(expire(&attached[..2]));
     assert_eq!(stored(&world, CACHED, attached), [true; 3]);
-    world.ok(expire(&[app().digest]));
+    delete(&mut world, CACHED, &[app().digest]);
     assert_eq!(stored(&world, CACHED, attached), [false, false, true]);
 
     let (mut world, attached) = cached(15);

@@ -71,6 +71,25 @@ fn a_mark_that_arrives_after_the_selection_stops_expiry_archiving_and_idle_reten
     assert_eq!(Vec::from_iter(left.iter().map(|image| image.digest)), [images[0].digest]);
 }
 
+/// The change may come between a node's choice of an idle image and its proposal.
+#[test]
+fn an_image_that_was_pushed_tagged_or_archived_does_not_expire() {
+    let changes: [fn(&mut World, &Image); 4] = [
+        |_, _| {},
+        |world, image| _ = world.ok(Op::PushImage(Box::new(world.push_image(APP, None, image)))),
+        |world, image| _ = world.pull(APP, Some("v1"), image),
+        |world, image| _ = world.ok(Op::ArchiveImage { repository: name(APP), digest: image.digest, archived: true }),
+    ];
+    let stays = changes.map(|change| {
+        let (mut world, app) = (World::new(), index(&[]));
+        world.pull(APP, None, &app);
+        change(&mut world, &app);
+        world.ok(Op::ExpireImages { repository: name(APP), images: vec![app.digest] });
+        world.tables().image(&name(APP), &app.digest).unwrap().is_some()
+    });
+    assert_eq!(stays, [false, true, true, true]);
+}
+
 #[test]
 fn only_an_ended_mark_is_released_and_each_cluster_has_its_own() {
     let (mut world, app) = (World::new(), image(&[1], None));

@@ -76,8 +76,13 @@ fn a_lifecycle_policy_deletes_at_the_remote_but_housekeeping_does_not() {
     let run = LifecycleRun { repository: name(APP), incarnation, policy: policy_hash("{}"), images };
     world.run_as(PrincipalArn::system(), Op::RunLifecycle(Box::new(run)));
     deletes(&mut world, &[(&a, None)]);
+    let cached = name("hub/app");
+    world.pull(cached.as_str(), None, &a);
+    assert!(world.remote_queue().iter().any(|image| image.repository == cached));
+    world.run_as(PrincipalArn::system(), Op::ExpireImages { repository: cached.clone(), images: vec![a.digest] });
+    assert_eq!(world.tables().image(&cached, &a.digest).unwrap(), None);
+    deletes(&mut world, &[]);
     for (by, op) in [
-        (PrincipalArn::system(), Op::ExpireImages { repository: name(APP), images: vec![a.digest] }),
         (PrincipalArn::system(), deleting(&a)),
         (PrincipalArn::root(OTHER_ACCOUNT), deleting(&a)),
         (PrincipalArn::root("000000000000"), Op::DeleteRepository { name: name(APP), force: true }),

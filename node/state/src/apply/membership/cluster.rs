@@ -54,7 +54,7 @@ impl Applier<'_, '_> {
         let knew_teams = self.meta.knows_teams();
         let had_strict_policies = self.meta.has_strict_policies();
         let restored_whole_images = self.meta.restores_whole_images();
-        let noticed_restored_images = self.meta.notices_restored_images();
+        let spared_changed_images = self.meta.spares_changed_images();
         self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
@@ -71,7 +71,7 @@ impl Applier<'_, '_> {
         if !restored_whole_images && self.meta.restores_whole_images() {
             self.migrate_to_level_28()?;
         }
-        if !noticed_restored_images && self.meta.notices_restored_images() {
+        if !spared_changed_images && self.meta.spares_changed_images() {
             self.migrate_to_level_29()?;
         }
         Ok(Outcome::Done)
