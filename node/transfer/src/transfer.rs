@@ -221,6 +221,17 @@ impl Transfer {
     /// Fails if the blob cannot be read or fetched. If `wanted` names an upstream, the error is
     /// [`TransferError::NotFound`] only if that upstream itself answered "not found".
     pub async fn open(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
+        match self.open_or_fill(wanted).await {
+            // A stalled upstream may hold all its slots, and a copy from another node needs none.
+            Err(TransferError::Busy) if wanted.origin.is_some() && self.core.cluster.was_stored(&wanted.digest) => {
+                let copy = BlobRequest { origin: None, ..wanted.clone() };
+                Box::pin(self.open_or_fill(&copy)).await.map_err(|_| TransferError::Busy)
+            }
+            opened => opened,
+        }
+    }
+
+    async fn open_or_fill(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
         for _ in 0..MAX_JOIN_ATTEMPTS {
             if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
                 return Ok(Blob::Local(self.reader(reader, wanted, None)));

@@ -114,13 +114,9 @@ impl ClusterHandle {
     }
 
     /// Returns whether some node has had the blob. A search for any other would only delay its first download.
-    fn was_stored(&self, digest: &Digest) -> bool {
+    pub(crate) fn was_stored(&self, digest: &Digest) -> bool {
         let record = self.view.load().tables().blob(digest).ok().flatten();
         record.is_some_and(|record| record.size.is_some() || record.is_durable())
-    }
-
-    pub(crate) fn is_durable(&self, digest: &Digest) -> bool {
-        self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_durable()))
     }
 
     pub(crate) async fn holders_among(&self, nodes: &[NodeId], digest: &Digest) -> Vec<Holder> {

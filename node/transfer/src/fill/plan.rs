@@ -2,7 +2,8 @@
 //!
 //! The task gives [`Plan::next`] an [`Event`] and the current [`Facts`], and performs the [`Action`] that it gets. A
 //! fill's [`Role`] only moves towards the upstream: from an owner's copy to a requester, and from there to a fetcher.
-//! A proof fill has a role of its own.
+//! Only a requester whose head has failed turns back, once, to copies that it has found itself. A proof fill has a role
+//! of its own.
 //!
 //! Invariant: a node waits only for a node that is closer to an upstream, so waiting cannot form a cycle:
 //! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its region head.
@@ -76,6 +77,8 @@ pub(crate) struct Facts {
     pub is_streaming: bool,
     pub has_lease: bool,
     pub origins: Origins,
+    /// Whether some node has had the blob.
+    pub was_stored: bool,
     /// Whether the bucket has an object of the blob.
     pub has_object: bool,
     /// Whether the next origin has recently sent wrong bytes, which other nodes may still have in their partial files.
@@ -186,6 +189,8 @@ struct History {
     has_refetched: bool,
     /// Whether a node has reported that its own fill, which it may have forwarded here, failed the digest.
     has_heard_of_mismatch: bool,
+    /// Whether the fill has looked for copies itself after its head had failed.
+    has_searched_alone: bool,
     has_made_way: bool,
     has_claimed: bool,
     notes: Vec<Note>,
@@ -232,6 +237,13 @@ impl Plan {
                 Some(history.join_as_guest(claim, action, facts))
             }
             (Event::Found(copies), Role::Fetcher(fetcher)) => Some(fetcher.on_found(copies, history, facts)),
+            (Event::Found(copies), Role::Requester(_)) => match requester::complete_holders(copies) {
+                holders if holders.is_empty() => Some(Action::GiveUp(GiveUp::NoSource)),
+                holders => {
+                    self.role = Role::Replica(holders);
+                    None
+                }
+            },
             _ => None,
         };
         let action = reaction.unwrap_or_else(|| self.choose(facts));

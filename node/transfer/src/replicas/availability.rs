@@ -50,7 +50,7 @@ enum Round {
     Fewest,
     /// The owners in all regions, and the nodes that the blob's record lists.
     Likely,
-    /// Every node, if the blob is durable.
+    /// Every node, unless the blob is new to the cluster.
     All,
 }
 
@@ -145,7 +145,7 @@ impl Transfer {
                 let Some(found) = found.get(at).filter(|found| is_open(found)) else { continue };
                 let mut nodes = match round {
                     Round::Fewest | Round::Likely => cluster.read_set(digest),
-                    Round::All if cluster.is_durable(digest) => {
+                    Round::All if cluster.was_stored(digest) => {
                         cluster.nodes().map.nodes().iter().map(|node| node.id).collect()
                     }
                     Round::All => continue,

@@ -33,7 +33,7 @@ impl Transfer {
     }
 
     /// Returns the blobs of which no complete copy was found. Checks this node, the bucket's records, and the nodes
-    /// that [`Transfer::survey`] asks.
+    /// that a pull would ask.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -45,8 +45,15 @@ impl Transfer {
             }
         }
         let surveyed = self.survey(&not_here).await;
-        let nowhere = not_here.into_iter().zip(surveyed).filter(|(_, surveyed)| surveyed.holders.is_empty());
-        Ok(nowhere.map(|(digest, _)| digest).collect())
+        let unfound = not_here.into_iter().zip(surveyed).filter(|(_, surveyed)| surveyed.holders.is_empty());
+        let mut nowhere: BTreeSet<Digest> = unfound.map(|(digest, _)| digest).collect();
+        let doubtful = Vec::from_iter(nowhere.iter().copied().filter(|digest| self.core.cluster.was_stored(digest)));
+        for (digest, surveyed) in doubtful.iter().zip(self.survey_all_nodes(&doubtful).await) {
+            if !surveyed.holders.is_empty() {
+                nowhere.remove(digest);
+            }
+        }
+        Ok(nowhere)
     }
 
     /// Returns whether it is certain that the blob has no copy: all nodes have answered, and neither they nor the

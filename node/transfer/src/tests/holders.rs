@@ -13,8 +13,9 @@ use super::{
     ignore_delivery, pull_blob, wanted,
 };
 use crate::{
-    BlobRequest, LeaseKey, TransferError,
+    Availability, BlobRequest, LeaseKey, TransferError,
     cluster::protocol::{WantMode, WantRequest},
+    fill::join::MAX_FILLS_PER_UPSTREAM,
 };
 
 /// Reads the whole blob through `node`, and returns how long that took.
@@ -81,6 +82,8 @@ async fn a_blob_is_served_from_any_node_even_if_the_others_have_no_room() {
             false => fleet.record_link(wanted.digest, ByteLen(LEN as u64)),
         }
         store_blob(&fleet.node(holder).blobs, &bytes).await;
+        let transfer = &fleet.node(likely[3]).transfer;
+        assert_eq!(transfer.availability(&[wanted.digest], Availability::Readable).await, [Availability::Readable]);
         let blob = fleet
             .node(likely[3])
             .transfer
@@ -90,6 +93,36 @@ async fn a_blob_is_served_from_any_node_even_if_the_others_have_no_room() {
         assert_eq!(read_stream(blob.into_stream()).await.unwrap(), bytes);
         assert!(fleet.fetch.opened().is_empty(), "a stored blob must not be fetched again");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_copies_from_a_holder_that_its_region_head_cannot_reach() {
+    let far = NodeId(4);
+    let fleet = Fleet::with_nodes(&[(NodeId(1), "r"), (NodeId(2), "r"), (NodeId(3), "r"), (far, "s")]).await;
+    let bytes = blob_of(31, LEN);
+    let wanted = wanted(&bytes, "a");
+    fleet.fetch.script("a", [Reply::Throttled]);
+    fleet.record_link(wanted.digest, ByteLen(LEN as u64));
+    store_blob(&fleet.node(far).blobs, &bytes).await;
+    let order = fleet.candidates_in("r", &wanted.digest);
+    fleet.cut(order[0], far);
+    took(&fleet, order[2], &wanted).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_upstream_does_not_keep_a_node_from_copying_a_stored_blob() {
+    let (fleet, bytes) = (Fleet::new(2).await, blob_of(32, LEN));
+    let (stored, transfer) = (wanted(&bytes, "a"), &fleet.node(NodeId(1)).transfer);
+    fleet.record_link(stored.digest, ByteLen(LEN as u64));
+    store_blob(&fleet.node(NodeId(2)).blobs, &bytes).await;
+    let (mut gates, mut stalled) = (Vec::new(), tokio::task::JoinSet::new());
+    for number in 0..MAX_FILLS_PER_UPSTREAM {
+        gates.push(fleet.fetch.script_gated("a", Reply::Absent));
+        let (transfer, wanted) = (transfer.clone(), wanted(&number.to_string().into(), "a"));
+        stalled.spawn(async move { transfer.open(&wanted).await.is_ok() });
+    }
+    fleet.fetch.wait_for_request_count(MAX_FILLS_PER_UPSTREAM).await;
+    assert_eq!(pull_blob(transfer, &stored).await, bytes);
 }
 
 #[tokio::test(start_paused = true)]

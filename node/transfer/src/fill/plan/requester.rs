@@ -5,7 +5,10 @@ use std::time::Duration;
 use flotilla_base::NodeId;
 
 use super::{Action, Facts, GiveUp, History, Note, Origins};
-use crate::cluster::protocol::WantMode;
+use crate::{
+    cluster::protocol::WantMode,
+    fill::source::{KnownCopy, Source},
+};
 
 /// For how long a fill keeps returning to a region head that it had given up, while that head is known to work.
 pub(super) const RETURN_PERIOD: Duration = Duration::from_secs(2);
@@ -29,6 +32,11 @@ impl Requester {
             return Some(history.join_rollout(head, WantMode::Lead, facts));
         }
         if self.has_head_failed && facts.origins == Origins::AllFailed {
+            // This node may reach a holder that the head cannot.
+            if facts.was_stored && !std::mem::replace(&mut history.has_searched_alone, true) {
+                history.parents.leave();
+                return Some(Action::FindCopies);
+            }
             return Some(Action::GiveUp(GiveUp::NoSource));
         }
         if let Some(action) = history.ask_parent(WantMode::Follow, facts) {
@@ -66,4 +74,12 @@ impl Requester {
         history.avoided.retain(|node| *node != head);
         Some(Action::Wait(RETURN_DELAY))
     }
+}
+
+pub(super) fn complete_holders(copies: Vec<KnownCopy>) -> Vec<NodeId> {
+    let holder = |copy: KnownCopy| match copy {
+        KnownCopy { source: Source::Peer(node), prefix: None } => Some(node),
+        _ => None,
+    };
+    copies.into_iter().filter_map(holder).collect()
 }

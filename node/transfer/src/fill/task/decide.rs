@@ -45,6 +45,7 @@ impl FillTask<'_> {
             has_lease: self.has_lease(),
             has_origin_erred: matches!(&origins, Origins::Next(next) if failures.has_mismatch(&fill.digest, next)),
             origins,
+            was_stored: cluster.was_stored(&fill.digest),
             has_object: self.core.object_of(&fill.digest).is_some(),
             heads: cluster.candidates(&fill.digest).into_iter().take_while(|node| *node != cluster.node).collect(),
             hint: cluster.hint_in_region(&fill.digest),
