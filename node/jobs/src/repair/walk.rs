@@ -97,8 +97,23 @@ impl Replicas {
         }));
         let surveyed = self.transfer.survey_all_nodes(&digests_of(&doubtful)).await;
         fill_in(doubtful, surveyed);
+        self.find_on_leaving_neighbours(lacked).await;
         for missing in lacked {
             missing.is_throttled = self.limiter.is_throttled(&missing.holders);
+        }
+    }
+
+    /// Looks on this region's leaving nodes for cached blobs that were not found. An edge copy may be the last one.
+    async fn find_on_leaving_neighbours(&self, lacked: &mut [MissingBlob]) {
+        let (mut leaving, cluster) = (self.leaving_nodes(), self.view.load().cluster.clone());
+        let region = cluster.map.region_of(self.node);
+        leaving.retain(|node| cluster.map.region_of(*node) == region);
+        let is_unfound = |missing: &&mut MissingBlob| missing.is_shared && missing.holders.is_empty();
+        let unfound = Vec::from_iter(lacked.iter_mut().filter(|_| !leaving.is_empty()).filter(is_unfound));
+        // A survey, unlike a census, does not wait for a node that is down.
+        let surveyed = self.transfer.survey_all_nodes(&digests_of(&unfound)).await;
+        for (missing, surveyed) in unfound.into_iter().zip(surveyed) {
+            missing.holders.extend(surveyed.holders.into_iter().filter(|holder| leaving.contains(holder)));
         }
     }
 

@@ -37,7 +37,7 @@ fn sealed_path(digest: &Digest) -> PathBuf {
     format!("/blobs/sealed/{}/sha256-{}", &digest.hex()[..2], digest.hex()).into()
 }
 
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+pub(super) async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let wait = async {
         while !holds().await {
             sleep(Duration::from_millis(100)).await;

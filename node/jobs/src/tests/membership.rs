@@ -6,7 +6,7 @@ use flotilla_state::Op;
 use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
 
-use super::*;
+use super::{integrity::until, *};
 
 const N4: NodeId = NodeId(4);
 const FAR: [NodeId; 2] = [NodeId(11), NodeId(12)];
@@ -290,6 +290,21 @@ async fn the_drain_of_a_region_moves_the_cached_blobs_that_cannot_be_fetched_aga
         for digest in &blobs {
             assert_eq!(fleet.holders(digest).await.len() > 1, is_offline, "{:?}", (is_offline, is_limited));
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cached_blobs_are_found_on_a_node_that_does_not_own_them_and_are_copied_when_it_is_drained() {
+    let (mut fleet, leaving) = (Fleet::founded(RepairConfig::default()).await, NodeId(7));
+    for node in (2..=7).map(NodeId) {
+        fleet.join(node).await;
+        fleet.wait_until_settled().await;
+    }
+    let blobs = fleet.add_cached_blobs(leaving, 12).await;
+    assert!(fleet.node(N1).transfer.stored_nowhere(blobs.iter().copied().collect()).await.unwrap().is_empty());
+    fleet.set_state(leaving, NodeState::Draining);
+    for digest in &blobs {
+        until("another node must have the blob", async || fleet.holders(digest).await != [leaving]).await;
     }
 }
 
