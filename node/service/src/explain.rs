@@ -62,13 +62,23 @@ impl Explain {
             steps.push(own.transpose()?.filter(|own| own.finding == StepResult::Failed).unwrap_or(denied));
             return Ok(Explanation { repository: Some(target.repository), steps, ..Explanation::default() });
         }
+        let alias = self.access.readable_alias(&request.puller, PULL[0], &target)?;
+        let target = self
+            .access
+            .visibility(permit)
+            .map(|it| Target { alias: alias.filter(|alias| it.shows(alias)), ..target })?;
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
         let (reference, allowed) = (&request.reference, self.decision(request, &target)?);
+        // In an outage, the other spelling may serve the image.
+        let holder = &examined.repository.take().unwrap_or_else(|| target.repository.clone());
         let (name, digest) = (&target.repository, examined.digest.as_ref().or(reference.digest()));
         let (mut checked, mut concerns) =
             (self.servable.check_manifest(name, reference.tag(), digest).await, String::new());
+        if checked.is_ok() && holder != name {
+            checked = self.servable.check_manifest(holder, reference.tag(), digest).await;
+        }
         if let (Ok(()), Some(digest)) = (&checked, digest)
-            && let Some((part, refusal)) = self.servable.blocked_part(name, *digest)?
+            && let Some((part, refusal)) = self.servable.blocked_part(holder, *digest)?
         {
             (checked, concerns) = (Err(refusal), format!("; this concerns the index's image {part}"));
         }
@@ -90,8 +100,7 @@ impl Explain {
         let after = examined.steps.iter().position(|step| step.step == Step::Tag).unwrap_or(examined.steps.len());
         examined.steps.insert(after, decision);
         steps.append(&mut examined.steps);
-        let is_complete =
-            self.prefetch.are_complete(permit, &target.repository, examined.digest.as_slice()).await?.pop();
+        let is_complete = self.prefetch.are_complete(permit, holder, examined.digest.as_slice()).await?.pop();
         if let (Some(is_complete), Some(blobs)) = (is_complete, steps.iter_mut().find(|step| step.step == Step::Blobs))
         {
             blobs.text += if is_complete { "; the image is complete" } else { "; the image is incomplete" };

@@ -157,6 +157,28 @@ fn a_live_explanation_of_a_lost_pushed_layer_advises_a_new_push() {
 }
 
 #[test]
+fn without_its_upstream_an_image_is_explained_by_the_names_that_may_serve_it() {
+    let image = Image::oci(118, &[1000]);
+    let (hub, flotilla) = with_image(&image);
+    let (client, other, short) = (client(&flotilla), "docker-hub/team/other", "docker-hub/app");
+    pull(&client, APP, "latest", &image);
+    wait_for("the links", WAIT_TIMEOUT, || explain(&flotilla, &[APP]).1["complete"] == true);
+    hub.put("team/other", "latest", &image);
+    hub.fault(On::blobs(), Times::Always, Fault::status(404));
+    assert_eq!(client.get(&manifest_path(other, "latest")).status, 200);
+    hub.fault(On::manifests(), Times::Always, Fault::status(503));
+    assert_eq!(explain(&flotilla, &[short, "--live"]).0, 0);
+    flotilla.run(&["rule", "update", "docker-hub", "--offline"]);
+
+    // Another repository's layers need a proof, but those of the other spelling do not.
+    assert_ne!(client.get(&blob_path(other, &image.layers()[0])).status, 200);
+    assert_eq!(explain(&flotilla, &[other]).0, 17);
+    pull(&client, short, "latest", &image);
+    let (code, explained) = explain(&flotilla, &[short]);
+    assert!(code == 0 && explained["imageDigest"] == image.digest(), "{explained:#}");
+}
+
+#[test]
 fn without_a_mirror_a_short_name_means_the_cached_repository() {
     let image = Image::oci(114, &[1000]);
     let (_hub, flotilla) = with_image(&image);

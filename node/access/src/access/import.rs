@@ -98,7 +98,10 @@ impl Access {
     /// - A repository with that other name exists.
     /// - The target's cache rule created it.
     /// - The caller may perform the action `read` on it.
-    fn readable_alias(&self, caller: &Caller, read: Action, target: &Target) -> Result<Option<Name>, ServiceError> {
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn readable_alias(&self, caller: &Caller, read: Action, target: &Target) -> Result<Option<Name>, ServiceError> {
         let view = self.view.load();
         let Some(alias) = view.rules.alias_of(&target.repository) else { return Ok(None) };
         if view.tables().repository(&alias)?.is_none_or(|repository| repository.cached_by.as_ref() != target.rule()) {

@@ -11,7 +11,7 @@ use flotilla_state::View;
 use flotilla_upstream::{Priority, UpstreamError};
 
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
-use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, ServiceError, Step, StepResult};
+use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, RequestedContent, ServiceError, Step, StepResult};
 
 /// The cache state of a reference.
 enum CacheState {
@@ -29,6 +29,16 @@ impl CacheState {
             Self::Fresh(manifest) | Self::Due(manifest) => Some(manifest),
         }
     }
+}
+
+/// What the upstream has said about a reference.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    /// It was not asked.
+    None,
+    Has(Option<Digest>),
+    Lacks,
+    Fails,
 }
 
 impl Pull {
@@ -55,7 +65,16 @@ impl Pull {
             examine_template(&view, target, exists),
         ];
         drop(view);
-        let (upstream, named) = self.examine_upstream(target, reference, &cached, live).await;
+        let (upstream, answer) = self.examine_upstream(target, reference, &cached, live).await;
+        if (target.origin.is_none() || answer == Answer::Fails)
+            && let Some(alias) = self.open_alias(target, RequestedContent::Manifest(reference)).await?
+        {
+            let mut explained = Box::pin(self.examine(&alias, reference, false)).await?;
+            let text = format!("the upstream cannot be asked, so '{}' serves its stored image", alias.repository);
+            explained.steps[0] = ExplainedStep::ok(Step::Rule, text);
+            return Ok(explained);
+        }
+        let named = if let Answer::Has(digest) = answer { digest } else { None };
         let mut blobs = Vec::new();
         let mut of_blobs = match cached.manifest() {
             Some(manifest) => {
@@ -68,7 +87,8 @@ impl Pull {
         let may_move = matches!(cached, CacheState::Due(_)) && !is_frozen;
         let served = if may_move { named.or(digest) } else { digest.or(named) };
         let archived = self.examine_archive(target, served, may_move && named.is_none())?;
-        steps.push(archived.unwrap_or_else(|| examine_tag(target, reference, &cached, exists)));
+        let withheld = archived.or(self.examine_hiding(target, reference, &cached, answer)?.map(of_rule));
+        steps.push(withheld.unwrap_or_else(|| examine_tag(target, reference, &cached, exists)));
         if let Some(origin) = target.origin.as_ref().filter(|_| live && upstream.finding != StepResult::Failed) {
             let served = served.map_or_else(|| reference.clone(), Reference::Digest);
             let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served)).await?);
@@ -80,7 +100,7 @@ impl Pull {
             of_blobs = if are_lost { ExplainedStep { text: tried.text, ..of_blobs } } else { tried };
         }
         steps.extend([of_rule(upstream), of_blobs]);
-        Ok(Explanation { steps, blobs, digest, ..Explanation::default() })
+        Ok(Explanation { repository: Some(target.repository.clone()), steps, blobs, digest, ..Explanation::default() })
     }
 
     /// Returns whether the reference can be served without the upstream.
@@ -129,6 +149,27 @@ impl Pull {
         Ok(None)
     }
 
+    /// Returns a failed step if the upstream has deleted the tag, and the rule hides such tags.
+    fn examine_hiding(
+        &self,
+        target: &Target,
+        reference: &Reference,
+        cached: &CacheState,
+        answer: Answer,
+    ) -> Result<Option<ExplainedStep>, ServiceError> {
+        let (Some(origin), Some(tag), CacheState::Due(_)) = (&target.origin, reference.tag(), cached) else {
+            return Ok(None);
+        };
+        let is_hidden = match (answer, self.context.view.load().tables().tag(&target.repository, tag)?) {
+            (Answer::Has(_), _) | (_, None) => false,
+            (Answer::Lacks, _) => self.manifests.hides_missing(origin),
+            (_, Some(record)) => self.manifests.is_hidden(target, &target.repository, tag, &record),
+        };
+        let hint = format!("`flotilla rule update {} --on-upstream-missing serve` serves such tags", origin.rule);
+        Ok(is_hidden
+            .then(|| ExplainedStep::failed(Step::Tag, "the upstream has deleted the tag, so it is hidden", hint)))
+    }
+
     fn examine_rule(&self, view: &View, target: &Target, is_stored: bool) -> ExplainedStep {
         if let Some(rule) = target.filtered_by.as_ref().filter(|rule| view.is_offline(rule)) {
             let text = format!("rule '{rule}' is offline: only stored images are served");
@@ -173,23 +214,22 @@ impl Pull {
         }
     }
 
-    /// Returns the step, and the digest that the upstream has named.
     async fn examine_upstream(
         &self,
         target: &Target,
         reference: &Reference,
         cached: &CacheState,
         live: bool,
-    ) -> (ExplainedStep, Option<Digest>) {
+    ) -> (ExplainedStep, Answer) {
         let Some(origin) = &target.origin else {
-            return (ExplainedStep::skipped(Step::Upstream, "the repository has no upstream"), None);
+            return (ExplainedStep::skipped(Step::Upstream, "the repository has no upstream"), Answer::None);
         };
         if !live {
-            return (ExplainedStep::skipped(Step::Upstream, "not checked; use --live to contact it"), None);
+            return (ExplainedStep::skipped(Step::Upstream, "not checked; use --live to contact it"), Answer::None);
         }
         let resolved = match self.context.origins.resolve(origin) {
             Ok(resolved) => resolved,
-            Err(error) => return (ExplainedStep::skipped(Step::Upstream, causes(&error)), None),
+            Err(error) => return (ExplainedStep::skipped(Step::Upstream, causes(&error)), Answer::None),
         };
         let upstream = resolved.upstream.with_priority(Priority::Authenticated);
         let named = match upstream.head(&resolved.name, reference).await {
@@ -198,7 +238,11 @@ impl Pull {
             }
             head => head.map(|head| head.digest),
         };
-        let digest = named.as_ref().ok().copied().flatten();
+        let answer = match &named {
+            Ok(digest) => Answer::Has(*digest),
+            Err(error) if error.is_definite_absence() => Answer::Lacks,
+            Err(_) => Answer::Fails,
+        };
         let step = match named {
             Ok(digest) => {
                 let digest = digest.map_or_else(|| "an unknown digest".to_owned(), |d| d.to_string());
@@ -207,12 +251,12 @@ impl Pull {
             Err(error) => {
                 let text = causes(&error);
                 match cached.manifest() {
-                    Some(_) => ExplainedStep::ok(Step::Upstream, format!("{text}; the stored image is served")),
+                    Some(_) => ExplainedStep::ok(Step::Upstream, format!("{text}; the image is stored")),
                     None => ExplainedStep::failed(Step::Upstream, text, hint(&error, &origin.rule)),
                 }
             }
         };
-        (step, digest)
+        (step, answer)
     }
 }
 
@@ -294,7 +338,7 @@ fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
         0 => ExplainedStep::ok(Step::Blobs, text),
         _ => ExplainedStep::failed(
             Step::Blobs,
-            format!("{text}; {missing} are lost, and no rule can fetch them again"),
+            format!("{text}; {missing} are missing, and no rule can fetch them"),
             "push the image again, or recreate the cache rule that fetched it",
         )
         .due_to(Setting::CacheRules, ""),

@@ -1,6 +1,6 @@
 //! Finds out which of an image's blobs and child manifests are stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Descriptor, Digest, Manifest, Walk};
@@ -8,7 +8,7 @@ use flotilla_registry::{cache_rule::Target, image::Provenance};
 use flotilla_transfer::Presence;
 
 use crate::{
-    BlobState, ExplainedBlob, ServiceError,
+    BlobState, ExplainedBlob, RequestedContent, ServiceError,
     pull::{Pull, ServedManifest},
 };
 
@@ -16,6 +16,8 @@ use crate::{
 struct Contents {
     children: Vec<Descriptor>,
     blobs: Vec<Descriptor>,
+    /// The blobs that a pull would be refused, because no link covers them and no upstream can prove them.
+    unproven: BTreeSet<Digest>,
     /// The state of a part that is not stored.
     absent: BlobState,
 }
@@ -30,17 +32,15 @@ impl Pull {
         let (stored, order) = self.stored_contents(target, image)?;
         let (transfer, mut presence) = (&self.context.transfer, BTreeMap::new());
         let blobs = stored.values().flat_map(|contents| &contents.blobs).map(|blob| blob.digest).collect();
-        let unlikely = Vec::from_iter(transfer.stored_nowhere(blobs).await.map_err(ServiceError::Transfer)?);
-        // A pull finds edge copies too.
-        let surveyed = transfer.survey_all_nodes(&unlikely).await;
-        for (blob, _) in unlikely.into_iter().zip(surveyed).filter(|(_, found)| found.holders.is_empty()) {
+        for blob in transfer.stored_nowhere(blobs).await.map_err(ServiceError::Transfer)? {
             presence.insert(blob, transfer.presence(&blob).await.map_err(ServiceError::Transfer)?);
         }
         let (mut states, mut parts) = (BTreeMap::new(), Vec::new());
         for digest in order {
-            let Contents { children, blobs, absent } = &stored[&digest];
+            let Contents { children, blobs, unproven, absent } = &stored[&digest];
             let children = children.iter().map(|child| (child, *states.get(&child.digest).unwrap_or(absent)));
             let blobs = blobs.iter().map(|blob| match presence.get(&blob.digest) {
+                _ if unproven.contains(&blob.digest) => (blob, BlobState::Missing),
                 None | Some(Presence::Complete) => (blob, BlobState::Stored),
                 Some(Presence::Growing) => (blob, BlobState::Growing),
                 Some(Presence::Absent) => (blob, *absent),
@@ -73,8 +73,15 @@ impl Pull {
             walk.descend(digest, &manifest);
             let is_fetchable = target.origin.is_some() && record.is_none_or(|it| it.provenance == Provenance::Cached);
             let absent = if is_fetchable { BlobState::Fetchable } else { BlobState::Missing };
-            let blobs = tables.blobs_of(name, &manifest)?;
-            stored.insert(digest, Contents { children: manifest.children, blobs, absent });
+            let (blobs, mut unproven) = (tables.blobs_of(name, &manifest)?, BTreeSet::new());
+            for blob in blobs.iter().filter(|_| !is_fetchable) {
+                if self.context.servable.link(name, &blob.digest)?.is_none()
+                    && self.alias_holding(target, RequestedContent::Blob(&blob.digest))?.is_none()
+                {
+                    unproven.insert(blob.digest);
+                }
+            }
+            stored.insert(digest, Contents { children: manifest.children, blobs, unproven, absent });
         }
         Ok((stored, walk.children_first().concat()))
     }

@@ -7,6 +7,7 @@ use flotilla_registry::{
 use flotilla_storage::Evictable;
 
 use super::*;
+use crate::{Step, StepResult};
 
 async fn set_rule_content(bench: &Bench, change: impl FnOnce(&mut CacheRuleContent)) {
     let mut content = CacheRuleContent::defaults("dh".parse().unwrap());
@@ -85,7 +86,13 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     other.manifest("dh/nginx", "1").await.unwrap();
     other.upstream.answer_all_with(Some(404));
     other.advance(EXPIRED);
+    let is_explained_as_served = async |live| {
+        let explained = other.pull.examine(&other.target("dh/nginx"), &"1".parse().unwrap(), live).await.unwrap();
+        explained.steps.iter().any(|step| step.step == Step::Tag && step.finding == StepResult::Ok)
+    };
+    assert!(!is_explained_as_served(true).await);
     assert!(is_absent(&other.manifest("dh/nginx", "1").await), "the pull that gets the 404 must already hide the tag");
+    assert!(!is_explained_as_served(false).await);
     other.upstream.answer_all_with(Some(503));
     let pulled = other.manifest("dh/nginx", "1").await;
     assert!(is_absent(&pulled), "the tag must stay hidden during an outage: {pulled:?}");
