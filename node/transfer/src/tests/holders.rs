@@ -106,7 +106,13 @@ async fn a_node_copies_from_a_holder_that_its_region_head_cannot_reach() {
     store_blob(&fleet.node(far).blobs, &bytes).await;
     let order = fleet.candidates_in("r", &wanted.digest);
     fleet.cut(order[0], far);
-    took(&fleet, order[2], &wanted).await;
+    fleet.slow_down(&[far], |_| 100_000);
+    let (transfer, begun) = (&fleet.node(order[2]).transfer, Instant::now());
+    let _first = transfer.open(&wanted).await.unwrap();
+    let second = expect_local(transfer.open(&wanted).await.unwrap());
+    let waited = begun.elapsed();
+    assert_eq!(read_all(second).await.unwrap(), bytes);
+    assert!(waited < begun.elapsed() / 2, "a second client must follow the copy, but waited {waited:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -103,7 +103,8 @@ impl FillTask<'_> {
                         error => self.fail_origin(&origin, error),
                     }
                 }
-                if self.fill.has_origins() {
+                // A fill that may still find a copy must stay open for further clients.
+                if self.fill.has_origins() && !self.core.cluster.was_stored(&self.fill.digest) {
                     self.fill.close_if_exhausted(&self.core.failures);
                 }
             }
