@@ -3,7 +3,7 @@
 use flotilla_oci::Digest;
 use flotilla_registry::document::{CacheRuleContent, Document, OnUpstreamMissing};
 use flotilla_state::Op;
-use flotilla_transfer::BlobRequest;
+use flotilla_transfer::{BlobRequest, blob_key};
 use flotilla_upstream::Priority;
 
 use super::{integrity::until, *};
@@ -244,14 +244,21 @@ async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
 async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drain_costs_no_second_copy() {
     for rooms in [&[20, 20, 20, 20][..], &[100, 100, 5], &[20, 20, 20, 30]] {
         let (fleet, blobs, small) = lose_node_beside_small_region(rooms).await;
-        let (leaving, mut had_two) = (*small.last().unwrap(), Vec::new());
+        let (leaving, mut held, mut unmoved) = (*small.last().unwrap(), Vec::new(), Vec::new());
         for digest in &blobs {
-            had_two.push(fleet.holders(digest).await.len() > 1);
+            held.extend(fleet.holders(digest).await.contains(&leaving).then_some(digest));
         }
-        assert!(is_drained_in_time(&fleet, leaving).await, "{rooms:?}");
-        for (digest, _) in blobs.iter().zip(had_two).filter(|(_, had_two)| *had_two) {
-            let staying = fleet.holders(digest).await.into_iter().filter(|node| *node != leaving);
-            assert!(staying.count() > 1, "{rooms:?}: {digest}");
+        let is_drained = is_drained_in_time(&fleet, leaving).await;
+        for digest in held {
+            let staying = fleet.holders(digest).await.into_iter().filter(|node| ![leaving, N2].contains(node));
+            unmoved.extend((staying.count() < 2).then_some(digest));
+        }
+        assert_eq!(is_drained, unmoved.is_empty(), "{rooms:?}: {unmoved:?}");
+        // The nodes race for the spare room, so sometimes more second copies must move to a node than its disk takes.
+        for digest in unmoved {
+            let head = fleet.world().views.load().cluster.map.owners("far", blob_key(digest), 1).as_slice()[0];
+            let room = rooms[small.iter().position(|node| *node == head).unwrap()];
+            assert_eq!(fleet.node(head).blobs.usage().blobs, room, "{rooms:?}: {digest} must find no room");
         }
     }
 }
