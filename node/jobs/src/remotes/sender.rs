@@ -290,7 +290,7 @@ impl Attempt<'_> {
 
     /// Queues the attachments that the remote has lost. Harbor, for one, deletes them with their image.
     ///
-    /// One that is still archived there stays so, because the image has just restored those that went with it.
+    /// An attachment that is still archived there stays so: the image has just restored those that went with it.
     async fn queue_lost_parts(&self, image: &Digest) -> Result<(), Fault> {
         let (parts, mut sent) = (self.sender.job.view.load().tables().dependents(self.here, image)?, Vec::new());
         for (digest, is_attachment) in parts {

@@ -34,7 +34,7 @@ impl CacheState {
 /// What the upstream has said about a reference.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    /// It was not asked.
+    /// The upstream was not asked.
     None,
     Has(Option<Digest>),
     Lacks,

@@ -79,7 +79,7 @@ impl<'a> Order<'a> {
         self.ready.extend(self.waiting.remove(digest).unwrap_or_default());
     }
 
-    /// Returns the image's record if the image may go now. Otherwise it waits, is spared, or has gone already.
+    /// Returns the image's record if the image may go now. Otherwise the image waits, is spared, or has gone.
     fn examine(&mut self, view: &View, image: &'a AffectedImage) -> Result<Option<ImageRecord>, StoreError> {
         let Some(record) = view.tables().image(self.name, &image.digest)? else {
             // An image takes some of its signatures along.

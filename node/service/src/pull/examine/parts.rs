@@ -16,7 +16,7 @@ use crate::{
 struct Contents {
     children: Vec<Descriptor>,
     blobs: Vec<Descriptor>,
-    /// The blobs that a pull would be refused, because no link covers them and no upstream can prove them.
+    /// The blobs that a pull cannot get, because no link covers them and no upstream can prove them.
     unproven: BTreeSet<Digest>,
     /// The state of a part that is not stored.
     absent: BlobState,
