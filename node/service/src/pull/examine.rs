@@ -31,7 +31,7 @@ impl CacheState {
     }
 }
 
-/// What the upstream has said about a reference.
+/// The upstream's answer about a reference.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     /// The upstream was not asked.

@@ -12,7 +12,7 @@ use crate::{
     pull::{Pull, ServedManifest},
 };
 
-/// What one stored manifest names.
+/// The children and blobs of one stored manifest.
 struct Contents {
     children: Vec<Descriptor>,
     blobs: Vec<Descriptor>,

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{Services, ServicesConfig, test_machine::NetworkedMachine};
 
-/// What happens to the top index after the evaluation.
+/// A change to the top index after the evaluation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Change {
     None,
