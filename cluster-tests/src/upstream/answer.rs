@@ -35,7 +35,8 @@ pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
             ..normal_answer(shared, head, true)
         }),
         Some(Fault::HoldBody) => Some(Answer { hold_body_until: Some(healed), ..normal_answer(shared, head, true) }),
-        Some(Fault::WrongBytesLater) => Some(Answer {
+        Some(Fault::WrongBytesLater { after_bytes }) => Some(Answer {
+            hold_after_bytes: after_bytes,
             hold_body_until: Some(healed),
             ..apply_fault(normal_answer(shared, head, true), Fault::WrongBytes)
         }),
@@ -64,7 +65,7 @@ fn apply_fault(mut answer: Answer, fault: Fault) -> Answer {
         | Fault::HoldHead
         | Fault::HoldBody
         | Fault::Pause { .. }
-        | Fault::WrongBytesLater => {
+        | Fault::WrongBytesLater { .. } => {
             unreachable!("these faults make answers of their own")
         }
     }

@@ -148,7 +148,8 @@ impl Blob {
     /// Returns a block as a partner gets it, if it is here.
     pub(crate) async fn message(&self, agent: &Agent, number: u32) -> Option<Message> {
         if let Some(block) = living(&self.fills).iter().find_map(|fill| fill.block(number)) {
-            return Some(Message::Block { number, path: block.path, bytes: block.chunk.into() });
+            let piece_hash = self.hashes.of(number)?;
+            return Some(Message::Block { number, piece_hash, path: block.path, bytes: block.chunk.into() });
         }
         let (piece, range) = (self.blocks.piece(number), self.blocks.range(number));
         let kept = self.unit_hashes.lock().iter().find(|(of, _)| *of == piece.number).map(|(_, list)| list.clone());
@@ -163,6 +164,6 @@ impl Blob {
             }
         };
         let bytes = Buffer::join(&self.read_stored(agent, number, range).await?);
-        Some(Message::Block { number, path: piece.path(&list, range), bytes })
+        Some(Message::Block { number, piece_hash: piece.hash(&list), path: piece.path(&list, range), bytes })
     }
 }

@@ -185,7 +185,12 @@ impl Exchange {
                 let is_taken = |block| self.outbox.span.contains(&block) && wanted.try_send(block).is_ok();
                 wants.into_iter().all(is_taken).then_some(()).ok_or(SkipReason::Gone)
             }
-            (Message::Block { number, path, bytes }, Some((fill, id))) => {
+            (Message::Block { number, piece_hash, path, bytes }, Some((fill, id))) => {
+                if self.blob.hashes.of(number).is_some_and(|own| own != piece_hash) {
+                    let (digest, agent) = (self.blob.digest, self.other.id);
+                    tracing::info!(%digest, %agent, "a partner has the bytes of another download");
+                    return Err(SkipReason::Gone);
+                }
                 fill.accept(number, path, bytes, Some(*id)).map_err(|_| SkipReason::Wrong)
             }
             (Message::Lacks(blocks), Some((fill, id))) => {

@@ -63,6 +63,9 @@ pub enum Message {
     /// Answers a want. The bytes follow the encoded message.
     Block {
         number: u32,
+        /// The hash of the block's piece at the sender. Honest agents disagree on it if an upstream has sent wrong
+        /// bytes to one download, and other bytes to the next.
+        piece_hash: [u8; 32],
         path: Vec<[u8; 32]>,
         #[serde(skip)]
         bytes: Bytes,

@@ -113,7 +113,7 @@ pub struct Skip {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SkipReason {
-    /// The partner has stopped, or no longer has the blob. That is no reason to avoid its machine.
+    /// The partner has stopped, or does not have the same download. That is no reason to avoid its machine.
     Gone,
     /// The partner took requests, and sent nothing.
     Slow,

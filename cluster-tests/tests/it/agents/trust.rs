@@ -22,7 +22,7 @@ use rustls::{
 };
 use socket2::{Domain, Socket, Type};
 
-use super::fixture::{ADDED_APP, Download, Site, Source, count, files_of, source_of, wait_until_idle};
+use super::fixture::{ADDED_APP, BEFORE_PAUSE, Download, Site, Source, count, files_of, source_of, wait_until_idle};
 use crate::support::{
     cluster::holders,
     common::{APP, MIB, WAIT_TIMEOUT, assert_incomplete, blob_path},
@@ -177,6 +177,7 @@ fn a_hosts_claim_opens_no_cache(site: &mut Site, agents: &[Agent; 2], pushed: &C
 fn wrong_bytes_and_dead_partners_harm_no_pull() {
     let site = Site::start(3);
     an_upstreams_wrong_bytes_never_complete_a_response(&site);
+    a_partner_with_an_upstreams_wrong_bytes_is_no_liar(&site);
     unreachable_partners_are_passed_over(&site);
     a_liar_is_avoided(&site);
 }
@@ -192,7 +193,7 @@ fn an_upstreams_wrong_bytes_never_complete_a_response(site: &Site) {
     }
     for len in [100_000, 3 * MIB] {
         let blob = site.cold_blob(4280, len);
-        site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, Fault::WrongBytesLater);
+        site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, Fault::WrongBytesLater { after_bytes: 0 });
         let downloads = agents.each_ref().map(|agent| Download::begin(&agent.client(), APP, &blob, &[]));
         site.hub.heal();
         for mut download in downloads {
@@ -210,6 +211,26 @@ fn an_upstreams_wrong_bytes_never_complete_a_response(site: &Site) {
             assert_eq!(count(agent, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
         }
     }
+}
+
+/// A range ends before the digest is checked, so its agent never learns that the node's download was wrong.
+fn a_partner_with_an_upstreams_wrong_bytes_is_no_liar(site: &Site) {
+    let ([misled, next], blob) = ([0, 0].map(|node| site.agent_of(node).start()), site.cold_blob(4282, 4 * MIB));
+    let fault = Fault::WrongBytesLater { after_bytes: BEFORE_PAUSE + MIB / 2 };
+    site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, fault);
+    let mut direct = Download::begin(&site.client(0), APP, &blob, &[]);
+    assert!(direct.read_up_to(BEFORE_PAUSE));
+    let range = format!("bytes=0-{}", BEFORE_PAUSE - 1);
+    assert_eq!(misled.client().fetch(&blob_path(APP, &blob), &[("Range", &range)]).received_bytes, BEFORE_PAUSE);
+    wait_until_idle(&misled);
+    site.hub.heal();
+    assert!(!direct.read_up_to(blob.len()));
+    wait_for("the right bytes", WAIT_TIMEOUT, || site.client(0).fetch(&blob_path(APP, &blob), &[]).matches(&blob));
+
+    assert_eq!(source_of(&next, APP, &blob), Source::Nodes);
+    wait_until_idle(&next);
+    assert_eq!(count(&next, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
+    assert_eq!(source_of(&misled, APP, &blob), Source::Agents);
 }
 
 fn unreachable_partners_are_passed_over(site: &Site) {

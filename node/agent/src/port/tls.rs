@@ -15,7 +15,7 @@ use rustls::{
     version::TLS13,
 };
 
-const ALPN: &[u8] = b"flotilla-agent/2";
+const ALPN: &[u8] = b"flotilla-agent/3";
 
 pub(super) struct Identity {
     pub server: Arc<ServerConfig>,

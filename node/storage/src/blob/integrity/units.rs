@@ -56,6 +56,15 @@ impl Piece {
         list.into()
     }
 
+    /// Returns this piece's hash.
+    ///
+    /// # Panics
+    /// If `unit_hashes` is empty.
+    pub fn hash(&self, unit_hashes: &[u8]) -> Hash {
+        let (units, _) = unit_hashes.as_chunks::<HASH_BYTES>();
+        if self.is_whole_blob { pieces::root(units) } else { pieces::subtree(units) }
+    }
+
     /// Returns the subtrees beside `block`, from the top down.
     fn beside(&self, block: ByteRange) -> Vec<ByteRange> {
         let (mut own, mut beside) = (self.range, Vec::new());
@@ -128,6 +137,7 @@ mod tests {
                 let content = blob.slice(start as usize..piece.range.end as usize);
                 let hash = PieceHasher::hash_piece(start, len, &content).unwrap();
                 let list = piece.hash_units(&[content.slice(..1), content.slice(1..)]);
+                assert_eq!(piece.hash(&list), hash);
                 for at in (start..piece.range.end).step_by(2 * unit as usize) {
                     let block = ByteRange { start: at, end: len.min(at + 2 * unit) };
                     let (bytes, path) = (blob.slice(at as usize..block.end as usize), piece.path(&list, block));
