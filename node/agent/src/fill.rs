@@ -36,6 +36,8 @@ pub(crate) const MAX_WINDOW_BYTES: usize = 4 * WINDOW as usize * MAX_BLOCK_BYTES
 const MIN_WINDOW: u32 = 32;
 /// How long a fill waits for a new reader. containerd requests a blob's ranges one after another.
 const LINGER: Duration = Duration::from_secs(2);
+/// How long a fill may get none of the blocks that the nodes have. Its clients then go on from a node.
+const MAX_STALL: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(crate) struct Block {
@@ -132,6 +134,7 @@ impl Fill {
                 () = self.until_abandoned() => Ok(()),
                 never = partners::maintain(&self, place) => match never {},
                 error = feed::run(&self) => Err(error),
+                error = self.until_stuck() => Err(error),
                 () = drain.begun() => Err(AskError::Failed("the agent is stopping".to_owned())),
             };
             if let Err(error) = &fetched {
@@ -176,6 +179,13 @@ impl Fill {
                 return;
             }
         }
+    }
+
+    async fn until_stuck(&self) -> AskError {
+        while self.state.lock().plan.stalled_for(self.started.elapsed()) < MAX_STALL {
+            sleep(LINGER).await;
+        }
+        AskError::Unanswered(format!("no block has arrived for {} s", MAX_STALL.as_secs()))
     }
 
     /// Waits until `check` returns a value. Cancel safe.

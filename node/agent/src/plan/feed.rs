@@ -31,7 +31,7 @@ pub enum FeedOrder {
 }
 
 pub(super) struct Feed {
-    selection: Selection,
+    pub selection: Selection,
     /// The stripes for which the feed was started. A relief has none.
     pub stripes: u64,
     active_at: Duration,
@@ -108,26 +108,30 @@ impl Plan {
         let earlier = self.companions().filter(|exchange| exchange.member.zone < self.own.zone);
         let follows_zone = earlier.filter_map(|it| it.progress).any(|it| it.level + MAX_LAG >= self.progress.level);
         let stripes = if follows_zone { 0 } else { self.progress.stripes };
-        if self.relief.is_running() || self.feed.as_ref().is_some_and(|feed| self.keeps(feed, stripes, now)) {
-            return None;
-        }
         let is_wanted = |block: &u32| {
             let is_offered =
                 || self.exchanges.iter().any(|exchange| exchange.is_source() && exchange.offered.contains(*block));
             stripes >> (block % STRIPES) & 1 == 1 && !self.here.contains(*block) && !is_offered()
         };
+        if self.relief.is_running() || self.feed.as_ref().is_some_and(|feed| self.keeps(feed, stripes, is_wanted, now))
+        {
+            return None;
+        }
         match (stripes != 0).then(|| self.select(self.span.end, stripes, is_wanted)).flatten() {
             Some(selection) => Some(self.start(selection, stripes, false, now)),
             None => self.feed.take().map(|_| FeedOrder::Stop),
         }
     }
 
-    fn keeps(&self, feed: &Feed, stripes: u64, now: Duration) -> bool {
+    fn keeps(&self, feed: &Feed, stripes: u64, is_wanted: impl Fn(&u32) -> bool, now: Duration) -> bool {
         let holders = self.exchanges.iter().filter(|exchange| exchange.is_source() && exchange.progress.is_none());
         let stored = holders.flat_map(|exchange| exchange.offered.without(&self.here, self.window()));
         let is_young = now - feed.active_at < MIN_LIFE.0 && feed.blocks < MIN_LIFE.1;
         let is_needless = stored.filter(|block| feed.selection.contains(*block)).count() > WINDOW as usize / 16;
-        feed.stripes != 0 && (is_young || feed.stripes == stripes && !is_needless)
+        // The feed has left out what partners offered at its start, and they may have failed since.
+        let is_left_out =
+            |block: u32| !feed.selection.contains(block) && !self.taken.contains(block) && is_wanted(&block);
+        feed.stripes != 0 && (is_young || feed.stripes == stripes && !is_needless && !self.window().any(is_left_out))
     }
 
     /// Selects the wanted blocks before `end`, if the window has any. Beyond it, all of `stripes` count as wanted.

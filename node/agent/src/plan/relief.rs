@@ -73,7 +73,7 @@ impl Relief {
 
 impl Plan {
     /// Returns for how long no block has arrived although the nodes have a wanted one.
-    fn stalled_for(&self, now: Duration) -> Duration {
+    pub fn stalled_for(&self, now: Duration) -> Duration {
         now - self.received_at.max(self.relief.idle_at)
     }
 
@@ -84,7 +84,10 @@ impl Plan {
             (self.relief.idle_at, self.relief.mark) = (now, None);
             return None;
         }
-        if self.feed.as_ref().is_some_and(|feed| feed.stripes == u64::MAX)
+        if self
+            .feed
+            .as_ref()
+            .is_some_and(|feed| feed.stripes == u64::MAX && feed.selection.contains(self.progress.next))
             && self.exchanges.iter().all(|it| it.asked.is_empty())
         {
             self.relief.mark = None;

@@ -1,3 +1,5 @@
+mod model;
+
 use flotilla_base::NodeId;
 
 use super::*;
