@@ -35,8 +35,10 @@ pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
             ..normal_answer(shared, head, true)
         }),
         Some(Fault::HoldBody) => Some(Answer { hold_body_until: Some(healed), ..normal_answer(shared, head, true) }),
-        Some(Fault::WrongBytesLater { after_bytes }) => Some(Answer {
-            hold_after_bytes: after_bytes,
+        Some(Fault::OtherContent { content, after_bytes }) => {
+            Some(Answer { hold_body_until: Some(healed), hold_after_bytes: after_bytes, ..Answer::new(200, content) })
+        }
+        Some(Fault::WrongBytesLater) => Some(Answer {
             hold_body_until: Some(healed),
             ..apply_fault(normal_answer(shared, head, true), Fault::WrongBytes)
         }),
@@ -65,7 +67,8 @@ fn apply_fault(mut answer: Answer, fault: Fault) -> Answer {
         | Fault::HoldHead
         | Fault::HoldBody
         | Fault::Pause { .. }
-        | Fault::WrongBytesLater { .. } => {
+        | Fault::OtherContent { .. }
+        | Fault::WrongBytesLater => {
             unreachable!("these faults make answers of their own")
         }
     }

@@ -1,3 +1,4 @@
+use crate::Content;
 use std::time::Duration;
 
 use super::wire::Head;
@@ -54,8 +55,10 @@ pub enum Fault {
     HoldBody,
     /// Sends wrong bytes of the correct length.
     WrongBytes,
-    /// Like [`Fault::WrongBytes`], but holds back all that follows `after_bytes` until the test calls `heal`.
-    WrongBytesLater { after_bytes: u64 },
+    /// Like [`Fault::WrongBytes`], but holds back the body until the test calls `heal`.
+    WrongBytesLater,
+    /// Serves other content, and holds back all that follows `after_bytes` until the test calls `heal`.
+    OtherContent { content: Content, after_bytes: u64 },
     /// Adds this offset to `Content-Length`, sends the real body, and closes the connection.
     WrongLength(i64),
     /// Responds with 200 and an HTML sign-in page, like a captive portal.

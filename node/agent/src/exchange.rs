@@ -15,10 +15,10 @@ use std::{
 
 use flotilla_fleet::{Member, Partner, SkipReason};
 use flotilla_oci::Digest;
-use futures_util::{SinkExt, StreamExt, stream};
+use futures_util::{SinkExt, Stream, StreamExt, stream};
 use tokio::{
     sync::mpsc,
-    time::{sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 pub(crate) use self::outbox::Outbox;
@@ -31,8 +31,8 @@ use crate::{
 
 /// How long a side may take for its first message. It may wait for its own answer from a node.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a partner may answer no want.
-const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// A block that must wait at least this long for the upload limit is announced.
+const ANNOUNCED_WAIT: Duration = Duration::from_secs(1);
 /// An agent that waits for blocks sends each partner a note in every other such period, at the least.
 const HEARTBEAT: Duration = Duration::from_millis(600);
 /// How long an exchange may carry nothing. It keeps its blob in the cache.
@@ -58,7 +58,8 @@ struct Exchange {
 /// Runs an exchange that `fill` has dialled. `waiting` is dropped once the partner has answered.
 pub(crate) async fn open(fill: Arc<Fill>, partner: Partner, mut connection: Connection, waiting: impl Send) {
     let Partner { member, ticket, may_take, .. } = partner;
-    if connection.sender.send(vec![Message::Hello { ticket, span: fill.span.clone() }]).await.is_err() {
+    let hello = Message::Hello { ticket, len: fill.blob.blocks.len, span: fill.span.clone() };
+    if connection.sender.send(vec![hello]).await.is_err() {
         return fill.skip(member.id, SkipReason::Gone);
     }
     let (agent, blob, given) = (fill.agent.clone(), fill.blob.clone(), if may_take { fill.span.clone() } else { 0..0 });
@@ -69,10 +70,11 @@ impl Agent {
     /// Runs an exchange that another agent has dialled, if its ticket is valid and this agent has any of the blob.
     pub async fn serve(self: Arc<Self>, mut connection: Connection) {
         let greeting = async {
-            let Message::Hello { ticket, span } = connection.receiver.next().await?.ok()? else { return None };
+            let Message::Hello { ticket, len, span } = connection.receiver.next().await?.ok()? else { return None };
             let terms = ticket.open(&self.secret).filter(|terms| self.uptime_ms() <= terms.expires_ms)?;
             let digest: Digest = terms.digest.parse().ok()?;
-            let blob = self.blob_for_partner(digest, terms.unproven_for.as_ref()).await?;
+            let blob =
+                self.blob_for_partner(digest, terms.unproven_for.as_ref()).await.filter(|it| it.blocks.len == len)?;
             let is_trusted = !terms.is_avoided && self.avoided.get(&terms.holder.id).is_none();
             let is_alike =
                 |fill: &Arc<Fill>| fill.span.start == span.start && fill.state.lock().stage == Stage::Running;
@@ -126,7 +128,8 @@ impl Exchange {
             Ok(())
         };
         let send = async {
-            let mut answers = pin!(stream::poll_fn(|cx| wanted.poll_recv(cx)).then(|block| self.answer(block)));
+            let answers = stream::poll_fn(|cx| wanted.poll_recv(cx)).then(|block| self.answer(block));
+            let mut answers = pin!(answers.flat_map(|answer| self.throttled(answer)));
             while !is_over() {
                 let (note, answer) = tokio::select! {
                     biased;
@@ -143,7 +146,7 @@ impl Exchange {
             biased;
             received = receive => received.err().unwrap_or(SkipReason::Gone),
             () = send => SkipReason::Gone,
-            Some(()) = self.until_silent() => SkipReason::Slow,
+            Some(reason) = self.until_silent() => reason,
             () = drain.begun() => return,
         };
         if let Some((fill, id)) = &self.asker {
@@ -154,16 +157,18 @@ impl Exchange {
         }
     }
 
-    async fn until_silent(&self) -> Option<()> {
+    async fn until_silent(&self) -> Option<SkipReason> {
         let (fill, id) = self.asker.as_ref()?;
-        while fill.change(|state, now| state.plan.silence(*id, now)) < MAX_SILENCE {
+        loop {
+            if let Some(reason) = fill.change(|state, now| state.plan.judge_silence(*id, now)) {
+                return Some(reason);
+            }
             sleep(HEARTBEAT).await;
             // An agent that waits for its reader should count as stuck.
             if fill.state.lock().plan.is_waiting() {
                 self.outbox.keep_alive();
             }
         }
-        Some(())
     }
 
     fn handle(&self, message: Message, wanted: &mpsc::Sender<u32>) -> Result<(), SkipReason> {
@@ -197,19 +202,31 @@ impl Exchange {
                 fill.change(|state, _| state.plan.withdrawn(*id, blocks));
                 Ok(())
             }
+            (Message::Throttled { milliseconds }, Some((fill, id))) => {
+                fill.change(|state, now| state.plan.excuse(*id, now + Duration::from_millis(milliseconds.into())));
+                Ok(())
+            }
             _ => Err(SkipReason::Gone),
         }
     }
 
     async fn answer(&self, block: u32) -> Message {
-        let Some(message) = Box::pin(self.blob.message(&self.agent, block)).await else {
-            return Message::Lacks(block..block + 1);
-        };
-        let len = self.blob.blocks.range(block).len();
-        if let Some(throttle) = &self.agent.upload {
-            throttle.acquire(len).await;
-        }
-        self.agent.metrics.sent.inc_by(len);
-        message
+        Box::pin(self.blob.message(&self.agent, block)).await.unwrap_or(Message::Lacks(block..block + 1))
+    }
+
+    /// Yields `answer` once the upload limit allows that. A long wait is announced, or it would look like a stall.
+    fn throttled(&self, answer: Message) -> impl Stream<Item = Message> {
+        let len = if let Message::Block { bytes, .. } = &answer { bytes.len() as u64 } else { 0 };
+        let turn = self.agent.upload.as_ref().filter(|_| len > 0).map(|throttle| throttle.reserve(len));
+        let wait = turn.map(|turn| turn - Instant::now()).filter(|wait| *wait >= ANNOUNCED_WAIT);
+        let notice =
+            wait.map(|wait| Message::Throttled { milliseconds: wait.as_millis().try_into().unwrap_or(u32::MAX) });
+        stream::iter(notice).chain(stream::once(async move {
+            if let Some(turn) = turn {
+                sleep_until(turn).await;
+            }
+            self.agent.metrics.sent.inc_by(len);
+            answer
+        }))
     }
 }

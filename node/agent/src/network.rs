@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, ops::Range, pin::Pin, time::Duration};
 
 use bytes::Bytes;
+use flotilla_base::ByteLen;
 use flotilla_fleet::{Answer, Ask, Key, Partner, Ticket};
 use flotilla_runtime::{BoxFuture, ByteStream};
 use futures_util::{Sink, stream::BoxStream};
@@ -57,6 +58,8 @@ pub enum Message {
     /// connection.
     Hello {
         ticket: Ticket,
+        /// The blob's length at the sender, which decides what the number of a block means.
+        len: ByteLen,
         span: Range<u32>,
     },
     Note(Note),
@@ -72,6 +75,10 @@ pub enum Message {
     },
     /// Answers a want with the blocks that the sender has lost since it offered them.
     Lacks(Range<u32>),
+    /// Announces that the sender's upload limit holds its next block back for so long.
+    Throttled {
+        milliseconds: u32,
+    },
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -7,6 +7,7 @@
 mod block_set;
 mod feed;
 mod relief;
+mod silence;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +17,7 @@ use flotilla_fleet::{Member, STRIPES};
 use serde::{Deserialize, Serialize};
 
 pub use self::{block_set::BlockSet, feed::FeedOrder, relief::Intake};
-use self::{feed::Feed, relief::Relief};
+use self::{feed::Feed, relief::Relief, silence::MIN_OUTAGE};
 
 /// Maximum number of blocks that a fill takes ahead of its reader.
 pub const WINDOW: u32 = 256;
@@ -81,6 +82,7 @@ struct Exchange {
     /// This partner's share of the latest blocks.
     share: f64,
     delivered_at: Duration,
+    excused_until: Duration,
     /// The review before which the partner's last message came, or `None` until the next review.
     heard_at: Option<Duration>,
     /// Whether the partner has been silent although it should have had something to say.
@@ -117,6 +119,8 @@ pub struct Plan {
     gap: f64,
     round_trip: Option<Duration>,
     received_at: Duration,
+    /// The last time at which a block came after a pause of [`MIN_OUTAGE`].
+    outage_ended_at: Duration,
 }
 
 /// Returns the time until the next review. Most changes come in a rollout's first moments.
@@ -191,6 +195,7 @@ impl Plan {
             asked,
             share,
             delivered_at,
+            excused_until: Duration::ZERO,
             heard_at: None,
             is_stuck: false,
             is_near: true,
@@ -219,12 +224,6 @@ impl Plan {
             .iter()
             .find(|exchange| self.is_complete() || !exchange.is_near && exchange.asked.is_empty())
             .map(|exchange| exchange.id)
-    }
-
-    /// Returns for how long the partner has left all requests unanswered.
-    pub fn silence(&self, id: ExchangeId, now: Duration) -> Duration {
-        let since = |exchange: &Exchange| Some(exchange.asked.first()?.at.max(exchange.delivered_at));
-        now - self.exchanges.iter().find(|exchange| exchange.id == id).and_then(since).unwrap_or(now)
     }
 
     /// Records a partner's note, which `offers` further blocks.
@@ -269,6 +268,9 @@ impl Plan {
         self.exchanges.iter_mut().for_each(|exchange| exchange.share *= 1.0 - 1.0 / AVERAGED);
         if let earlier @ 1.. = self.progress.level - self.span.start {
             self.gap += ((now - self.received_at).as_secs_f64() - self.gap) / f64::from(earlier).min(AVERAGED);
+        }
+        if now - self.received_at >= MIN_OUTAGE {
+            self.outage_ended_at = now;
         }
         (self.received_at, self.progress.level) = (now, self.progress.level + 1);
         while self.here.contains(self.progress.next) {

@@ -21,7 +21,7 @@ impl Throttle {
 
     /// Counts `bytes` against the rate, and returns the time at which their transfer may start. That is when all bytes
     /// reserved earlier have had their share of time.
-    fn reserve(&self, bytes: u64) -> Instant {
+    pub fn reserve(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
         let earliest = now.checked_sub(BURST).unwrap_or(now);

@@ -17,13 +17,13 @@ use flotilla_runtime::{Blocking, BoxFuture, ByteStream, Host, MemoryDisk, TaskGa
 use flotilla_transfer::{Blob, BlobRequest};
 use futures_util::{SinkExt, StreamExt, sink, stream};
 use parking_lot::Mutex;
-use prometheus_client::registry::Registry;
+use prometheus_client::{encoding::text::encode, registry::Registry};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{Crowd, PARALLEL_LAYERS, disk::PatternDisk, zone_of};
+use super::{Crowd, PARALLEL_LAYERS, UPSTREAM, disk::PatternDisk, zone_of};
 use crate::{bandwidth::DELAY, rng::SeededRng};
 
 /// The id of the first machine. Nodes have lower ones.
@@ -56,6 +56,7 @@ pub struct Machines {
     pub crowd: Crowd,
     agents: Mutex<BTreeMap<NodeId, Machine>>,
     faults: Mutex<BTreeMap<NodeId, MachineFault>>,
+    metrics: Mutex<Vec<Registry>>,
     rng: SeededRng,
 }
 
@@ -66,8 +67,19 @@ fn address_of(machine: NodeId) -> SocketAddr {
 impl Machines {
     /// Starts `count` agents, each behind a link of `bytes_per_second`.
     pub async fn start(crowd: Crowd, count: u64, bytes_per_second: u64, seed: u64) -> Arc<Self> {
-        let all =
-            Arc::new(Self { crowd, agents: Mutex::default(), faults: Mutex::default(), rng: SeededRng::new(seed) });
+        Self::start_limited(crowd, count, bytes_per_second, None, seed).await
+    }
+
+    /// Like [`Machines::start`], with a limit on what each agent sends per second.
+    pub async fn start_limited(
+        crowd: Crowd,
+        count: u64,
+        bytes_per_second: u64,
+        upload_limit: Option<ByteLen>,
+        seed: u64,
+    ) -> Arc<Self> {
+        let (agents, faults, metrics) = Default::default();
+        let all = Arc::new(Self { crowd, agents, faults, metrics, rng: SeededRng::new(seed) });
         for id in (FIRST_MACHINE..FIRST_MACHINE + count).map(NodeId) {
             all.crowd.bandwidth.set_rate(id, bytes_per_second);
             let gate = TaskGate::default();
@@ -79,10 +91,12 @@ impl Machines {
                 network: Arc::new(Link { all: Arc::downgrade(&all), from: id }),
                 folder: "/agent".into(),
                 cache_size: ByteLen::gib(1),
-                upload_limit: None,
+                upload_limit,
                 zone: format!("z{}", zone_of(id)),
             };
-            let agent = Agent::new(parts, &mut Registry::default()).await.expect("a disk in memory");
+            let mut registry = Registry::default();
+            let agent = Agent::new(parts, &mut registry).await.expect("a disk in memory");
+            all.metrics.lock().push(registry);
             all.agents.lock().insert(id, (agent, tasks, gate));
         }
         all
@@ -97,6 +111,22 @@ impl Machines {
         if fault == MachineFault::Dead {
             self.agents.lock()[&machine].2.kill();
         }
+    }
+
+    /// Fills the machine's link with `bytes` of other traffic, behind which all of its own waits.
+    pub fn jam(&self, machine: NodeId, bytes: u64) {
+        self.crowd.bandwidth.book(UPSTREAM, machine, bytes, Instant::now());
+    }
+
+    /// Returns how often an agent has blamed a partner as slow.
+    pub fn blamed_as_slow(&self) -> u64 {
+        let of_agent = |registry: &Registry| {
+            let mut text = String::new();
+            encode(&mut text, registry).expect("a string takes any text");
+            let count = text.lines().find_map(|line| line.split_once(r#"{reason="slow"} "#)?.1.parse::<u64>().ok());
+            count.expect("a count of slow partners")
+        };
+        self.metrics.lock().iter().map(of_agent).sum()
     }
 
     fn has_fault(&self, machine: NodeId, fault: MachineFault) -> bool {

@@ -12,7 +12,7 @@ use cluster_sim::{
     },
     regions::Layout,
 };
-use flotilla_base::NodeId;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_transfer::BlobRequest;
 use tokio::{sync::oneshot, time::sleep};
 
@@ -137,6 +137,30 @@ async fn a_machine_that_lied_or_stalled_is_not_asked_for_the_next_blob() {
         figures.assert_shared_within(1.65, 1.3);
         assert!(figures.sent.iter().all(|((from, _), sent)| *from != faulty || *sent < 0.01), "{fault:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_machine_that_hears_nobody_for_a_while_blames_no_partner() {
+    for seconds in [7, 13, 25] {
+        let (all, blob) = start(4).await;
+        store_on_owners(&all.crowd, &blob).await;
+        roll_out(&all, &all.ids()[..3], &blob, AT_ONCE).await;
+        let pull = all.pull(all.ids()[3], &[blob], Duration::ZERO);
+        sleep(Duration::from_secs(2)).await;
+        all.jam(all.ids()[3], RATE * seconds);
+        finish(&all.crowd, vec![pull], LEN, RATE).await;
+        assert_eq!(all.blamed_as_slow(), 0, "after {seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_machine_is_blamed_for_its_upload_limit() {
+    let crowd = Crowd::start(Layout { regions: &[REGION], nodes: 3 }, RATE, LEN).await;
+    let blob = crowd.add_blob(LEN, "hub");
+    let all = Machines::start_limited(crowd, 6, RATE, Some(ByteLen::kib(8)), seed()).await;
+    roll_out(&all, &all.ids()[..1], &blob, AT_ONCE).await;
+    roll_out(&all, &all.ids()[1..], &blob, AT_ONCE).await;
+    assert_eq!(all.blamed_as_slow(), 0);
 }
 
 #[tokio::test(start_paused = true)]

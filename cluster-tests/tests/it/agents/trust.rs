@@ -22,7 +22,7 @@ use rustls::{
 };
 use socket2::{Domain, Socket, Type};
 
-use super::fixture::{ADDED_APP, BEFORE_PAUSE, Download, Site, Source, count, files_of, source_of, wait_until_idle};
+use super::fixture::{ADDED_APP, Download, Site, Source, count, files_of, source_of, wait_until_idle};
 use crate::support::{
     cluster::holders,
     common::{APP, MIB, WAIT_TIMEOUT, assert_incomplete, blob_path},
@@ -91,8 +91,9 @@ fn send_messages(agent: &Agent, messages: &[Vec<u8>]) -> Vec<u8> {
 }
 
 /// Shows a ticket, and returns the number of blocks that the agent offers, or `None` if it says nothing.
-fn present(agent: &Agent, ticket: &Ticket) -> Option<usize> {
-    let messages = [Message::Hello { ticket: ticket.clone(), span: 0..u32::MAX }, Message::Note(Note::default())];
+fn present(agent: &Agent, ticket: &Ticket, blob: &Content) -> Option<usize> {
+    let hello = Message::Hello { ticket: ticket.clone(), len: ByteLen(blob.len()), span: 0..u32::MAX };
+    let messages = [hello, Message::Note(Note::default())];
     let answer = send_messages(agent, &messages.map(|it| codec::encode(1, &it).unwrap()));
     let Ok(Message::Note(note)) = codec::decode_version(1, ByteLen::kib(1), answer.get(8..)?) else {
         panic!("{answer:?}")
@@ -118,7 +119,7 @@ fn only_the_right_ticket_opens_the_port(site: &Site, agents: &[Agent; 2], privat
     let partners = join_as(site, ports::free(), APP, &public);
     let [agent, other] = agents;
     let ticket = &partners.iter().find(|partner| partner.address == agent.peer_address()).expect("an offer").ticket;
-    assert_eq!(present(agent, ticket), Some(4));
+    assert_eq!(present(agent, ticket, &public), Some(4));
 
     let edited = serde_json::to_string(ticket).unwrap().replace(public.digest(), private.digest());
     let edited: serde_json::Value = serde_json::from_str(&edited).unwrap();
@@ -129,7 +130,7 @@ fn only_the_right_ticket_opens_the_port(site: &Site, agents: &[Agent; 2], privat
         ("for another blob", agent, serde_json::from_value(edited).unwrap()),
         ("sealed with a public value", agent, Ticket::new(&fingerprint, &terms)),
     ] {
-        assert_eq!(present(agent, &ticket), None, "a ticket {why}");
+        assert_eq!([&public, private].map(|blob| present(agent, &ticket, blob)), [None; 2], "a ticket {why}");
     }
     let bare = format!(r#"{{"digest":"{}","purpose":"download","from":0}}"#, private.digest());
     for garbage in [bare.as_bytes(), b"", b"\xff\x00{"] {
@@ -165,7 +166,7 @@ fn a_hosts_claim_opens_no_cache(site: &mut Site, agents: &[Agent; 2], pushed: &C
     // The agent with the cached blob has asked for it under this name, so the tracker offers it.
     let partners = join_as(site, ports::free(), ADDED_APP, &evicted);
     let offer = partners.iter().find(|partner| partner.address == agents[0].peer_address()).expect("an offer");
-    assert_eq!(present(&agents[0], &offer.ticket), None);
+    assert_eq!(present(&agents[0], &offer.ticket, &evicted), None);
     wait_for("the newcomer to be refused", WAIT_TIMEOUT, || count(&newcomer, "skipped_parents", &[]) > 0);
     site.added.off();
     assert!(!download.read_up_to(1), "the host has sent nothing, so these bytes come from a cache");
@@ -177,7 +178,6 @@ fn a_hosts_claim_opens_no_cache(site: &mut Site, agents: &[Agent; 2], pushed: &C
 fn wrong_bytes_and_dead_partners_harm_no_pull() {
     let site = Site::start(3);
     an_upstreams_wrong_bytes_never_complete_a_response(&site);
-    a_partner_with_an_upstreams_wrong_bytes_is_no_liar(&site);
     unreachable_partners_are_passed_over(&site);
     a_liar_is_avoided(&site);
 }
@@ -193,7 +193,7 @@ fn an_upstreams_wrong_bytes_never_complete_a_response(site: &Site) {
     }
     for len in [100_000, 3 * MIB] {
         let blob = site.cold_blob(4280, len);
-        site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, Fault::WrongBytesLater { after_bytes: 0 });
+        site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, Fault::WrongBytesLater);
         let downloads = agents.each_ref().map(|agent| Download::begin(&agent.client(), APP, &blob, &[]));
         site.hub.heal();
         for mut download in downloads {
@@ -211,26 +211,6 @@ fn an_upstreams_wrong_bytes_never_complete_a_response(site: &Site) {
             assert_eq!(count(agent, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
         }
     }
-}
-
-/// A range ends before the digest is checked, so its agent never learns that the node's download was wrong.
-fn a_partner_with_an_upstreams_wrong_bytes_is_no_liar(site: &Site) {
-    let ([misled, next], blob) = ([0, 0].map(|node| site.agent_of(node).start()), site.cold_blob(4282, 4 * MIB));
-    let fault = Fault::WrongBytesLater { after_bytes: BEFORE_PAUSE + MIB / 2 };
-    site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, fault);
-    let mut direct = Download::begin(&site.client(0), APP, &blob, &[]);
-    assert!(direct.read_up_to(BEFORE_PAUSE));
-    let range = format!("bytes=0-{}", BEFORE_PAUSE - 1);
-    assert_eq!(misled.client().fetch(&blob_path(APP, &blob), &[("Range", &range)]).received_bytes, BEFORE_PAUSE);
-    wait_until_idle(&misled);
-    site.hub.heal();
-    assert!(!direct.read_up_to(blob.len()));
-    wait_for("the right bytes", WAIT_TIMEOUT, || site.client(0).fetch(&blob_path(APP, &blob), &[]).matches(&blob));
-
-    assert_eq!(source_of(&next, APP, &blob), Source::Nodes);
-    wait_until_idle(&next);
-    assert_eq!(count(&next, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
-    assert_eq!(source_of(&misled, APP, &blob), Source::Agents);
 }
 
 fn unreachable_partners_are_passed_over(site: &Site) {

@@ -173,7 +173,7 @@ fn clients_get_response_headers_while_the_host_proves_a_stored_layer() {
 fn a_waiting_client_gets_no_stored_layer_after_a_false_proof() {
     let image = Image::oci(6140, &[2 * MIB]);
     let (layer, (added, cluster)) = (&image.layers()[0], cluster_with_image_from_docker_hub(&image));
-    added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytesLater { after_bytes: 0 });
+    added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytesLater);
     let connections = [0, 1].map(|node| begin(&cluster, node, "added/team/app", layer));
     added.heal();
     added.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytes);

@@ -152,7 +152,7 @@ fn an_aborted_response_ends_with_a_fin_instead_of_a_reset() {
     let image = Image::oci(308, &[3 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let layer = &image.layers()[0];
-    hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytesLater { after_bytes: 0 });
+    hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::WrongBytesLater);
     pull_manifest(&flotilla, &image);
     let mut connection = client(&flotilla).connect().unwrap();
     let head = connection.send("GET", &blob_path(APP, layer), &[], b"").unwrap();
