@@ -6,6 +6,7 @@ mod decisions;
 mod encrypted;
 mod endpoints;
 mod fixture;
+mod misled;
 mod patience;
 mod sharing;
 mod trust;

@@ -65,7 +65,7 @@ impl Download {
     pub(crate) fn is_verified(&self) -> bool {
         match &self.0 {
             Source::Cache(..) => true,
-            Source::Blocks(Cursor { blob, .. }) => blob.hashes.end() >= blob.blocks.count(),
+            Source::Blocks(Cursor { blob, .. }) => blob.hashes.are_verified(),
         }
     }
 }

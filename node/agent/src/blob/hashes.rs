@@ -55,13 +55,21 @@ impl Hashes {
         PieceVerifier::new(self.blocks.len, 0, self.known.borrow().clone()).map(|all| all.root())
     }
 
-    /// Adds the hashes of an answer, which start with the piece `from`. Returns `false` if they contradict known ones.
+    /// Adds the hashes of an answer, which start with the piece `from`. Returns `false` unless it confirms those before.
     pub(crate) fn add_answer(&self, from: usize, answer: &Answer) -> bool {
         let continues = self.known.borrow().get(..from).is_some_and(|known| Key::of_all(known) == answer.earlier);
-        // A node that is behind the others has nothing to compare.
-        let is_behind = answer.is_growing && answer.hashes.is_empty();
         let hashes = Vec::from_iter(answer.hashes.iter().map(|hash| hash.0));
-        answer.len == self.blocks.len && (is_behind || continues && self.add(from, &hashes))
+        answer.len == self.blocks.len && continues && self.add(from, &hashes)
+    }
+
+    /// Returns whether the answer may come from a node that is behind the others, and so has nothing to compare.
+    pub(crate) fn may_be_ahead_of(&self, answer: &Answer) -> bool {
+        answer.len == self.blocks.len && answer.is_growing && answer.hashes.is_empty()
+    }
+
+    /// Returns whether the hashes belong to a download that has matched its digest.
+    pub(crate) fn are_verified(&self) -> bool {
+        self.end() >= self.blocks.count()
     }
 
     fn add(&self, from: usize, more: &[[u8; 32]]) -> bool {
@@ -78,12 +86,14 @@ impl Hashes {
     /// Fetches all missing hashes as the nodes get them. Cancel safe.
     pub(crate) async fn fetch(&self, callers: &Callers) -> Result<(), AskError> {
         let (_turn, mut retries, mut polls) = (self.asking.lock().await, Retries::brief(), false);
-        while self.end() < self.blocks.count() {
+        while !self.are_verified() {
             let from = self.count();
             let asked = match polls {
                 false => self.follow(callers, from, retries.attempt).await.map(|is_streamed| polls = !is_streamed),
                 true => callers.ask(&Ask::Hashes { from }, retries.attempt).await.and_then(|reply| match reply {
-                    NodeReply::Answer(answer) if self.add_answer(from, &answer) => Ok(()),
+                    NodeReply::Answer(answer) if self.add_answer(from, &answer) || self.may_be_ahead_of(&answer) => {
+                        Ok(())
+                    }
                     _ => Err(unexpected()),
                 }),
             };
