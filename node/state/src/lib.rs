@@ -98,6 +98,7 @@ pub use signing::{
 };
 pub use tables::{
     Tables,
+    due::Standing,
     listing::ImageRows,
     remotes::Route,
     spared::Spared,

@@ -3,6 +3,7 @@ mod blobs;
 mod cluster;
 mod deleted;
 mod documents;
+pub(crate) mod due;
 mod events;
 pub(crate) mod following;
 pub(crate) mod listing;

@@ -46,7 +46,7 @@ impl Applier<'_, '_> {
 
     fn is_unchanged(&self, name: &Name, image: &DueImage) -> Result<bool, OpError> {
         let Some(record) = self.tables().image(name, &image.digest)? else { return Ok(false) };
-        Ok(self.tables().due_hash(&self.meta, name, &record)? == image.hash)
+        Ok(self.tables().standing(name, &record)?.hash(&self.meta) == image.hash)
     }
 
     /// Archives or deletes an image. Returns `false` if it must stay because a manifest list refers to it, or because

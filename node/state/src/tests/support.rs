@@ -173,7 +173,7 @@ impl World {
     pub(crate) fn due(&self, repository: &str, digest: Digest, archive: bool) -> DueImage {
         let (tables, name) = (self.tables(), name(repository));
         let image = tables.image(&name, &digest).unwrap().unwrap();
-        DueImage { digest, hash: tables.due_hash(&tables.meta().unwrap(), &name, &image).unwrap(), archive }
+        DueImage { digest, hash: tables.standing(&name, &image).unwrap().hash(&tables.meta().unwrap()), archive }
     }
 
     /// Wraps `import` in the operation that a pull would propose: `ImportNewTag` for a new tag, otherwise

@@ -14,7 +14,7 @@ use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{image::ImageRecord, lifecycle::LifecycleAction};
 use flotilla_runtime::Published;
-use flotilla_state::{DueImage, View};
+use flotilla_state::{DueImage, Standing, View};
 use tokio::task::coop::consume_budget;
 
 use super::{AffectedImage, BATCH_SIZE, LifecycleCounts};
@@ -59,11 +59,10 @@ impl<'a> Order<'a> {
         {
             consume_budget().await;
             let view = self.view.load();
-            if let Some(record) = self.examine(&view, image)? {
+            if let Some((record, standing)) = self.examine(&view, image)? {
                 weight += references(&view, &record)?;
-                let hash = view.tables().due_hash(&view.meta, self.name, &record)?;
                 let archive = image.decision.action == LifecycleAction::Archive;
-                batch.push(DueImage { digest: image.digest, hash, archive });
+                batch.push(DueImage { digest: image.digest, hash: standing.hash(&view.meta), archive });
             }
         }
         Ok(batch)
@@ -80,30 +79,40 @@ impl<'a> Order<'a> {
     }
 
     /// Returns the image's record if the image may go now. Otherwise the image waits, is spared, or has gone.
-    fn examine(&mut self, view: &View, image: &'a AffectedImage) -> Result<Option<ImageRecord>, StoreError> {
+    fn examine(
+        &mut self,
+        view: &View,
+        image: &'a AffectedImage,
+    ) -> Result<Option<(ImageRecord, Standing)>, StoreError> {
         let Some(record) = view.tables().image(self.name, &image.digest)? else {
             // An image takes some of its signatures along.
             self.finish(&image.digest);
             return Ok(None);
         };
-        let archive = view.tables().archive(self.name, &image.digest)?.unwrap_or_default();
-        let times = (record.pushed_at, archive.archived_at.filter(|_| archive.archived), archive.activated_at);
-        if times != (image.pushed_at, image.archived_at, image.activated_at)
-            || view.tables().tags_of(self.name, &image.digest)? != image.tags
-        {
+        let standing = view.tables().standing(self.name, &record)?;
+        let activated_at = view.tables().archive(self.name, &image.digest)?.and_then(|it| it.activated_at);
+        let times = (standing.pushed_at, standing.archived_at, activated_at);
+        if times != (image.pushed_at, image.archived_at, image.activated_at) || standing.tags != image.tags {
             return Ok(None);
         }
-        let Some(keeper) = self.keeper(view, &record, image.decision.action)? else { return Ok(Some(record)) };
+        let Some(keeper) = self.keeper(view, &record, &standing, image.decision.action)? else {
+            return Ok(Some((record, standing)));
+        };
         self.waiting.entry(keeper).or_default().push(image);
         Ok(None)
     }
 
     /// Returns an index or a subject that still needs the image.
-    fn keeper(&self, view: &View, image: &ImageRecord, action: LifecycleAction) -> Result<Option<Digest>, StoreError> {
+    fn keeper(
+        &self,
+        view: &View,
+        image: &ImageRecord,
+        standing: &Standing,
+        action: LifecycleAction,
+    ) -> Result<Option<Digest>, StoreError> {
         let (tables, name) = (view.tables(), self.name);
-        for other in tables.above(name, image)? {
-            let has_gone = tables.image(name, &other)?.is_none()
-                || action == LifecycleAction::Archive && tables.archive(name, &other)?.is_some_and(|it| it.archived);
+        for &(other, is_archived) in &standing.above {
+            let has_gone = is_archived && action == LifecycleAction::Archive;
             // An image that is attached to itself or to its own child would wait for ever.
             if has_gone || other == image.digest || tables.children(name, &image.digest)?.contains(&other) {
                 continue;
