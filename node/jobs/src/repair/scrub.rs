@@ -1,7 +1,10 @@
 //! Reads every blob on this node, and its share of the bucket's objects, once per period or on an operator's request.
 //! The position is saved, so a scrub resumes after a restart. The `immediate` module repairs damage on the disk.
+//!
+//! The bucket or a key may be unavailable for a while. So the job keeps trying the first thing that a scrub has
+//! skipped, and repeats the scrub from there once that can be read.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{error::Error, fmt::Display, path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
 use flotilla_base::{ByteLen, Timestamp, causes};
@@ -15,13 +18,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{Replicas, run_error::RunError};
+use crate::Replicas;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
 /// Maximum length of one sleep while waiting for the next scrub. Waking up regularly lets the job notice if the system
 /// clock has been changed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Sets the minimum speed of a scheduled scrub. It always reads at least 1/16 as fast as `scrub_bytes_per_second`
 /// allows.
 const SLOWEST_DIVISOR: u64 = 16;
@@ -59,6 +63,39 @@ struct Pass {
     bytes_read: u64,
     /// Number of blobs or folders that could not be opened.
     skipped: u64,
+    first_gap: Option<Gap>,
+    /// Whether this scrub repeats the last one from its first gap on, and has read nothing yet.
+    is_at_gap: bool,
+}
+
+/// The position of a scrub just before something that it could not read.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Gap {
+    after: Option<Digest>,
+    after_object: Option<Digest>,
+    bytes_read: u64,
+}
+
+/// Ends a repeated scrub that still cannot read what the last one has skipped.
+struct StillUnreadable;
+
+impl Pass {
+    fn skip(&mut self, what: impl Display, error: &dyn Error) -> Result<(), StillUnreadable> {
+        if self.is_at_gap {
+            return Err(StillUnreadable);
+        }
+        tracing::warn!(error = causes(error), "the scrub could not read {what}, and will try again");
+        let Self { after, after_object, bytes_read, .. } = *self;
+        self.first_gap.get_or_insert(Gap { after, after_object, bytes_read });
+        self.skipped += 1;
+        Ok(())
+    }
+
+    /// Returns the scrub that repeats this one from its first gap on.
+    fn repetition(self) -> Option<Self> {
+        let Gap { after, after_object, bytes_read } = self.first_gap?;
+        Some(Self { began_at: self.began_at, after, after_object, bytes_read, is_at_gap: true, ..Self::default() })
+    }
 }
 
 impl Scrub {
@@ -83,14 +120,22 @@ impl Scrub {
             tokio::select! {
                 () = drain.begun() => {}
                 () = self.requested.notified() => {}
-                () = async { self.read_all(self.next_pass().await).await } => {}
+                () = self.run_next() => {}
             }
             self.save().await;
         }
     }
 
+    async fn run_next(&self) {
+        let pass = self.next_pass().await;
+        if self.read_all(pass).await.is_err() {
+            self.update(&pass, |state| state.running = None);
+        }
+    }
+
     /// Returns the scrub that is under way, or waits until the next one is due.
     async fn next_pass(&self) -> Pass {
+        let mut repetition = None;
         loop {
             let wait = {
                 let (now, mut state) = (self.replicas.host.clock.now(), self.state.lock());
@@ -98,16 +143,18 @@ impl Scrub {
                 // difference, or the next scrub could be put off for years.
                 let since_last = state.last.map(|last| Duration::from_millis(now.0.abs_diff(last.began_at.0)));
                 let wait = since_last.map_or(Duration::ZERO, |since| self.period().saturating_sub(since));
-                if state.running.is_some() || wait.is_zero() {
-                    return *state.running.get_or_insert(Pass { began_at: now, ..Pass::default() });
+                let scheduled = wait.is_zero().then(|| Pass { began_at: now, ..Pass::default() });
+                if let Some(pass) = state.running.or(scheduled).or(repetition) {
+                    return *state.running.insert(pass);
                 }
+                repetition = state.last.and_then(Pass::repetition);
                 wait
             };
-            sleep(wait.min(LONGEST_SLEEP)).await;
+            sleep(wait.min(if repetition.is_some() { RETRY_PAUSE } else { LONGEST_SLEEP })).await;
         }
     }
 
-    async fn read_all(&self, mut pass: Pass) {
+    async fn read_all(&self, mut pass: Pass) -> Result<(), StillUnreadable> {
         let blobs = self.replicas.transfer.blobs();
         let folder_of = |digest: Digest| digest.hash().first().copied().unwrap_or_default();
         let mut saved_at = Instant::now();
@@ -119,17 +166,14 @@ impl Scrub {
                 rate = self.rate(&pass);
                 throttle = Throttle::new(rate);
             }
-            let mut digests = blobs.list_complete(folder).await.unwrap_or_else(|error| {
-                tracing::warn!(error = causes(&error), "the scrub could not list a folder of blobs");
-                pass.skipped += 1;
-                Vec::new()
-            });
+            let listed = blobs.list_complete(folder).await;
+            let mut digests = listed.or_else(|error| pass.skip("a folder of blobs", &error).map(|()| Vec::new()))?;
             digests.retain(|digest| pass.after.is_none_or(|after| folder_of(after) < folder || after < *digest));
             for digest in digests {
                 let len = blobs.available_len(&digest).0;
-                if let Err(error) = blobs.scrub(&digest, &throttle).await {
-                    tracing::warn!(%digest, error = causes(&error), "the scrub could not read a blob");
-                    pass.skipped += 1;
+                match blobs.scrub(&digest, &throttle).await {
+                    Ok(_) => pass.is_at_gap = false,
+                    Err(error) => pass.skip(format_args!("the blob {digest}"), &error)?,
                 }
                 self.replicas.metrics.scrubbed_bytes.inc_by(len);
                 pass = Pass { after: Some(digest), bytes_read: pass.bytes_read.saturating_add(len), ..pass };
@@ -140,14 +184,10 @@ impl Scrub {
                 }
             }
         }
-        if let Err(error) = self.read_objects(&mut pass, &throttle).await {
-            tracing::warn!(error = causes(&error), "the scrub could not read the objects in the bucket");
-            pass.skipped += 1;
-        }
+        self.read_objects(&mut pass, &throttle).await?;
         blobs.check_files().await;
         if let Err(error) = blobs.check_quarantine().await {
-            tracing::warn!(error = causes(&error), "the scrub could not list the quarantine");
-            pass.skipped += 1;
+            pass.skip("the quarantine", &error)?;
         }
         self.replicas.collect_damage();
         // A pull or a push may have replaced a copy whose next repair attempt is minutes away.
@@ -163,15 +203,19 @@ impl Scrub {
         if pass.bytes_read > 0 {
             tracing::info!(bytes = pass.bytes_read, skipped = pass.skipped, "the scrub has read all blobs");
         }
+        Ok(())
     }
 
     /// Checks this node's share of the objects in the bucket.
-    async fn read_objects(&self, pass: &mut Pass, throttle: &Throttle) -> Result<(), RunError> {
+    async fn read_objects(&self, pass: &mut Pass, throttle: &Throttle) -> Result<(), StillUnreadable> {
         let (replicas, mut failures) = (&self.replicas, 0);
         loop {
             let view = replicas.view.load();
             let size = if view.bucket().is_some() { PAGE_SIZE } else { 0 };
-            let page = view.tables().blobs_page(pass.after_object.as_ref(), size)?;
+            let page = match view.tables().blobs_page(pass.after_object.as_ref(), size) {
+                Ok(page) => page,
+                Err(error) => return pass.skip("the records of the objects", &error),
+            };
             for (digest, record) in &page {
                 if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
                     let checked = replicas.check_object(digest, Some(throttle)).await;
@@ -180,9 +224,12 @@ impl Scrub {
                         replicas.transfer.are_objects_present(&[*digest], flotilla_transfer::OBJECT_PATIENCE).await;
                     }
                     match checked {
-                        Ok(()) => failures = 0,
-                        Err(error) if failures >= MAX_OBJECT_FAILURES => return Err(error),
-                        Err(_) => (failures, pass.skipped) = (failures + 1, pass.skipped + 1),
+                        Ok(()) => (failures, pass.is_at_gap) = (0, false),
+                        Err(error) if failures >= MAX_OBJECT_FAILURES => return pass.skip("the bucket", &error),
+                        Err(error) => {
+                            pass.skip(format_args!("the object of {digest}"), &error)?;
+                            failures += 1;
+                        }
                     }
                     pass.bytes_read = pass.bytes_read.saturating_add(record.size.unwrap_or_default().0);
                 }

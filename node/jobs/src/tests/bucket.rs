@@ -7,6 +7,7 @@ mod probes;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use flotilla_admin::Integrity;
 use flotilla_base::{ByteLen, ClusterId, Epoch, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::{
@@ -27,7 +28,7 @@ use super::{
     fleet::{FAR_REGION, Fleet, LEN, OBJECT_GRACE_HOURS, content, digest_of},
     world::World,
 };
-use crate::RepairConfig;
+use crate::{RepairConfig, Scrub};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const URL: Option<&str> = Some("s3://test");
@@ -264,6 +265,24 @@ async fn losing_the_region_that_uses_the_bucket_neither_turns_it_off_nor_fills_a
     assert!(report.is_on && report.stored.blobs == 3 && report.error.is_none(), "{report:?}");
     assert!(!survivor.holds(&blobs[0]).await.unwrap());
     assert_eq!(fleet.read(N3, &blobs[0]).await, Ok(blobs[0]), "a pull must try the bucket itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_reads_what_an_outage_has_hidden_as_soon_as_that_ends() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let blobs = fleet.add_durable_blobs(N1, 8).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.bucket.deny_reads(Some("blobs/"));
+    let scrub = Scrub::start(fleet.node(N1).job.clone(), "/scrub.json".into()).await;
+    let scrubbed = || fleet.node(N1).job.metrics.scrubbed_bytes.get();
+    fleet.wait_until("the scrub has ended", || scrub.report().skipped > 0).await;
+    let skipped = scrub.report().skipped;
+    sleep(HOUR / 4).await;
+    assert_eq!((scrub.report().skipped, scrub.report().verified_at), (skipped, None));
+
+    fleet.bucket.deny_reads(None);
+    fleet.wait_until("the scrub has read all objects", || scrub.report().verified_at.is_some()).await;
+    assert_eq!((scrub.report().skipped, scrubbed()), (0, 8 * LEN), "the disk must be read only once");
 }
 
 #[tokio::test(start_paused = true)]
