@@ -8,6 +8,8 @@ pub enum CopyError {
     /// The node answered with an error status.
     #[error("{what}: {status}: {why} (request {request_id})")]
     Refused { what: String, status: StatusCode, why: String, request_id: String },
+    #[error("the node does not serve a part of {image} (`flotilla explain {image}` says why)")]
+    Part { image: String, source: Box<CopyError> },
     #[error("{what} does not match its digest")]
     Mismatch { what: String },
     #[error("the transfer of {what} was interrupted repeatedly")]

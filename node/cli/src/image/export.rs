@@ -160,7 +160,12 @@ impl<'a> Export<'a> {
             (top, platform) = (self.registry.manifest(&name.repository, &child.to_string()).await?, Some(found));
         }
         let (full, place) = (name.full(), self.index_entries.len());
-        let tagged = self.write_manifests(&name.repository, top.clone()).await?;
+        let tagged = self.write_manifests(&name.repository, top.clone()).await.map_err(|error| match error {
+            CliError::Copy(part @ CopyError::Refused { .. }) => {
+                CopyError::Part { image: full.clone(), source: Box::new(part) }.into()
+            }
+            other => other,
+        })?;
         let mut annotations = BTreeMap::from([(IMAGE_NAME.to_owned(), format!("{}/{full}", self.authority))]);
         if name.tag.is_some() || name.digest.is_none() {
             self.docker.extend(DockerImage::of(&top.bytes, &full, |blob| self.blobs.contains_key(blob)));
