@@ -71,7 +71,7 @@ impl Explain {
         let (reference, allowed) = (&request.reference, self.decision(request, &target)?);
         // In an outage, the other spelling may serve the image.
         let holder = &examined.repository.take().unwrap_or_else(|| target.repository.clone());
-        let (name, digest) = (&target.repository, examined.digest.as_ref().or(reference.digest()));
+        let (name, digest) = (&target.repository, examined.served.as_ref().or(reference.digest()));
         let (mut checked, mut concerns) =
             (self.servable.check_manifest(name, reference.tag(), digest).await, String::new());
         if checked.is_ok() && holder != name {
@@ -93,7 +93,15 @@ impl Explain {
                 ExplainedStep::failed(Step::Decision, why, hint).due_to(Setting::Encryption, &target.repository)
             }
             Err(error) => return Err(error),
-            Ok(()) => self.with_gates(allowed, &request.puller, &target.repository, examined.digest).await?,
+            Ok(()) => {
+                let is_stored = match examined.served {
+                    Some(other) if examined.digest != Some(other) => {
+                        self.pull.is_stored(&target, &Reference::Digest(other))?
+                    }
+                    _ => true,
+                };
+                self.with_gates(allowed, &request.puller, name, examined.served.filter(|_| is_stored)).await?
+            }
         };
         // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
         // tag step.
@@ -103,7 +111,11 @@ impl Explain {
         let is_complete = self.prefetch.are_complete(permit, holder, examined.digest.as_slice()).await?.pop();
         if let (Some(is_complete), Some(blobs)) = (is_complete, steps.iter_mut().find(|step| step.step == Step::Blobs))
         {
-            blobs.text += if is_complete { "; the image is complete" } else { "; the image is incomplete" };
+            blobs.text += match (is_complete, blobs.finding) {
+                (true, StepResult::Failed) => "; the platforms that the rule prefetches are complete",
+                (true, _) => "; the image is complete",
+                (false, _) => "; the image is incomplete",
+            };
             if !is_complete {
                 blobs.hint.get_or_insert_with(|| {
                     "a pull needs the upstream; `flotilla cache warm` fetches the rest".to_owned()

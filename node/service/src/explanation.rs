@@ -63,6 +63,8 @@ pub struct Explanation {
     pub blobs: Vec<ExplainedBlob>,
     /// The stored manifest, if there is one.
     pub digest: Option<Digest>,
+    /// The manifest that a pull would get, if that is known. The upstream may name another than the stored one.
+    pub served: Option<Digest>,
     /// Whether the stored image could be pulled without its upstream.
     pub is_complete: Option<bool>,
     pub signatures: DescribedSignatures,

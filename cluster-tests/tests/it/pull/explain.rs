@@ -10,6 +10,7 @@ use cluster_tests::{
 use serde_json::{Value, json};
 
 use crate::support::{
+    cluster::{cluster_with_hub, start_with_image},
     common::{APP, WAIT_TIMEOUT, blob_path, client, manifest_path, pull, with_image},
     damage::blob_file_in,
     push,
@@ -132,6 +133,11 @@ fn an_index_fails_if_one_of_its_parts_cannot_be_pulled() {
     assert_eq!(root.get(&manifest_path("own", part.digest())).status, 403);
     let (code, explained) = explain(&flotilla, &["own"]);
     assert!(code == 14 && step(&explained, "DECISION")["text"].to_string().contains(part.digest()), "{explained:#}");
+    let file = flotilla.folder().join("own.tar").display().to_string();
+    let export = flotilla.command(&["image", "export", "own", "-o", &file]).output().unwrap();
+    let error = String::from_utf8_lossy(&export.stderr);
+    assert!(error.contains("`flotilla explain own:latest`") && error.contains(part.digest()), "{error}");
+    assert_eq!(export.status.code(), Some(1));
     flotilla.run(&["image", "unblock", &by_digest]);
     assert_eq!(explain(&flotilla, &["own"]).0, 0);
 
@@ -176,6 +182,40 @@ fn without_its_upstream_an_image_is_explained_by_the_names_that_may_serve_it() {
     pull(&client, short, "latest", &image);
     let (code, explained) = explain(&flotilla, &[short]);
     assert!(code == 0 && explained["imageDigest"] == image.digest(), "{explained:#}");
+}
+
+#[test]
+fn an_offline_index_names_the_platforms_that_were_never_fetched() {
+    let (used, unused) = (Image::oci(119, &[1000]), Image::oci_for("s390x", 120, &[1000]));
+    let (_hub, flotilla) = with_image(&Image::index(vec![used.clone(), unused]));
+    assert_eq!(client(&flotilla).get(&manifest_path(APP, "latest")).status, 200);
+    pull(&client(&flotilla), APP, used.digest(), &used);
+    flotilla.run(&["rule", "update", "docker-hub", "--offline"]);
+    wait_for("the links", WAIT_TIMEOUT, || explain(&flotilla, &[&format!("{APP}@{}", used.digest())]).0 == 0);
+
+    let (code, explained) = explain(&flotilla, &[APP]);
+    let blobs = step(&explained, "BLOBS");
+    assert!(code == 17 && blobs["text"].to_string().contains("pulls fail for linux/s390x;"), "{explained:#}");
+    assert!(!blobs["text"].to_string().contains("the image is complete"), "{explained:#}");
+    assert!(blobs["hint"].to_string().contains("let rule 'docker-hub' fetch"), "{explained:#}");
+}
+
+#[test]
+fn a_live_explanation_judges_the_image_that_the_upstream_names() {
+    let (blocked, good) = (Image::oci(121, &[1000]), Image::oci(122, &[1000]));
+    let config = "[pull]\nrevalidate_after_seconds = 0\nrevalidate_wait_seconds = 60";
+    let (hub, cluster) = start_with_image(&blocked, |hub| cluster_with_hub(hub, 1).config(config));
+    let flotilla = cluster.node(0);
+    pull(&cluster.client(0), APP, "latest", &blocked);
+    flotilla.run(&["image", "block", &format!("{APP}@{}", blocked.digest()), "--reason", "a test"]);
+    // In the last case, the tag stays with the good image.
+    for (tag, image, expected) in
+        [("new", &blocked, (14, 403)), ("latest", &good, (0, 200)), ("latest", &blocked, (0, 200))]
+    {
+        hub.put("library/app", tag, image);
+        let (code, explained) = explain(flotilla, &[&format!("{APP}:{tag}"), "--live"]);
+        assert_eq!((code, cluster.client(0).get(&manifest_path(APP, tag)).status), expected, "{explained:#}");
+    }
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn text(explained: &ExplainImageOutput) -> String {
             BlobState::Held => "here",
             BlobState::Growing => "being fetched",
             BlobState::Fetchable => "to be fetched",
-            BlobState::Missing => "LOST",
+            BlobState::Missing => "MISSING",
         };
         text.push_str(&format!("{:17}{}  {}  {state}\n", "", plain(&blob.digest), ByteLen(blob.size_bytes)));
     }

@@ -10,8 +10,9 @@ use flotilla_registry::{Prefix, RepositoryCreation, cache_rule::Target, template
 use flotilla_state::View;
 use flotilla_upstream::{Priority, UpstreamError};
 
+use self::parts::examine_blobs;
 use super::{Freshness, Pull, ServedManifest, failure::Failure};
-use crate::{BlobState, ExplainedBlob, ExplainedStep, Explanation, RequestedContent, ServiceError, Step, StepResult};
+use crate::{ExplainedStep, Explanation, RequestedContent, ServiceError, Step, StepResult};
 
 /// The cache state of a reference.
 enum CacheState {
@@ -79,13 +80,16 @@ impl Pull {
         let mut of_blobs = match cached.manifest() {
             Some(manifest) => {
                 blobs = self.parts_of(target, manifest).await?;
-                examine_blobs(&blobs)
+                examine_blobs(target, manifest, &blobs)
             }
             None => ExplainedStep::skipped(Step::Blobs, "no manifest is stored, so the blobs are unknown"),
         };
         let digest = cached.manifest().map(|manifest| manifest.digest);
         let may_move = matches!(cached, CacheState::Due(_)) && !is_frozen;
-        let served = if may_move { named.or(digest) } else { digest.or(named) };
+        // A blocked image is not imported, so its tag stays with the stored one.
+        let checked = self.context.servable.check_manifest(&target.repository, None, named.as_ref()).await;
+        let stays = matches!(checked, Err(ServiceError::Blocked { .. }));
+        let served = if may_move && !stays { named.or(digest) } else { digest.or(named) };
         let archived = self.examine_archive(target, served, may_move && named.is_none())?;
         let withheld = archived.or(self.examine_hiding(target, reference, &cached, answer)?.map(of_rule));
         steps.push(withheld.unwrap_or_else(|| examine_tag(target, reference, &cached, exists)));
@@ -100,7 +104,8 @@ impl Pull {
             of_blobs = if are_lost { ExplainedStep { text: tried.text, ..of_blobs } } else { tried };
         }
         steps.extend([of_rule(upstream), of_blobs]);
-        Ok(Explanation { repository: Some(target.repository.clone()), steps, blobs, digest, ..Explanation::default() })
+        let repository = Some(target.repository.clone());
+        Ok(Explanation { repository, steps, blobs, digest, served, ..Explanation::default() })
     }
 
     /// Returns whether the reference can be served without the upstream.
@@ -327,20 +332,5 @@ fn hint(error: &UpstreamError, rule: &Prefix) -> String {
             "upstream.allow_hosts, allow_networks and realm_allow list the allowed destinations".to_owned()
         }
         _ => format!("`flotilla rule validate {rule}` gives details"),
-    }
-}
-
-fn examine_blobs(blobs: &[ExplainedBlob]) -> ExplainedStep {
-    let count = |state| blobs.iter().filter(|blob| blob.state == state).count();
-    let (cached, missing) = (count(BlobState::Stored), count(BlobState::Missing));
-    let text = format!("{cached} of {} are stored", blobs.len());
-    match missing {
-        0 => ExplainedStep::ok(Step::Blobs, text),
-        _ => ExplainedStep::failed(
-            Step::Blobs,
-            format!("{text}; {missing} are missing, and no rule can fetch them"),
-            "push the image again, or recreate the cache rule that fetched it",
-        )
-        .due_to(Setting::CacheRules, ""),
     }
 }

@@ -2,15 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_aws::flotilla::PullSettingKind as Setting;
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Descriptor, Digest, Manifest, Walk};
+use flotilla_oci::{Descriptor, Digest, Manifest, Platform, Walk};
 use flotilla_registry::{cache_rule::Target, image::Provenance};
 use flotilla_transfer::Presence;
 
 use crate::{
-    BlobState, ExplainedBlob, RequestedContent, ServiceError,
+    BlobState, ExplainedBlob, ExplainedStep, RequestedContent, ServiceError, Step,
     pull::{Pull, ServedManifest},
 };
+
+const MAX_NAMED_PLATFORMS: usize = 16;
 
 /// The children and blobs of one stored manifest.
 struct Contents {
@@ -85,4 +88,27 @@ impl Pull {
         }
         Ok((stored, walk.children_first().concat()))
     }
+}
+
+/// Returns the step for the `parts` of `image`. It fails if any platform does, because the client's is unknown.
+pub(super) fn examine_blobs(target: &Target, image: &ServedManifest, parts: &[ExplainedBlob]) -> ExplainedStep {
+    let with = |state| parts.iter().filter(move |part| part.state == state).map(|part| part.digest);
+    let stored = format!("{} of {} are stored", with(BlobState::Stored).count(), parts.len());
+    let missing = Vec::from_iter(with(BlobState::Missing));
+    if missing.is_empty() {
+        return ExplainedStep::ok(Step::Blobs, stored);
+    }
+    let mut text = format!("{stored}; {} are missing, and no rule can fetch them", missing.len());
+    let (digests, mut platforms) = (BTreeSet::from_iter(missing), Platform::of_index(&image.bytes));
+    platforms.retain(|(child, platform)| digests.contains(child) && platform.os != "unknown");
+    if !platforms.is_empty() {
+        let names = Vec::from_iter(platforms.iter().take(MAX_NAMED_PLATFORMS).map(|(_, it)| it.to_string()));
+        let more = if platforms.len() > names.len() { " and more" } else { "" };
+        text = format!("{text}, so pulls fail for {}{more}", names.join(", "));
+    }
+    let hint = match &target.filtered_by {
+        Some(rule) => format!("let rule '{rule}' fetch what was never cached, or push the image again"),
+        None => "push the image again, or recreate the cache rule that fetched it".to_owned(),
+    };
+    ExplainedStep::failed(Step::Blobs, text, hint).due_to(Setting::CacheRules, "")
 }
