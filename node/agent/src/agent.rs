@@ -201,16 +201,14 @@ impl Agent {
             // Bytes from a proof suit any proven pull once the node has confirmed their hashes.
             let is_alike =
                 answer.unproven_for == blob.unproven_for || answer.unproven_for.is_none() && !answer.is_growing;
-            let is_running = living(&blob.fills).iter().any(|fill| fill.state.lock().stage == Stage::Running);
-            // Only a running fill notices that the nodes have discarded a download.
-            let is_current = (is_running || blob.hashes.are_verified()) && blob.hashes.may_be_ahead_of(answer);
+            let is_current = blob.hashes.are_current() && blob.hashes.may_be_ahead_of(answer);
             if is_alike
                 && (blob.is_encrypted || !answer.is_encrypted)
                 && (blob.hashes.add_answer(from, answer) || is_current)
             {
                 return Some(blob);
             }
-            (!is_running).then_some(())?;
+            living(&blob.fills).iter().all(|fill| fill.state.lock().stage != Stage::Running).then_some(())?;
         }
         let blob = Blob::new(digest, answer.len, answer.unproven_for.clone(), answer.is_encrypted);
         // If the answer has left hashes out, the fill asks for them.

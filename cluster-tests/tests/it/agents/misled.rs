@@ -1,4 +1,4 @@
-//! An upstream sends wrong bytes once. A range ends before the digest is checked, so its agent never learns of that.
+//! An upstream sends wrong bytes once, and an agent gets some of them before the node has checked the digest.
 
 use cluster_tests::{
     Agent, Content,
@@ -18,6 +18,7 @@ fn read_start(agent: &Agent, blob: &Content) -> Vec<u8> {
 }
 
 /// Returns an agent that has the start of a download of `wrong`, which the node has since discarded.
+/// Its range has ended before that, so the agent has not learnt of it.
 fn misled_agent(site: &Site, blob: &Content, wrong: Content) -> Agent {
     let (agent, len) = (site.agent_of(0).start(), wrong.len());
     let fault = Fault::OtherContent { content: wrong, after_bytes: BEFORE_PAUSE + MIB / 2 };
@@ -58,4 +59,19 @@ fn a_misled_agent_serves_no_bytes_of_the_discarded_download() {
     let mut direct = Download::begin(&site.client(0), APP, &blob, &[]);
     assert!(direct.read_up_to(BEFORE_PAUSE));
     assert!(read_start(&misled, &blob) == blob.range(0, BEFORE_PAUSE), "the agent has served its wrong bytes");
+}
+
+#[test]
+fn a_running_fill_serves_new_clients_no_bytes_of_the_discarded_download() {
+    let site = Site::start(1);
+    let (agent, blob) = (site.agent_of(0).start(), site.cold_blob(4285, 4 * MIB));
+    let fault = Fault::OtherContent { content: Content::seeded(1, blob.len()), after_bytes: blob.len() - 1 };
+    site.hub.fault(On::blob(blob.digest()).by("GET"), Times::Always, fault);
+    let mut first = Download::begin(&agent.client(), APP, &blob, &[]);
+    assert!(first.read_up_to(BEFORE_PAUSE));
+    site.hub.heal();
+    pause(&site.hub, &blob);
+    wait_for("the agent to ask again", WAIT_TIMEOUT, || site.hub.blob_gets(blob.digest()) > 1);
+    assert!(Download::begin(&site.client(0), APP, &blob, &[]).read_up_to(BEFORE_PAUSE));
+    assert!(read_start(&agent, &blob) == blob.range(0, BEFORE_PAUSE), "the agent has served its wrong bytes");
 }

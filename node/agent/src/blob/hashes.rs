@@ -3,7 +3,7 @@
 //!
 //! The hashes are not signed. They depend only on the content, so any node can continue where another stopped.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_fleet::{Answer, Ask, Blocks, Key};
 use flotilla_storage::PieceVerifier;
@@ -27,11 +27,13 @@ pub(crate) struct Hashes {
     known: watch::Sender<Vec<[u8; 32]>>,
     /// Lets one fill at a time ask.
     asking: Mutex<()>,
+    /// An open stream of hashes holds a clone.
+    follower: Arc<()>,
 }
 
 impl Hashes {
     pub(super) fn new(blocks: Blocks) -> Self {
-        Self { blocks, known: watch::Sender::default(), asking: Mutex::default() }
+        Self { blocks, known: watch::Sender::default(), asking: Mutex::default(), follower: Arc::default() }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -72,6 +74,11 @@ impl Hashes {
         self.end() >= self.blocks.count()
     }
 
+    /// Returns whether the nodes are known not to have discarded the download. That would end its stream of hashes.
+    pub(crate) fn are_current(&self) -> bool {
+        self.are_verified() || Arc::strong_count(&self.follower) > 1
+    }
+
     fn add(&self, from: usize, more: &[[u8; 32]]) -> bool {
         let mut agrees = false;
         self.known.send_if_modified(|known| {
@@ -110,6 +117,7 @@ impl Hashes {
             input.take(2).await.map(|_empty_batch| input)
         };
         let Some(mut input) = timeout(FIRST_BATCH_WAIT, begin).await.ok().transpose()? else { return Ok(false) };
+        let _follower = self.follower.clone();
         while from as u32 * self.blocks.per_piece() < self.blocks.count() {
             let count = input.take(2).await?;
             let count = usize::from(u16::from_be_bytes([count[0], count[1]]));
