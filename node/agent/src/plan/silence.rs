@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use flotilla_fleet::SkipReason;
 
-use super::{ExchangeId, Plan};
+use super::{ExchangeId, LATE_FACTOR, Plan};
 
-/// How long a partner may answer no request.
+/// How long a partner may answer no request, unless this machine's link makes all requests slow.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// If no block at all arrives for this long, the fault may be with this machine or its link.
 pub(super) const MIN_OUTAGE: Duration = Duration::from_secs(5);
@@ -25,6 +25,7 @@ impl Plan {
         let hears_others = now - self.received_at < MIN_OUTAGE;
         // TCP resends ever more rarely, so a partner may stay silent for long after an outage.
         let reason = if since < self.outage_ended_at { SkipReason::Gone } else { SkipReason::Slow };
-        (hears_others && now >= since.max(self.outage_ended_at) + MAX_SILENCE).then_some(reason)
+        let patience = MAX_SILENCE.max(Duration::from_secs_f64(self.latency.unwrap_or_default() * LATE_FACTOR));
+        (hears_others && now >= since.max(self.outage_ended_at) + patience).then_some(reason)
     }
 }

@@ -1,6 +1,7 @@
 mod model;
 
 use flotilla_base::NodeId;
+use flotilla_fleet::SkipReason;
 
 use super::*;
 
@@ -116,5 +117,22 @@ fn an_importer_takes_over_from_a_silent_partner_and_from_a_zone_that_lags() {
             panic!("zone {zone}")
         };
         assert!(selection.into_blocks().eq(own_blocks + 1..BLOCKS), "zone {zone}");
+    }
+}
+
+#[test]
+fn a_partner_may_be_silent_for_longer_where_all_are_slow() {
+    for (seconds_per_block, verdict) in [(1, Some(SkipReason::Slow)), (4, None)] {
+        let mut plan = plan_of(member(0, 0));
+        let silent = meet(&mut plan, member(1, 0), None, 0..1);
+        assert_eq!(plan.requests(START), [(silent, 0)]);
+        let (other, mut now) = (meet(&mut plan, member(2, 0), None, 0..0), START);
+        for block in 1..=12 / seconds_per_block {
+            plan.heard(other, None, [block]);
+            assert_eq!(plan.requests(now), [(other, block)]);
+            now += Duration::from_secs(seconds_per_block.into());
+            plan.received(block, Some(other), now);
+        }
+        assert_eq!(plan.judge_silence(silent, now), verdict, "{seconds_per_block} s per block");
     }
 }
