@@ -9,7 +9,7 @@ pub(crate) mod prefix;
 pub(crate) mod prefix_effect;
 pub(crate) mod prefix_preview;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{AttachmentKind, Digest, Name, Tag};
@@ -82,6 +82,8 @@ pub struct AffectedImage {
     pub pushed_at: Timestamp,
     pub archived_at: Option<Timestamp>,
     activated_at: Option<Timestamp>,
+    /// The images that its tags name, as the evaluation has seen them, each with whether it was archived.
+    named: Box<[(Digest, bool)]>,
     pub decision: LifecycleDecision,
 }
 
@@ -389,10 +391,16 @@ fn evaluate(
         return Ok(Vec::new());
     }
     let in_use = tables.images_in_use(name)?;
+    let tags = images.iter().zip(&decisions).filter(|(_, it)| it.is_some()).flat_map(|(image, _)| &image.tags);
+    let mut subjects = BTreeMap::from_iter(tags.filter_map(|tag| Some((tag.subject()?, None))));
+    for image in &images {
+        subjects.entry(image.digest.short()).and_modify(|it| *it = Some((image.digest, image.archived_at.is_some())));
+    }
     let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
         let decision = decision.filter(|_| !in_use.contains(&image.digest))?;
         let LifecycleImage { digest, tags, pushed_at, archived_at, activated_at, .. } = image;
-        Some(AffectedImage { digest, tags, pushed_at, archived_at, activated_at, decision })
+        let named = tags.iter().filter_map(|tag| *subjects.get(&tag.subject()?)?).collect();
+        Some(AffectedImage { digest, tags, pushed_at, archived_at, activated_at, named, decision })
     });
     // The list may have taken over the memory of all images.
     let mut affected: Vec<_> = affected.collect();

@@ -95,7 +95,7 @@ impl<'a> Order<'a> {
         if times != (image.pushed_at, image.archived_at, image.activated_at) || standing.tags != image.tags {
             return Ok(None);
         }
-        let Some(keeper) = self.keeper(view, &record, &standing, image.decision.action)? else {
+        let Some(keeper) = self.keeper(view, &record, &standing, image)? else {
             return Ok(Some((record, standing)));
         };
         self.waiting.entry(keeper).or_default().push(image);
@@ -108,17 +108,20 @@ impl<'a> Order<'a> {
         view: &View,
         image: &ImageRecord,
         standing: &Standing,
-        action: LifecycleAction,
+        due: &AffectedImage,
     ) -> Result<Option<Digest>, StoreError> {
-        let (tables, name) = (view.tables(), self.name);
+        let (tables, name, action) = (view.tables(), self.name, due.decision.action);
         for &(other, is_archived) in &standing.above {
             let has_gone = is_archived && action == LifecycleAction::Archive;
             // An image that is attached to itself or to its own child would wait for ever.
             if has_gone || other == image.digest || tables.children(name, &image.digest)?.contains(&other) {
                 continue;
             }
-            // A rule may select an attachment's tag alone. So only an image that was due too keeps such an attachment.
-            if self.actions.get(&other) >= Some(&action)
+            // A rule may select an attachment's tag alone. So an image keeps such an attachment only if it was due too,
+            // or has returned since the evaluation.
+            let has_returned = !due.named.contains(&(other, false)) && !due.named.contains(&(other, is_archived));
+            if has_returned
+                || self.actions.get(&other) >= Some(&action)
                 || image.subject == Some(other)
                 || tables.parent_lists(name, &image.digest)?.contains(&other)
             {

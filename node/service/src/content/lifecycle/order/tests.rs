@@ -6,7 +6,7 @@ use flotilla_registry::lifecycle::LifecycleDecision;
 use flotilla_state::{Op, PushImage};
 use serde_json::{Value, json};
 
-use super::*;
+use super::{super::Lifecycle, *};
 use crate::{Services, ServicesConfig, test_machine::NetworkedMachine};
 
 /// A change to the top index after the evaluation.
@@ -17,6 +17,56 @@ enum Change {
     Restore,
     /// The run retires the index, which is then pushed again.
     ReturnMidway,
+}
+
+/// Pushes an index, and returns its descriptor.
+async fn push_index(
+    lifecycle: &Lifecycle,
+    name: &Name,
+    incarnation: u64,
+    tag: Option<String>,
+    mut index: Value,
+) -> Value {
+    index["schemaVersion"] = 2.into();
+    let (text, media_type) = (index.to_string(), MediaType(MediaType::OCI_INDEX.into()));
+    let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, text.as_bytes()).as_ref()).unwrap();
+    let (repository, tag, len) = (name.clone(), tag.map(|it| it.parse().unwrap()), ByteLen(text.len() as u64));
+    let push = PushImage { repository, incarnation, tag, digest, media_type, len, bytes: Some(text.into()) };
+    lifecycle.proposer.propose_as_node(Op::PushImage(Box::new(push))).await.unwrap();
+    json!({"mediaType": MediaType::OCI_INDEX, "digest": digest.to_string(), "size": len.0})
+}
+
+#[tokio::test]
+async fn a_rule_for_its_tag_takes_an_attachment_unless_its_image_returns_after_the_evaluation() {
+    let machine = NetworkedMachine::start(&MemoryNetwork::default(), NodeId(1), None).await;
+    let services = Services::new(&machine.parts, ServicesConfig::default(), &mut Default::default());
+    let lifecycle = &services.lifecycle;
+    let propose = async |op| drop(lifecycle.proposer.propose_as_node(op).await.unwrap());
+    let selection = json!({"tagStatus": "tagged", "tagPrefixList": ["sha256-"], "countType": "imageCountMoreThan", "countNumber": 1});
+    let policy = json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]});
+    for (incarnation, was_archived) in [(1, false), (2, true)] {
+        let name: Name = format!("app{incarnation}").parse().unwrap();
+        propose(Op::CreateRepository { name: name.clone(), settings: Box::default() }).await;
+        propose(Op::PutLifecyclePolicy { name: name.clone(), policy: Some(policy.to_string()) }).await;
+        let push = async |tag, kind: String| {
+            let index = json!({"manifests": [], "annotations": {"kind": kind}});
+            push_index(lifecycle, &name, incarnation, tag, index).await["digest"].as_str().unwrap().to_owned()
+        };
+        let image = push(Some("v1".into()), "image".into()).await;
+        for ending in ["sig", "att", "sbom"] {
+            push(Some(format!("{}.{ending}", image.replace(':', "-"))), ending.into()).await;
+        }
+        let archive =
+            |archived| Op::ArchiveImage { repository: name.clone(), digest: image.parse().unwrap(), archived };
+        propose(archive(was_archived)).await;
+        let (repository, text) = lifecycle.stored_policy(&name).await.unwrap();
+        let due = lifecycle.evaluate(&name, lifecycle.check(&text).unwrap()).await.unwrap();
+        assert_eq!(due.len(), 2);
+        propose(archive(false)).await;
+        let order = Order::of(&lifecycle.view, &name, &due).await.unwrap();
+        let counts = lifecycle.retire(&repository, &text, order).await.unwrap();
+        assert_eq!(counts.expired, if was_archived { 0 } else { 2 });
+    }
 }
 
 #[tokio::test]
@@ -31,15 +81,7 @@ async fn an_index_that_is_tagged_or_restored_after_the_evaluation_keeps_all_that
         let name: Name = format!("app{incarnation}").parse().unwrap();
         propose(Op::CreateRepository { name: name.clone(), settings: Box::default() }).await;
         propose(Op::PutLifecyclePolicy { name: name.clone(), policy: Some("{}".into()) }).await;
-        let push = async |tag: Option<String>, mut index: Value| {
-            index["schemaVersion"] = 2.into();
-            let (text, media_type) = (index.to_string(), MediaType(MediaType::OCI_INDEX.into()));
-            let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, text.as_bytes()).as_ref()).unwrap();
-            let (repository, tag, len) = (name.clone(), tag.map(|it| it.parse().unwrap()), ByteLen(text.len() as u64));
-            let push = PushImage { repository, incarnation, tag, digest, media_type, len, bytes: Some(text.into()) };
-            propose(Op::PushImage(Box::new(push))).await;
-            json!({"mediaType": MediaType::OCI_INDEX, "digest": digest.to_string(), "size": len.0})
-        };
+        let push = async |tag, index| push_index(lifecycle, &name, incarnation, tag, index).await;
         let mut index = json!({"manifests": []});
         for _ in 0..29 {
             index = json!({"manifests": [push(None, index).await]});
@@ -56,6 +98,7 @@ async fn an_index_that_is_tagged_or_restored_after_the_evaluation_keeps_all_that
             pushed_at: row.record.pushed_at,
             archived_at: None,
             activated_at: None,
+            named: Box::default(),
             decision: LifecycleDecision { priority: 1, action },
         }));
         let (repository, text) = lifecycle.stored_policy(&name).await.unwrap();
