@@ -66,6 +66,8 @@ struct Pass {
     first_gap: Option<Gap>,
     /// Whether this scrub repeats the last one from its first gap on, and has read nothing yet.
     is_at_gap: bool,
+    /// Whether the scrub has taken the bucket for down, and has not tried the remaining objects.
+    is_cut_short: bool,
 }
 
 /// The position of a scrub just before something that it could not read.
@@ -128,9 +130,14 @@ impl Scrub {
 
     async fn run_next(&self) {
         let pass = self.next_pass().await;
-        if self.read_all(pass).await.is_err() {
-            self.update(&pass, |state| state.running = None);
+        if self.read_all(pass).await.is_ok() {
+            return;
         }
+        // The first gap may last, and must not hide the objects that were never tried.
+        self.update(&pass, |state| {
+            let rest = |last| Pass { is_requested: false, is_cut_short: false, ..last };
+            state.running = state.last.filter(|last| last.is_cut_short).map(rest);
+        });
     }
 
     /// Returns the scrub that is under way, or waits until the next one is due.
@@ -225,7 +232,6 @@ impl Scrub {
                     }
                     match checked {
                         Ok(()) => (failures, pass.is_at_gap) = (0, false),
-                        Err(error) if failures >= MAX_OBJECT_FAILURES => return pass.skip("the bucket", &error),
                         Err(error) => {
                             pass.skip(format_args!("the object of {digest}"), &error)?;
                             failures += 1;
@@ -233,7 +239,10 @@ impl Scrub {
                     }
                     pass.bytes_read = pass.bytes_read.saturating_add(record.size.unwrap_or_default().0);
                 }
-                pass.after_object = Some(*digest);
+                (pass.after_object, pass.is_cut_short) = (Some(*digest), failures > MAX_OBJECT_FAILURES);
+                if pass.is_cut_short {
+                    return Ok(());
+                }
                 self.update(pass, |state| state.running = Some(*pass));
             }
             if page.len() < PAGE_SIZE {
