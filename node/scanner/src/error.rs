@@ -1,4 +1,4 @@
-use std::io;
+use std::{io, process::ExitStatus};
 
 use flotilla_base::ByteLen;
 
@@ -16,6 +16,9 @@ pub enum ScanError {
     /// Trivy failed. The text has its exit status and its own message.
     #[error("Trivy failed ({0})")]
     Failed(String),
+    /// The kernel does that when the machine lacks memory.
+    #[error("something else has killed Trivy ({0})")]
+    Killed(ExitStatus),
     #[error("it is too old, because it opens its database for writing; install Trivy 0.69 or later")]
     TooOld,
     #[error("the image has JARs, and there is no Java index")]
@@ -31,6 +34,6 @@ pub enum ScanError {
 impl ScanError {
     /// Returns whether the node is at fault, so that the same input may succeed later.
     pub fn is_local(&self) -> bool {
-        matches!(self, Self::DiskFull | Self::Io(_))
+        matches!(self, Self::DiskFull | Self::Killed(_) | Self::Io(_))
     }
 }

@@ -119,6 +119,9 @@ impl Trivy {
         if says("no space left on device") {
             return ScanError::DiskFull;
         }
+        if matches!(status.signal(), Some(libc::SIGKILL | libc::SIGTERM)) {
+            return ScanError::Killed(status);
+        }
         if status.signal() == Some(libc::SIGSYS) {
             let advice = "a system call filter killed it; allow the calls that deploy/systemd/flotilla.service allows";
             return ScanError::Failed(advice.to_owned());

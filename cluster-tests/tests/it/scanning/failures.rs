@@ -90,7 +90,11 @@ fn a_scan_that_exceeds_a_limit_or_crashes_says_so_and_pulls_go_on() {
     // A failed scan does not count for the daily limit.
     fixture.aws().ecr("StartImageScan", &latest("team/many"));
     kill_process(fixture.running_trivy().1, Signal::KILL).unwrap();
-    assert_not_clean(&ended(&fixture.aws(), "team/many"), "FAILED", "SIGKILL");
+    assert_not_clean(
+        &ended(&fixture.aws(), "team/many"),
+        "FAILED",
+        "something else has killed Trivy (signal: 9 (SIGKILL))",
+    );
 
     assert_eq!(ids(&fixture.scan("team/after", &images::with_old_glibc(5))), ["CVE-2023-4911"]);
 }

@@ -133,7 +133,7 @@ impl FindingsCheck {
                             _ => (kind, why),
                         };
                         let needs_scan = kind == ObjectionKind::Pending
-                            || kind == ObjectionKind::Postponed && image.scan.failure.is_some();
+                            || kind == ObjectionKind::Postponed && image.scan.may_retry_now();
                         (kind, format!("{unchecked}: {}", why.trim_end_matches('.')), needs_scan)
                     }
                 };

@@ -211,6 +211,12 @@ impl ImageScan {
         self.requested_at[scan_type as usize]
     }
 
+    /// Returns whether a client may cause another attempt after a failure. The last one is left to the scheduler, or a
+    /// fault of seconds could use up all of them.
+    pub fn may_retry_now(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.is_temporary || self.failures < MAX_FAILURES - 1)
+    }
+
     /// Returns whether the image must be scanned again, given that the newest database was built at `newest`.
     /// `continuous` is the scan type, if a rule or a gate requires that the image always has a current scan.
     pub fn is_due(&self, continuous: Option<ScanType>, newest: Option<Timestamp>) -> bool {
