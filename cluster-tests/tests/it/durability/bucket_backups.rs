@@ -23,7 +23,7 @@ use crate::{
     encryption::fixture::{MARKER, create_repository, files_with, marked_image},
     support::{
         common::{MIB, WAIT_TIMEOUT, client, pull},
-        damage::start_accepting_pushes,
+        damage::{blob_file, start_accepting_pushes},
         push,
     },
 };
@@ -288,4 +288,24 @@ fn a_schedule_reports_its_failure_recovers_and_ends_with_its_setting() {
     wait_for("the schedule to end", WAIT_TIMEOUT, || status(&node)["scheduledTo"].is_null());
     let verified = report_of(node.command(&["backup", "verify"]).arg(&to), 0);
     assert_eq!(verified["from"], status(&node)["lastGoodTo"]);
+}
+
+#[test]
+fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back() {
+    let folder = tempfile::tempdir().unwrap();
+    let schedule = format!("[backup]\nto = {:?}\nevery_seconds = 86400", folder.path());
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).config(&schedule));
+    wait_for("the first backup", WAIT_TIMEOUT, || gauge(cluster.node(0), "backup_last_good_timestamp_seconds") > 0.0);
+    let image = Image::oci(7_310, &[1_000]);
+    push::image(&push::root(&cluster, 0), APP, "v1", &image);
+    cluster.node_mut(0).kill();
+    fs::remove_file(blob_file(&cluster, 0, &image.layers()[0])).unwrap();
+    cluster.node_mut(0).start_again();
+
+    let node = cluster.node(0);
+    node.run(&["backup", "create"]);
+    let failure = || report_of(&mut node.command(&["dr", "status"]), 0)["backups"]["failure"].take();
+    wait_for("the incomplete backup", WAIT_TIMEOUT, || failure().to_string().contains("not in the backup"));
+    push::blob(&push::root(&cluster, 0), APP, &image.layers()[0]);
+    wait_for("a complete backup", WAIT_TIMEOUT, || failure().is_null());
 }

@@ -78,7 +78,7 @@ pub(super) struct BackupReport {
     blobs_lost_before: u64,
     /// Number of required blobs of which no reachable node has an intact copy.
     blobs_missing: u64,
-    missing_blobs: Vec<String>,
+    pub(super) missing_blobs: Vec<String>,
     /// Number of blobs that cannot be restored, because they are encrypted with keys that the backup does not include.
     pub(super) blobs_without_keys: u64,
     older_removed: u64,

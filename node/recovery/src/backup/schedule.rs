@@ -5,6 +5,7 @@
 //! backup reads from its own node through the admin socket, exactly as `flotilla backup --data` does.
 
 mod listing;
+mod missing;
 mod plan;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
@@ -21,7 +22,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::plan::{Planner, Setting};
+use self::{
+    missing::Missing,
+    plan::{Planner, Setting},
+};
 use super::{
     BackupConfig, BackupError, Report,
     arguments::{BlobChoice, new_passphrase},
@@ -53,6 +57,12 @@ pub struct ScheduleParts {
     /// The node's data folder, with its admin socket.
     pub data: PathBuf,
     pub settings: Published<BackupSettings>,
+}
+
+impl ScheduleParts {
+    fn client(&self) -> Client {
+        Client::by_socket(&self.data.join("admin.sock"), "us-east-1".to_owned())
+    }
 }
 
 /// The settings that can change while the node runs. A backup ends with those with which it began.
@@ -120,13 +130,14 @@ async fn follow_settings(
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
     }
     let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
-    let mut job = None;
+    let (mut job, mut missing) = (None, Missing::default());
     loop {
         planner.turn_id = parts.host.entropy.u64();
         let setting = tokio::select! {
             biased;
             _ = stopped.changed() => return None,
             setting = wait_for_turn(parts, &settings, &mut planner, &mut job) => setting,
+            never = Box::pin(missing.repeat_when_readable(parts)) => match never {},
         };
         let Some(setting) = setting else { return Some(()) };
         job.get_or_insert_with(|| begin_job(parts));
@@ -140,6 +151,7 @@ async fn follow_settings(
         // Another node may have the right passphrase, but would lack the same blobs.
         let is_fit = outcome.as_ref().is_ok_and(|(made, _)| made.blobs_without_keys == 0 && !made.has_later_passphrase);
         planner.failures = if is_fit { 0 } else { planner.failures.saturating_add(1) };
+        missing.replace(outcome.as_ref().map_or(&[], |(made, _)| &made.missing_blobs));
         record(parts, &planner, &setting, started, outcome).await;
     }
 }
@@ -225,7 +237,7 @@ async fn back_up(
                 ancestry,
             };
             let to = machine.open(setting.to.join(&choice::subfolder(&own.to_string())))?;
-            let node = Client::by_socket(&parts.data.join("admin.sock"), "us-east-1".to_owned());
+            let node = parts.client();
             let turn = Turn { node: &node, id: turn_id, length: setting.turn_length() };
             let report =
                 turn.during(create::create(&node, &to, &options, Some(&turn), &mut Progress::hidden())).await?;
@@ -252,7 +264,7 @@ async fn record(
 ) {
     let now = parts.host.clock.now();
     let (good, problem, next_at) = match outcome {
-        // An incomplete backup is not repeated early, because each repetition would push an older one out.
+        // `Missing` decides whether an incomplete backup is repeated early.
         Ok((report, to)) => {
             let good = GoodBackup { taken_at: report.taken_at, destination: to.to_string() };
             let problem =
