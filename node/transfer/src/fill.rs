@@ -24,7 +24,7 @@ use crate::{
     reader::piece_hashes::HeadHashes,
 };
 
-/// How long a request from another node waits for a fill to record its outcome.
+/// How long a request waits for a fill to record its outcome.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a stopping node lets a fill with followers continue. A short time is enough: the node has already waited

@@ -536,7 +536,11 @@ impl Transfer {
                 BlobLookup::Complete(reader) | BlobLookup::Partial(reader) => {
                     Ok(Some(FollowOutcome::Local(self.reader(reader, wanted, Some(follow)))))
                 }
-                BlobLookup::Absent => Ok(None),
+                BlobLookup::Absent => {
+                    // The blob was just discarded, and all retries would fail alike until the fill has said so.
+                    follow.fill().wait_for_outcome().await;
+                    Ok(None)
+                }
             },
             // Do not return `follow`, which keeps the fill and any open upstream response alive. The caller may wait a
             // long time for its turn at the upstream.

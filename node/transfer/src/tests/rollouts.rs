@@ -76,6 +76,24 @@ async fn attach(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_comes_while_a_blob_is_being_discarded_gets_the_next_download() {
+    let (fleet, bytes) = (Fleet::new(1).await, blob_of(1, LEN));
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.script("a", [reply]);
+    feed.send(Ok(bytes.clone())).await.unwrap();
+    let node = fleet.node(fleet.candidates(&wanted.digest)[0]);
+    let (lead, fill, writer) = start_fill_by_hand(node, &wanted.digest).await;
+    writer.discard().await;
+    let end = async {
+        sleep(Duration::from_millis(100)).await;
+        fill.end(FillStage::Failed(None));
+        drop((lead, feed));
+    };
+    let (opened, ()) = tokio::join!(node.transfer.open(&wanted), end);
+    assert_eq!(read_all(expect_local(opened.unwrap())).await.unwrap(), bytes);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_forwards_a_growing_blob_only_to_higher_ranks() {
     let fleet = Fleet::new(5).await;
     let bytes = blob_of(1, LEN);
