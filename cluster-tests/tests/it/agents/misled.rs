@@ -7,7 +7,7 @@ use cluster_tests::{
 };
 
 use super::fixture::{BEFORE_PAUSE, Download, Site, Source, count, pause, source_of, wait_until_idle};
-use crate::support::common::{APP, MIB, WAIT_TIMEOUT, blob_path};
+use crate::support::common::{APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path};
 
 /// Reads the part of a blob that precedes the upstream's pause.
 fn read_start(agent: &Agent, blob: &Content) -> Vec<u8> {
@@ -45,7 +45,7 @@ fn a_misled_partner_is_no_liar_and_holds_up_no_pull() {
         assert_eq!(source_of(&next, APP, &blob), Source::Nodes);
         wait_until_idle(&next);
         assert_eq!(count(&next, "skipped_parents", &["reason=\"wrong\""]), 0, "an honest partner was blamed");
-        assert_eq!(source_of(&misled, APP, &blob), Source::Agents);
+        assert_complete(&misled.client().fetch(&blob_path(APP, &blob), &[]), &blob);
     }
 }
 
