@@ -291,7 +291,7 @@ fn a_schedule_reports_its_failure_recovers_and_ends_with_its_setting() {
 }
 
 #[test]
-fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back() {
+fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back_even_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let schedule = format!("[backup]\nto = {:?}\nevery_seconds = 86400", folder.path());
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).config(&schedule));
@@ -302,10 +302,12 @@ fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back() {
     fs::remove_file(blob_file(&cluster, 0, &image.layers()[0])).unwrap();
     cluster.node_mut(0).start_again();
 
-    let node = cluster.node(0);
-    node.run(&["backup", "create"]);
-    let failure = || report_of(&mut node.command(&["dr", "status"]), 0)["backups"]["failure"].take();
-    wait_for("the incomplete backup", WAIT_TIMEOUT, || failure().to_string().contains("not in the backup"));
+    cluster.node(0).run(&["backup", "create"]);
+    let failure =
+        |cluster: &Cluster| report_of(&mut cluster.node(0).command(&["dr", "status"]), 0)["backups"]["failure"].take();
+    wait_for("the incomplete backup", WAIT_TIMEOUT, || failure(&cluster).to_string().contains("not in the backup"));
+    cluster.node_mut(0).kill();
+    cluster.node_mut(0).start_again();
     push::blob(&push::root(&cluster, 0), APP, &image.layers()[0]);
-    wait_for("a complete backup", WAIT_TIMEOUT, || failure().is_null());
+    wait_for("a complete backup", WAIT_TIMEOUT, || failure(&cluster).is_null());
 }

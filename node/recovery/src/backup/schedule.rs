@@ -130,14 +130,14 @@ async fn follow_settings(
         tracing::warn!("backup.to takes effect once all nodes run this release, and the upgrade is finished");
     }
     let mut planner = Planner { node: parts.node, setting, failures: 0, turn_id: 0, overdue_for: Duration::ZERO };
-    let (mut job, mut missing) = (None, Missing::default());
+    let (mut job, mut missing) = (None, Missing::load(parts).await);
     loop {
         planner.turn_id = parts.host.entropy.u64();
         let setting = tokio::select! {
             biased;
             _ = stopped.changed() => return None,
             setting = wait_for_turn(parts, &settings, &mut planner, &mut job) => setting,
-            never = Box::pin(missing.repeat_when_readable(parts)) => match never {},
+            never = Box::pin(missing.repeat_when_readable()) => match never {},
         };
         let Some(setting) = setting else { return Some(()) };
         job.get_or_insert_with(|| begin_job(parts));
@@ -151,7 +151,7 @@ async fn follow_settings(
         // Another node may have the right passphrase, but would lack the same blobs.
         let is_fit = outcome.as_ref().is_ok_and(|(made, _)| made.blobs_without_keys == 0 && !made.has_later_passphrase);
         planner.failures = if is_fit { 0 } else { planner.failures.saturating_add(1) };
-        missing.replace(outcome.as_ref().map_or(&[], |(made, _)| &made.missing_blobs));
+        missing.replace(outcome.as_ref().map_or(&[], |(made, _)| &made.missing_blobs)).await;
         record(parts, &planner, &setting, started, outcome).await;
     }
 }
