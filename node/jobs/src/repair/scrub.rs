@@ -64,7 +64,7 @@ struct Pass {
     /// Number of blobs or folders that could not be opened.
     skipped: u64,
     first_gap: Option<Gap>,
-    /// Whether this scrub repeats the last one from its first gap on, and has read nothing yet.
+    /// Whether this scrub returns to something that the last one has not read, and has read nothing yet.
     is_at_gap: bool,
     /// Whether the scrub has taken the bucket for down, and has not tried the remaining objects.
     is_cut_short: bool,
@@ -135,8 +135,9 @@ impl Scrub {
         }
         // The first gap may last, and must not hide the objects that were never tried.
         self.update(&pass, |state| {
-            let rest = |last| Pass { is_requested: false, is_cut_short: false, ..last };
-            state.running = state.last.filter(|last| last.is_cut_short).map(rest);
+            let rest = |last| Pass { is_requested: false, is_cut_short: false, is_at_gap: true, ..last };
+            let has_tried_rest = pass.first_gap.is_some();
+            state.running = state.last.filter(|last| last.is_cut_short && !has_tried_rest).map(rest);
         });
     }
 

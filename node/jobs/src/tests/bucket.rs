@@ -277,7 +277,7 @@ async fn a_scrub_reads_what_an_outage_has_hidden_as_soon_as_that_ends() {
     let scrubbed = || fleet.node(N1).job.metrics.scrubbed_bytes.get();
     fleet.wait_until("the scrub has ended", || scrub.report().skipped > 0).await;
     sleep(HOUR / 4).await;
-    assert_eq!((scrub.report().skipped, scrub.report().verified_at), (8, None), "every object must have been tried");
+    assert_eq!((scrub.report().skipped, scrub.report().verified_at), (4, None), "the outage must use up no objects");
 
     fleet.bucket.deny_reads(None);
     fleet.wait_until("the scrub has read all objects", || scrub.report().verified_at.is_some()).await;
