@@ -16,7 +16,7 @@ pub enum ScanError {
     /// Trivy failed. The text has its exit status and its own message.
     #[error("Trivy failed ({0})")]
     Failed(String),
-    /// The kernel does that when the machine lacks memory.
+    /// A signal from outside has ended Trivy, as the kernel's does when the machine lacks memory.
     #[error("something else has killed Trivy ({0})")]
     Killed(ExitStatus),
     #[error("it is too old, because it opens its database for writing; install Trivy 0.69 or later")]

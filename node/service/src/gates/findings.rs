@@ -8,7 +8,7 @@ use flotilla_registry::{
     document::{Acceptance, FindingsCondition, ScanType},
     scan::{Severity, SeverityCounts, unscannable_type},
 };
-use flotilla_runtime::{Tasks, TtlCache};
+use flotilla_runtime::{Backoff, Tasks, TtlCache};
 use flotilla_state::{ImageScan, Op, ScanPriority, ScanResult, View};
 use tokio::time::Instant;
 
@@ -26,8 +26,9 @@ const MAX_NAMED: usize = 5;
 
 const REFUSED_TTL: Duration = Duration::from_secs(3600);
 
-/// A node asks for the scan of one image at most once in this time, however often clients retry.
-const REQUEST_INTERVAL: Duration = Duration::from_secs(20);
+/// A node asks for the scan of one image at most once in this time, however often clients retry. It grows after several
+/// failures, because a scan may exhaust the machine's memory.
+const REQUEST_PAUSES: Backoff = Backoff { first: Duration::from_secs(20), max: Duration::from_secs(300) };
 
 pub(super) struct FindingsCheck {
     layers: Arc<LayerReader>,
@@ -199,7 +200,8 @@ impl FindingsCheck {
         if self.requested.get(&key).is_some() || matches!(priority(), Some(ScanPriority::Requested(_))) {
             return;
         }
-        self.requested.put(key, (), REQUEST_INTERVAL);
+        let failures = tables.image_scan(&repository, &digest).ok().flatten().map_or(0, |scan| scan.failures);
+        self.requested.put(key, (), REQUEST_PAUSES.delay(failures.saturating_sub(2).into()));
         let proposer = self.proposer.clone();
         self.tasks.spawn_for_request("request a scan", async move {
             if let Err(error) = proposer.propose_as_node(Op::ExpediteScan { repository, digest }).await {
