@@ -82,7 +82,7 @@ pub struct AffectedImage {
     pub pushed_at: Timestamp,
     pub archived_at: Option<Timestamp>,
     activated_at: Option<Timestamp>,
-    /// The images that its tags name, as the evaluation has seen them, each with whether it was archived.
+    /// The images that this one's tags name, each with whether it was archived, as the evaluation saw them.
     named: Box<[(Digest, bool)]>,
     pub decision: LifecycleDecision,
 }
