@@ -80,6 +80,20 @@ async fn concurrent_requests_share_one_fetch() {
     assert_eq!(read_all(again.range(ByteRange { start: 5, end: 9 })).await.unwrap(), bytes.slice(5..9));
 }
 
+/// A request looks for the blob before it starts a fill, and another fill may end in between.
+#[tokio::test(start_paused = true)]
+async fn a_fill_that_starts_just_after_another_has_ended_fetches_nothing() {
+    let bench = TestNode::new().await;
+    let bytes = blob_of(1, LEN);
+    bench.fetch.script("a", [Reply::body(&bytes), Reply::body(&bytes)]);
+    let wanted = wanted(&bytes, "a");
+    pull_blob(&bench.transfer, &wanted).await;
+    assert!(bench.transfer.wait_for_fill(&wanted.digest).await);
+    let late = bench.transfer.join(&wanted, None, None).await.unwrap().unwrap();
+    assert!(late.started && bench.transfer.wait_for_fill(&wanted.digest).await);
+    assert_eq!(bench.fetch.opened().len(), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_authenticated_caller_raises_the_priority_of_an_anonymous_fill() {
     let bench = TestNode::new().await;

@@ -236,6 +236,10 @@ impl<'a> FillTask<'a> {
                 self.fill.set_stage(FillStage::Streaming);
             }
         }
+        // An earlier fill may have ended after this one's request looked for the blob.
+        if writer.is_none() && self.core.blobs.is_complete(&self.fill.digest).await.unwrap_or(false) {
+            return self.on_already_complete();
+        }
         if writer.as_ref().is_none_or(|writer| writer.resume_at() < writer.len().0) {
             match self.read_source(&read, writer, stopped).await? {
                 ReadOutcome::Finished => {}
@@ -316,13 +320,14 @@ impl<'a> FillTask<'a> {
                 }
                 Ok(Some(writer))
             }
-            // A copy from another source is no proof.
-            Err(StorageError::AlreadyComplete { .. }) if self.plan.is_proof() => {
-                Err(FillError::PassThrough(PassThroughReason::Unproven))
-            }
-            Err(StorageError::AlreadyComplete { .. }) => Ok(None),
+            Err(StorageError::AlreadyComplete { .. }) => self.on_already_complete(),
             Err(error) => Err(self.on_store_error(error)),
         }
+    }
+
+    /// Ends the fill, because the store has the blob. A copy from another source is no proof.
+    fn on_already_complete<T>(&self) -> Result<Option<T>, FillError> {
+        if self.plan.is_proof() { Err(FillError::PassThrough(PassThroughReason::Unproven)) } else { Ok(None) }
     }
 
     fn on_store_error(&self, error: StorageError) -> FillError {
