@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cluster_tests::{Agent, Content, Image, http::Response, wait_for_some};
+use cluster_tests::{Agent, Content, Image, http::Response, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use super::fixture::{
-    ADDED_APP, Download, Site, Source, files_of, pause, received, source_of, source_since, wait_until_idle,
+    ADDED_APP, BEFORE_PAUSE, Download, Site, Source, files_of, pause, received, source_of, source_since,
+    wait_until_idle,
 };
 use crate::support::{
     cluster::{assert_sent_once, wait_until_all_recorded},
@@ -111,7 +112,13 @@ fn growing_blobs_are_shared(site: &Site, agents: &[Agent; 3]) {
         pause(upstream, &blob);
         let before = agents.each_ref().map(received);
         // The second agent has two clients.
-        let downloads = [0, 1, 1, 2].map(|agent| Download::until_pause(&agents[agent], repository, &blob));
+        let downloads = [0, 1, 1, 2].map(|agent| {
+            let download = Download::until_pause(&agents[agent], repository, &blob);
+            // An agent takes from the nodes those of its stripes that no partner has yet.
+            let fetched = || received(&agents[agent]).iter().sum::<u64>() - before[agent].iter().sum::<u64>();
+            wait_for("the agent to reach the pause", WAIT_TIMEOUT, || fetched() == BEFORE_PAUSE);
+            download
+        });
         let sources = [0, 1, 2].map(|agent| source_since(&agents[agent], before[agent]));
         assert_eq!(sources, [Source::Nodes, Source::Agents, Source::Agents], "{repository}");
         if repository == ADDED_APP {
