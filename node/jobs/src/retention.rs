@@ -70,9 +70,6 @@ pub(crate) async fn delete_unused<G: Propose + ?Sized>(
         let Some(last) = page.last() else { return Ok(deleted) };
         after = Some(last.name.clone());
         for repository in page.iter().filter(|repository| repository.cached_by.is_some()) {
-            if !can_refetch(&view.load(), &repository.name) {
-                continue;
-            }
             deleted.images += delete_unused_images(group, view, &repository.name, retention).await?;
             if is_disposable(&view.load(), repository, retention)? {
                 let op = Op::DeleteRepository { name: repository.name.clone(), force: false };
@@ -94,6 +91,9 @@ async fn delete_unused_images<G: Propose + ?Sized>(
     loop {
         tokio::task::yield_now().await;
         let now = view.load();
+        if !can_refetch(&now, repository) {
+            return Ok(deleted);
+        }
         let page = now.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
         let Some(last) = page.last() else { return Ok(deleted) };
         after = Some(last.digest);
@@ -154,6 +154,7 @@ fn can_refetch(view: &View, repository: &Name) -> bool {
 fn is_disposable(view: &View, repository: &Repository, retention: Duration) -> Result<bool, StoreError> {
     let name = &repository.name;
     if view.meta.time.since(repository.created_at) < retention
+        || !can_refetch(view, name)
         || !view.tables().images(name, None, 1)?.is_empty()
         || !view.tables().deleted_images(name, None, 1)?.is_empty()
         || view.documents.get::<ScanGate>(name.as_str()).is_some()

@@ -32,7 +32,7 @@ impl Fleet {
         blobs
     }
 
-    fn take_rule_offline(&self) {
+    pub(super) fn take_rule_offline(&self) {
         let (prefix, on_upstream_missing) = ("hub".parse().unwrap(), OnUpstreamMissing::Serve);
         let content =
             CacheRuleContent { prefix, allow_push: false, offline: true, on_upstream_missing, max_bytes: None };

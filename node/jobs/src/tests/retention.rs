@@ -15,7 +15,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 impl Fleet {
     /// Imports a unique image into `hub/NAME`, by tag or by digest.
     pub(super) fn import(&self, name: &str, tag: Option<&str>) -> Digest {
-        let config = digest_of(format!("{name}{tag:?}").as_bytes());
+        self.import_with(name, tag, &format!("{name}{tag:?}"))
+    }
+
+    fn import_with(&self, name: &str, tag: Option<&str>, config: &str) -> Digest {
+        let config = digest_of(config.as_bytes());
         let manifest = format!(
             r#"{{"schemaVersion":2,"mediaType":"{}","config":{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{config}","size":2}},"layers":[]}}"#,
             MediaType::OCI_MANIFEST
@@ -91,4 +95,22 @@ async fn an_idle_image_in_use_keeps_its_record_and_its_blobs() {
     let deleted = delete_unused(&**fleet.world(), &fleet.world().views, HOUR).await.unwrap();
     assert_eq!(deleted, DeletedCounts { images: 1, repositories: 1 });
     assert!(fleet.is_image("running", &running) && !fleet.is_image("idle", &idle));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_stops_deleting_when_the_rule_goes_offline() {
+    let fleet = Fleet::founded(RepairConfig::default()).await;
+    let images = Vec::from_iter((0..250).map(|number| fleet.import_with("app", None, &number.to_string())));
+    fleet.advance_clock(HOUR);
+    let count = || images.iter().filter(|digest| fleet.is_image("app", digest)).count();
+    let switch = async {
+        while count() == images.len() {
+            tokio::task::yield_now().await;
+        }
+        fleet.take_rule_offline();
+        count()
+    };
+    let (run, left) = tokio::join!(delete_unused(&**fleet.world(), &fleet.world().views, HOUR), switch);
+    assert!(run.is_ok() && left > 0);
+    assert_eq!(count(), left, "the last copy of an image must stay");
 }
