@@ -311,3 +311,13 @@ fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back_even_after_a
     push::blob(&push::root(&cluster, 0), APP, &image.layers()[0]);
     wait_for("a complete backup", WAIT_TIMEOUT, || failure(&cluster).is_null());
 }
+
+#[test]
+fn a_backup_without_a_majority_says_why_it_is_not_good() {
+    let (folder, mut cluster) = (tempfile::tempdir().unwrap(), Builder::new(crate::FLOTILLA, 3).start());
+    let line = ["backup", "create", "--to", folder.path().to_str().unwrap()];
+    assert!(!cluster.node(0).run(&line).contains("not good"));
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    let text = cluster.node(0).run(&line);
+    assert!(text.contains("not good") && text.contains("no majority"), "{text}");
+}

@@ -85,6 +85,9 @@ pub(super) struct BackupReport {
     /// The reason why older backups could not be removed. The new one is unharmed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removal_error: Option<String>,
+    /// Says why the backup is not good, if that does not make the command fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) caveat: Option<&'static str>,
     /// Set while the location's backups have different passphrases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
@@ -97,14 +100,12 @@ pub(super) struct BackupReport {
     pub(super) taken_at: Timestamp,
     #[serde(skip)]
     omits_blobs: bool,
-    #[serde(skip)]
-    may_lack_changes: bool,
 }
 
 impl BackupReport {
     /// Returns whether the backup restores every image that no upstream can supply.
     pub(super) fn is_good(&self) -> bool {
-        self.blobs_missing == 0 && self.blobs_without_keys == 0 && !self.omits_blobs && !self.may_lack_changes
+        self.blobs_missing == 0 && self.blobs_without_keys == 0 && !self.omits_blobs && self.caveat.is_none()
     }
 
     fn count(&mut self, state: &BackupState, blob: &StateBlob, outcome: FetchOutcome) {
@@ -116,7 +117,9 @@ impl BackupReport {
             FetchOutcome::Absent | FetchOutcome::Gone if state.is_last_copy(blob) => self.blobs_lost_before += 1,
             FetchOutcome::Gone => {
                 self.blobs_gone += 1;
-                self.omits_blobs |= state.needs(blob);
+                if state.needs(blob) {
+                    self.caveat = Some("the backup lacks blobs of images that were deleted while it ran");
+                }
             }
             // A cached blob can be fetched from its upstream again, so it is not missing.
             FetchOutcome::Absent if !blob.record.is_durable() => {}
@@ -147,6 +150,7 @@ impl Report for BackupReport {
             ("gone", or_none(self.blobs_gone, "blobs of images that were deleted meanwhile")),
             ("lost before", or_none(self.blobs_lost_before, "cached blobs that have no upstream and no copy")),
             ("removed", or_none(self.older_removed, "older backups")),
+            ("not good", self.caveat.map(str::to_owned)),
             ("warning", self.warning.clone()),
         ]);
         facts + &missing
@@ -274,7 +278,9 @@ async fn write(
     }
     let holdings = Holdings { copies: &copies, objects: objects.as_ref() };
     let mut report = blobs(node, writer, &entry, &state, holdings, progress).await?;
-    report.may_lack_changes = new.lacks_majority;
+    if new.lacks_majority {
+        report.caveat = Some("the backup may lack the latest changes, because its node reached no majority");
+    }
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {

@@ -273,7 +273,7 @@ async fn record(
             let is_good = report.is_good() && !report.has_later_passphrase;
             (
                 is_good.then_some(good),
-                problem.or(report.warning),
+                problem.or(report.caveat.map(str::to_owned)).or(report.warning),
                 started.plus(setting.interval).max(now.plus(MIN_PAUSE)),
             )
         }
