@@ -5,7 +5,8 @@
 //! - An image that was pushed or archived, or that an index references.
 //! - A signature of a stored image. It goes with that image.
 //! - An image that is in use, with its indexes and attachments.
-//! - An image that its upstream could no longer supply.
+//! - An index whose child is still pulled, because the child may pass a gate by the index's signature.
+//! - An image whose repository has lost its upstream.
 //! - A repository whose settings were customized.
 
 use std::{sync::Arc, time::Duration};
@@ -91,7 +92,7 @@ async fn delete_unused_images<G: Propose + ?Sized>(
     loop {
         tokio::task::yield_now().await;
         let now = view.load();
-        if !can_refetch(&now, repository) {
+        if !now.can_refetch(repository)? {
             return Ok(deleted);
         }
         let page = now.tables().images(repository, after.as_ref(), PAGE_SIZE)?;
@@ -99,7 +100,11 @@ async fn delete_unused_images<G: Propose + ?Sized>(
         after = Some(last.digest);
         let mut images = Vec::new();
         for image in page.iter().filter(|image| !in_use.contains(&image.digest)) {
-            if is_old(image, now.meta.time, retention) && is_abandoned(now.tables(), repository, image)? {
+            if image.provenance == Provenance::Cached
+                && is_old(image, now.meta.time, retention)
+                && is_abandoned(now.tables(), repository, image)?
+                && !has_used_child(&now, repository, image, retention)?
+            {
                 images.push(image.digest);
             }
         }
@@ -127,13 +132,28 @@ fn was_applied(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     }
 }
 
-/// Returns whether a cached image has been unused for `retention`.
+/// Returns whether an image has been unused for `retention`.
 ///
 /// Pass the time of the replicated state as `now`. It stops advancing while the nodes' clocks are unreliable, so a
 /// wrong clock cannot make an image look old.
 fn is_old(image: &ImageRecord, now: Timestamp, retention: Duration) -> bool {
     let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
-    image.provenance == Provenance::Cached && now.since(used_at) >= retention
+    now.since(used_at) >= retention
+}
+
+fn has_used_child(
+    view: &View,
+    repository: &Name,
+    index: &ImageRecord,
+    retention: Duration,
+) -> Result<bool, StoreError> {
+    for (digest, is_attachment) in view.tables().dependents(repository, &index.digest)? {
+        let child = view.tables().image(repository, &digest)?.filter(|_| !is_attachment);
+        if child.is_some_and(|child| !is_old(&child, view.meta.time, retention)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> Result<bool, StoreError> {
@@ -144,17 +164,11 @@ fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> R
         && tables.followed_image(repository, image)?.is_none())
 }
 
-/// Returns whether the repository's content could be fetched again. That requires a cache rule that covers the
-/// repository and is not in offline mode.
-fn can_refetch(view: &View, repository: &Name) -> bool {
-    view.rules.resolve(repository).origin.is_some_and(|origin| !view.is_offline(&origin.rule))
-}
-
 /// Returns whether the repository is old and empty, and a pull would recreate it with the same settings.
 fn is_disposable(view: &View, repository: &Repository, retention: Duration) -> Result<bool, StoreError> {
     let name = &repository.name;
     if view.meta.time.since(repository.created_at) < retention
-        || !can_refetch(view, name)
+        || !view.can_refetch(name)?
         || !view.tables().images(name, None, 1)?.is_empty()
         || !view.tables().deleted_images(name, None, 1)?.is_empty()
         || view.documents.get::<ScanGate>(name.as_str()).is_some()

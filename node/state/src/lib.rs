@@ -35,6 +35,7 @@ mod protection;
 mod pull_counts;
 mod recent_blobs;
 mod records;
+mod refetch;
 mod refounding;
 mod repository_names;
 mod signature_fetches;
@@ -90,6 +91,7 @@ pub use recent_blobs::RecentBlobs;
 pub use records::{
     ArchiveRecord, BlobRecord, EventRange, KeyUse, LinkRecord, MIN_BLOB_GRACE, ManifestRecord, Placement, TagRecord,
 };
+pub use refetch::RefetchInputs;
 pub use refounding::Refounding;
 pub use repository_names::{RepositoryNames, RepositorySummary};
 pub use signature_fetches::{FetchedSignatures, KeepSignatures};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use flotilla_oci::{Digest, MediaType};
 use flotilla_registry::{cache_rule::Origin, repository::Mutability};
-use flotilla_state::{ImageMark, ImportImage, MarkChange, MarkChanges, Op, TagUpdate};
+use flotilla_state::{ImageMark, ImportImage, MarkChange, MarkChanges, Op, TagUpdate, UsageReport};
 use flotilla_storage::Evictable;
 use flotilla_transfer::EvictionPolicy;
 
@@ -24,6 +24,10 @@ impl Fleet {
             r#"{{"schemaVersion":2,"mediaType":"{}","config":{{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"{config}","size":2}},"layers":[]}}"#,
             MediaType::OCI_MANIFEST
         );
+        self.import_manifest(name, tag, MediaType::OCI_MANIFEST, manifest)
+    }
+
+    fn import_manifest(&self, name: &str, tag: Option<&str>, media_type: &str, manifest: String) -> Digest {
         let (view, rule) = (self.view(), "hub".parse().unwrap());
         let repository = format!("hub/{name}").parse().unwrap();
         let digest = digest_of(manifest.as_bytes());
@@ -34,7 +38,7 @@ impl Fleet {
             origin: Origin { rule, name: name.parse().unwrap() },
             tag: tag.map(|tag| TagUpdate { tag: tag.parse().unwrap(), expect_version: 0 }),
             digest,
-            media_type: MediaType(MediaType::OCI_MANIFEST.into()),
+            media_type: MediaType(media_type.into()),
             len: ByteLen(manifest.len() as u64),
             bytes: Some(Bytes::from(manifest)),
         })));
@@ -113,4 +117,21 @@ async fn a_run_stops_deleting_when_the_rule_goes_offline() {
     let (run, left) = tokio::join!(delete_unused(&**fleet.world(), &fleet.world().views, HOUR), switch);
     assert!(run.is_ok() && left > 0);
     assert_eq!(count(), left, "the last copy of an image must stay");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_index_stays_while_one_of_its_children_is_pulled() {
+    let fleet = Fleet::founded(RepairConfig::default()).await;
+    let [pulled, idle] = ["pulled", "idle"].map(|config| fleet.import_with("app", None, config));
+    let [kept, deleted] = [pulled, idle].map(|child| {
+        let entry = format!(r#"{{"mediaType":"{}","digest":"{child}","size":2}}"#, MediaType::OCI_MANIFEST);
+        let index = format!(r#"{{"schemaVersion":2,"mediaType":"{}","manifests":[{entry}]}}"#, MediaType::OCI_INDEX);
+        fleet.import_manifest("app", None, MediaType::OCI_INDEX, index)
+    });
+    fleet.advance_clock(HOUR);
+    let pulls = vec![("hub/app".parse().unwrap(), pulled, fleet.view().meta.time)];
+    fleet.run(Op::RecordUse(UsageReport { pulled: pulls, ..UsageReport::default() }));
+    delete_unused(&**fleet.world(), &fleet.world().views, HOUR).await.unwrap();
+    assert!(fleet.is_image("app", &kept), "a gate finds the child's signature through its index");
+    assert!(!fleet.is_image("app", &deleted));
 }

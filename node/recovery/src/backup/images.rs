@@ -10,7 +10,7 @@ use flotilla_state::Tables;
 use flotilla_storage::BlobLookup;
 use serde::Serialize;
 
-use super::{BackupError, check::Verdict, last_copies::has_upstream};
+use super::{BackupError, check::Verdict};
 use crate::RunningNode;
 
 /// Number of repositories or images read from the state per page.
@@ -146,8 +146,7 @@ impl ImageChecker<'_> {
             if is_linked && self.node.blobs.locked_copy(&blob.digest).await.is_some() {
                 return Ok(ImageStatus::Withheld);
             }
-            let view = self.node.consensus.view().load();
-            let can_fetch = has_upstream(&view.rules, &view.documents, &view.settings, repository);
+            let can_fetch = self.node.consensus.view().load().can_refetch(repository)?;
             return Ok(match image.provenance {
                 Provenance::Pushed => ImageStatus::Incomplete(format!("{} is missing", blob.digest)),
                 Provenance::Cached if can_fetch => ImageStatus::NeedsUpstream,

@@ -1,5 +1,5 @@
-//! Finds the *last copies* in a backup's state: cached blobs that a repository can no longer fetch, because its cache
-//! rule is deleted, is offline or excludes it. Nodes never evict them, and a backup needs them like pushed blobs.
+//! Finds the *last copies* in a backup's state: cached blobs that a repository can no longer fetch. Nodes never evict
+//! them, and a backup needs them like pushed blobs.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -8,10 +8,10 @@ use flotilla_base::store::{PAGE_ROWS, Row, Rows, StoreError, Table};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Settings,
-    cache_rule::{CacheRule, CacheRules},
+    cache_rule::CacheRule,
     document::{CacheRuleContent, DocumentId, Documents},
 };
-use flotilla_state::{BackupRow, Tables};
+use flotilla_state::{BackupRow, RefetchInputs, Tables};
 
 #[derive(Default)]
 pub(super) struct LastCopies(HashSet<u64>);
@@ -26,12 +26,6 @@ pub(super) struct LastCopySearch {
 
 #[derive(Default)]
 struct RuleRows(BTreeMap<(Table, Vec<u8>), Bytes>);
-
-/// Returns whether a pull can fetch a missing blob of the repository.
-pub(super) fn has_upstream(rules: &CacheRules, documents: &Documents, settings: &Settings, repository: &Name) -> bool {
-    let Some(origin) = rules.resolve(repository).origin else { return false };
-    !settings.is_offline() && documents.get::<CacheRuleContent>(origin.rule.as_str()).is_none_or(|rule| !rule.offline)
-}
 
 /// Shortens a digest to save memory. If two collide, one more blob is backed up.
 pub(super) fn short(digest: &Digest) -> u64 {
@@ -58,13 +52,19 @@ impl LastCopySearch {
         }
     }
 
-    pub(super) fn finish(mut self, settings: &Settings) -> Result<LastCopies, StoreError> {
+    pub(super) fn finish(self, settings: &Settings) -> Result<LastCopies, StoreError> {
         let tables = Tables::of(&self.rules);
         let rules = tables.rules()?;
         let content = |rule: &CacheRule| tables.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()));
         let documents = rules.iter().map(content).filter_map(Result::transpose).collect::<Result<Documents, _>>()?;
-        self.links.retain(|repository, _| !has_upstream(&rules, &documents, settings, repository));
-        Ok(LastCopies(self.links.into_values().flatten().collect()))
+        let (inputs, mut found) =
+            (RefetchInputs { rules: &rules, documents: &documents, settings, tables }, HashSet::new());
+        for (repository, blobs) in self.links {
+            if !inputs.can_refetch(&repository)? {
+                found.extend(blobs);
+            }
+        }
+        Ok(LastCopies(found))
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 /// Number of repositories read per page.
 const PAGE_SIZE: usize = 1_000;
 
-/// Knows which repositories have lost their upstream, because their cache rule is deleted, is offline or excludes them.
+/// Knows which repositories have lost their upstream, as [`View::can_refetch`] decides.
 ///
 /// The state knows whose images name a blob, but has no index of other links. For those, this keeps a list of the caches
 /// without an upstream, and rebuilds it only when the cluster's configuration changes. Pulls cannot make the list
@@ -52,9 +52,13 @@ impl Refetch {
         }
         let tables = view.tables();
         let caching = tables.repositories_caching(digest)?;
-        let can_fetch = caching.iter().all(|repository| has_upstream(view, repository));
-        if !can_fetch || caching.len() as u64 == record.links {
-            return Ok(!can_fetch);
+        for repository in &caching {
+            if !view.can_refetch(repository)? {
+                return Ok(true);
+            }
+        }
+        if caching.len() as u64 == record.links {
+            return Ok(false);
         }
         for repository in &*self.without_upstream(view)? {
             if tables.link(repository, digest)?.is_some() {
@@ -79,8 +83,11 @@ impl Refetch {
             let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
-            let names = page.into_iter().filter(is_cache).map(|repository| repository.name);
-            repositories.extend(names.filter(|name| !has_upstream(view, name)));
+            for repository in page.into_iter().filter(is_cache) {
+                if !view.can_refetch(&repository.name)? {
+                    repositories.push(repository.name);
+                }
+            }
         }
         let repositories: Arc<[Name]> = repositories.into();
         *without_upstream = Some(RepositoriesWithoutUpstream {
@@ -91,9 +98,4 @@ impl Refetch {
         });
         Ok(repositories)
     }
-}
-
-fn has_upstream(view: &View, repository: &Name) -> bool {
-    let origin = view.rules.resolve(repository).origin;
-    origin.is_some_and(|origin| !view.is_offline(&origin.rule))
 }

@@ -136,7 +136,7 @@ struct DrillLine {
 #[tokio::test]
 async fn a_cached_blob_is_backed_up_once_it_has_no_upstream() {
     let cached: Digest = "sha256:2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881".parse().unwrap();
-    for way in ["deleted", "filtered", "offline", "all offline"] {
+    for way in ["deleted", "replaced by a broader rule", "filtered", "offline", "all offline"] {
         let ((fixture, _), prefix) = (start().await, "quay".parse::<Prefix>().unwrap());
         let rule = CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: "quay".into(),
@@ -156,6 +156,11 @@ async fn a_cached_blob_is_backed_up_once_it_has_no_upstream() {
         assert_eq!(fixture.back_up(1).await["blobs"], 2);
         let op = match way {
             "deleted" => Op::DeleteCacheRule { prefix },
+            "replaced by a broader rule" => {
+                let root = CreatePullThroughCacheRuleInput { ecr_repository_prefix: "ROOT".into(), ..rule };
+                fixture.client.call::<CreatePullThroughCacheRule>(&root).await.unwrap();
+                Op::DeleteCacheRule { prefix }
+            }
             "filtered" => Op::PutCacheRuleOptions {
                 expect_version: fixture.node.consensus.view().load().rules.get(&prefix).unwrap().version,
                 prefix,
