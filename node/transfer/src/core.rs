@@ -95,7 +95,15 @@ impl Core {
             return Err(error);
         }
         let result = self.fetch.open(origin, digest, from, shared_priority).await;
-        result.inspect_err(|error| self.failures.remember(digest, origin, error))
+        result.inspect_err(|error| self.remember_failure(digest, origin, error))
+    }
+
+    /// Records an origin's failure, for later requests and for the upstream's status.
+    pub(crate) fn remember_failure(&self, digest: &Digest, origin: &Origin, error: &TransferError) {
+        if error.is_mismatch() {
+            self.fetch.note_wrong_bytes(origin);
+        }
+        self.failures.remember(digest, origin, error);
     }
 
     /// Downloads the blob through another node, which has it or fetches it. Used when this node cannot store the blob.
@@ -171,7 +179,7 @@ impl Core {
         };
         if len.is_some_and(|len| len != download.len) {
             let error = TransferError::length_mismatch(origin.rule.as_str());
-            self.failures.remember(&digest, origin, &error);
+            self.remember_failure(&digest, origin, &error);
             return Err(error);
         }
         self.metrics.record_pass_through(reason);
@@ -182,7 +190,7 @@ impl Core {
                 tracing::info!(%digest, "disconnected a client that read a blob too slowly while it passed through");
             } else if let Err(error) = end {
                 tracing::warn!(%digest, error = %error, "pass-through of a blob failed");
-                core.failures.remember(&digest, &failed_origin, error);
+                core.remember_failure(&digest, &failed_origin, error);
             }
             on_end(end);
         });

@@ -89,7 +89,7 @@ impl Transfer {
                 is_wrong = compare(download.into_stream(), pieces, &progress) => if is_wrong {
                     let rule = origin.rule.as_str();
                     tracing::warn!(%digest, rule, "an upstream sent bytes that differ from the stored blob");
-                    core.failures.remember(&digest, &origin, &TransferError::Mismatch(digest));
+                    core.remember_failure(&digest, &origin, &TransferError::Mismatch(digest));
                 },
             }
             // The reader has kept the blob from being evicted.

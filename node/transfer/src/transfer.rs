@@ -450,7 +450,7 @@ impl Transfer {
             return Err(error);
         }
         let proof = self.core.fetch.prove(origin, digest, shared_priority).await;
-        proof.inspect_err(|error| self.core.failures.remember(digest, origin, error))
+        proof.inspect_err(|error| self.core.remember_failure(digest, origin, error))
     }
 
     #[cfg(test)]

@@ -52,7 +52,7 @@ pub use flotilla_aws::sigv4::Credentials as AwsKeys;
 pub use hosts::Hosts;
 pub use key_service::{KeyService, KeyServiceError};
 pub use limits::{
-    breaker::Reachability,
+    contact::Reachability,
     priority::{Priority, SharedPriority},
 };
 pub use net::{

@@ -2,6 +2,7 @@
 
 pub(crate) mod breaker;
 pub(crate) mod concurrency;
+pub(crate) mod contact;
 pub(crate) mod pauses;
 pub(crate) mod priority;
 pub(crate) mod rate_limit;

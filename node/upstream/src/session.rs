@@ -28,7 +28,9 @@ use crate::{
         ecr::EcrEndpoint,
         tokens::{GrantedToken, TokenCache, TokenKey},
     },
-    limits::{breaker::Breaker, concurrency::NodeShareLimiter, pauses::Pauses, rate_limit::RateLimitTracker},
+    limits::{
+        breaker::Breaker, concurrency::NodeShareLimiter, contact::Contact, pauses::Pauses, rate_limit::RateLimitTracker,
+    },
     lru_map::LruMap,
     net::{
         http_client::{Body, ClientProfile, HttpClient, OutgoingRequest, UpstreamResponse},
@@ -128,6 +130,7 @@ pub(crate) struct HostState {
     pub(crate) ecr: Option<EcrEndpoint>,
     pub(crate) limiter: NodeShareLimiter,
     pub(crate) breaker: Arc<Breaker>,
+    pub(crate) contact: Contact,
     pub(crate) ranges: RangeHistory,
 }
 

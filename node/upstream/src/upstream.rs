@@ -10,7 +10,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     Priority, SharedPriority, UpstreamError,
-    limits::concurrency::ConcurrencyPermit,
+    limits::{concurrency::ConcurrencyPermit, contact::Content},
     requests::{
         download,
         exchange::{FinalResponse, RegistryRequest},
@@ -137,6 +137,13 @@ impl Upstream {
     /// # Errors
     /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
     pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
+        let (contact, fetched) = (&self.session.site.contact, self.fetch_manifest(name, reference).await);
+        fetched
+            .inspect(|_| contact.note_delivered(Content::Manifest))
+            .inspect_err(|error| contact.note_error(Content::Manifest, error))
+    }
+
+    async fn fetch_manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
         let _permit = self.acquire_slot().await?;
         // Refuse anonymous callers when the upstream's rate limit is nearly used up. Check this only after getting a
         // slot, because the remaining limit and the request's priority can change during the wait.
@@ -210,7 +217,13 @@ impl Upstream {
         let open = || async {
             download::open(&self.session, self.acquire_blob_slot().await?, name, digest, from, keeps_standby).await
         };
-        self.session.site.ranges.outwait_limit(open).await
+        let site = &self.session.site;
+        site.ranges.outwait_limit(open).await.inspect_err(|error| site.contact.note_error(Content::Blob, error))
+    }
+
+    /// Records that a downloaded blob did not match its digest, which only the caller can find out.
+    pub fn note_wrong_bytes(&self) {
+        self.session.site.contact.note_undelivered(Content::Blob);
     }
 
     /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.

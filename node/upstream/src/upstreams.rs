@@ -17,8 +17,9 @@ use crate::{
     aws::fetch::Fetcher,
     config::canonical,
     limits::{
-        breaker::{Breaker, Reachability},
+        breaker::Breaker,
         concurrency::NodeShareLimiter,
+        contact::{Contact, Reachability},
         pauses::Pauses,
     },
     lru_map::LruMap,
@@ -347,14 +348,14 @@ impl Upstreams {
         self.0.clients.lock().sites.get(canonical(host).as_str()).is_some_and(|site| site.breaker.is_open())
     }
 
-    /// Returns how this node's latest request to `host` ended.
+    /// Returns how this node's latest requests to `host` ended.
     pub fn reachability(&self, host: &str) -> Reachability {
         self.0
             .clients
             .lock()
             .sites
             .get(canonical(host).as_str())
-            .map(|site| site.breaker.reachability())
+            .map(|site| site.contact.reachability())
             .unwrap_or_default()
     }
 
@@ -387,6 +388,7 @@ impl Upstreams {
             ecr,
             limiter: NodeShareLimiter::new(concurrency, request_timeout, blob_timeout, nodes),
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
+            contact: Contact::default(),
             ranges: RangeHistory::default(),
             profile: ClientProfile {
                 timeout_factor: 1,

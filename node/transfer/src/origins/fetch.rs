@@ -35,6 +35,9 @@ pub trait Fetch: Send + Sync + 'static {
         shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
+    /// Records that `origin` has sent bytes that do not match their digest.
+    fn note_wrong_bytes(&self, _origin: &Origin) {}
+
     /// Returns whether the upstream's word is enough as a proof. It is not for an operator-added host.
     fn is_trusted(&self, origin: &Origin) -> bool;
 
@@ -85,6 +88,10 @@ impl Fetch for Origins {
             let head = head.map_err(|error| TransferError::from_upstream(digest, error))?;
             Ok(Proof { len: head.len, trusted: resolved.trust_head })
         })
+    }
+
+    fn note_wrong_bytes(&self, origin: &Origin) {
+        self.resolve(origin).into_iter().for_each(|resolved| resolved.upstream.note_wrong_bytes());
     }
 
     fn is_trusted(&self, origin: &Origin) -> bool {

@@ -20,21 +20,8 @@ pub(crate) struct Breaker {
     gauge: Gauge,
 }
 
-/// How this node's latest request to an upstream ended. Nodes send this to each other, and the greatest value
-/// describes the cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub enum Reachability {
-    /// No request has ended yet.
-    #[default]
-    Unknown,
-    Answered,
-    /// There was no response, or a 5xx one.
-    Failed,
-}
-
 #[derive(Default)]
 struct BreakerState {
-    reachability: Reachability,
     failures: u32,
     open: Option<OpenCircuit>,
 }
@@ -88,14 +75,6 @@ impl Breaker {
     pub(crate) fn wait(&self) -> Option<Duration> {
         let left = self.lock().open.as_ref()?.until.saturating_duration_since(Instant::now());
         (!left.is_zero()).then_some(left)
-    }
-
-    pub(crate) fn reachability(&self) -> Reachability {
-        self.lock().reachability
-    }
-
-    pub(crate) fn set_reachability(&self, reachability: Reachability) {
-        self.lock().reachability = reachability;
     }
 
     fn lock(&self) -> MutexGuard<'_, BreakerState> {

@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     Download, HttpError, UpstreamError,
-    limits::concurrency::ConcurrencyPermit,
+    limits::{concurrency::ConcurrencyPermit, contact::Content},
     net::http_client::Body,
     requests::{
         exchange::{FinalAddress, FinalResponse, RegistryRequest},
@@ -131,6 +131,7 @@ pub(crate) async fn open(
     let gzipped = match stat {
         // The slice is in bounds: `from` was checked against `total`, the length of these bytes.
         BlobStat::Scanned(Scanned { bytes: Some(bytes), .. }) => {
+            session.site.contact.note_delivered(Content::Blob);
             return Ok(Download { len: ByteLen(total), body: bytes.slice(from as usize..).into() });
         }
         BlobStat::Scanned(Scanned { gzipped, .. }) => gzipped,
@@ -293,6 +294,11 @@ impl ResumingDownload {
         // Free the connection and the download slot as soon as the download has ended. Do not wait for another call: a
         // reader that has received all the bytes may never make one.
         if self.failed || self.position == self.total {
+            match &next {
+                Ok(None) => {}
+                Ok(Some(_)) => self.session.site.contact.note_delivered(Content::Blob),
+                Err(error) => self.session.site.contact.note_error(Content::Blob, error),
+            }
             self.response = None;
             self.read_ahead = None;
             self.standby = None;

@@ -248,7 +248,7 @@ impl UpstreamSession {
         }
         let hop = self.first_hop(request)?;
         let answered = Box::pin(self.send_to_upstream(request, &hop)).await;
-        self.site.breaker.set_reachability(reachability(&answered));
+        self.site.contact.note_response(reachability(&answered));
         let (answer, authorization) = answered.inspect_err(|error| {
             if matches!(error, UpstreamError::Unavailable { .. }) {
                 request.count_failure(&mut pass);

@@ -113,7 +113,7 @@ impl FillTask<'_> {
     }
 
     fn fail_origin(&self, origin: &Origin, error: TransferError) {
-        self.core.failures.remember(&self.fill.digest, origin, &error);
+        self.core.remember_failure(&self.fill.digest, origin, &error);
         self.fill.mark_failed(origin, error);
     }
 
