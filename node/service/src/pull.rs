@@ -374,6 +374,10 @@ impl Pull {
         served.inspect(|blob| self.counter.traffic.count_request(target, blob.freshness))
     }
 
+    pub(crate) fn count_unfinished(&self, is_blob: bool) {
+        self.context.metrics.unfinished(if is_blob { "blob" } else { "manifest" });
+    }
+
     /// Like [`Pull::blob`], but counts no request. [`flotilla_transfer::BlobRequest`] explains `is_for_agent`.
     pub(crate) async fn open_blob(
         &self,

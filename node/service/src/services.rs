@@ -79,6 +79,12 @@ impl Services {
         self.pull_log.record_failure(pull, failure);
     }
 
+    /// Records a pull that [`Pull`] has not seen fail, because the client left first or the response broke off.
+    pub fn record_unfinished_pull(&self, pull: FailedPull, failure: PullFailure) {
+        self.pull.count_unfinished(pull.layer.is_some());
+        self.pull_log.record_failure(pull, failure);
+    }
+
     pub fn new(parts: &Parts, config: ServicesConfig, registry: &mut Registry) -> Arc<Self> {
         let for_access = &parts.for_access();
         let audit = Audit::start(for_access, &config.audit, config.audit_dir, registry);

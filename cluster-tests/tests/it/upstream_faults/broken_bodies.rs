@@ -9,6 +9,7 @@ use cluster_tests::{
     wait_for,
 };
 
+use crate::support::cluster::assert_served;
 use crate::support::common::{
     APP, MIB, WAIT_TIMEOUT, assert_complete, assert_incomplete, blob_path, client, manifest_path, pull,
     server_with_hub, with_image,
@@ -205,4 +206,36 @@ fn blob_redirects_are_followed_without_forwarding_credentials() {
     }
     let log = flotilla.log().join("\n");
     assert!(!log.contains("for-this-address-only"), "the query of a redirect is in the log");
+}
+
+#[test]
+fn status_and_metrics_show_an_upstream_that_answers_but_does_not_deliver() {
+    let faults = [
+        ("too many requests", Fault::too_many(600)),
+        ("web page", Fault::Html),
+        ("cut", Fault::CutBody { after_bytes: 0, how: Cut::Fin }),
+        ("wrong bytes", Fault::WrongBytes),
+    ];
+    let check = |seed, name, fault| {
+        let image = Image::oci(seed, &[3 * MIB]);
+        let ((hub, flotilla), layer) = (with_image(&image), &image.layers()[0]);
+        let warns = || flotilla.run(&["status"]).contains("last request to");
+        hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, fault);
+        assert_incomplete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
+        // The upstream still answers for manifests.
+        pull_manifest(&flotilla, &image);
+        wait_for(&format!("a warning: {name}"), WAIT_TIMEOUT, warns);
+        let errors = || flotilla.metrics().sum("flotilla_pulls_total", &["result=\"error\""]);
+        wait_for(&format!("a counted error: {name}"), WAIT_TIMEOUT, || errors() >= Some(1.0));
+        if name == "wrong bytes" {
+            hub.heal();
+            assert_served(&client(&flotilla), APP, "latest", &image);
+            assert!(!warns());
+        }
+    };
+    std::thread::scope(|scope| {
+        for (seed, (name, fault)) in (390..).zip(faults) {
+            scope.spawn(move || check(seed, name, fault));
+        }
+    });
 }

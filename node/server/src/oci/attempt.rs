@@ -71,10 +71,10 @@ impl<'a> Attempt<'a> {
     /// Arranges that a layer is recorded if its download breaks off after the response has begun.
     pub(super) fn watch_layer(&self, repository: Name) {
         if matches!(self.endpoint, Endpoint::Blob { .. }) && !self.is_later_ask() {
-            let (log, pull) = (self.app.services.pull_log.clone(), self.pull_of(repository));
+            let (services, pull) = (self.app.services.clone(), self.pull_of(repository));
             let record = move |cause| {
                 let message = "the download of a layer broke off".to_owned();
-                log.record_failure(pull, PullFailure { reason: "cut", message, cause: Some(cause) });
+                services.record_unfinished_pull(pull, PullFailure { reason: "cut", message, cause: Some(cause) });
             };
             self.context.log.update(|fields| fields.on_cut = Some(Box::new(record)));
         }
@@ -84,8 +84,10 @@ impl<'a> Attempt<'a> {
         self.waiting_since = None;
         result.unwrap_or_else(|error| {
             let failure = error.pull_failure();
-            if !self.is_ordinary(error.status(), failure.reason) {
-                self.record(failure);
+            if !self.is_ordinary(error.status(), failure.reason)
+                && let Some(pull) = self.failed_pull(&failure)
+            {
+                self.app.services.record_failed_pull(pull, failure);
             }
             error.into_response(self.context, self.principal.as_ref())
         })
@@ -109,22 +111,21 @@ impl<'a> Attempt<'a> {
         agents::ask(&self.head.headers).is_some_and(|ask| !matches!(ask, Ask::Join { .. } | Ask::Pass {}))
     }
 
-    /// Records the failure if the request is part of a pull.
-    fn record(&self, failure: PullFailure) {
+    /// Returns the pull that `failure` ends, if the request is part of one.
+    fn failed_pull(&self, failure: &PullFailure) -> Option<FailedPull> {
         // Helm lists the tags to find the version that it pulls.
         let lacks_tags = matches!(self.endpoint, Endpoint::Tags { .. }) && failure.reason.starts_with("upstream");
         let is_pull = lacks_tags || self.endpoint.pull_kind().is_some();
         let name = self.endpoint.name().filter(|_| is_pull).or(self.token_for.as_ref());
-        let Some(name) = name.filter(|_| self.lookup != Some(Lookup::Push)) else { return };
+        let name = name.filter(|_| self.lookup != Some(Lookup::Push))?;
         let namespace = namespace(self.app, self.context).unwrap_or(Namespace::Own);
-        let pull = match (self.app.services.pull.map(namespace, name), namespace) {
+        Some(match (self.app.services.pull.map(namespace, name), namespace) {
             (Ok(target), _) => self.pull_of(target.repository),
             (Err(_), Namespace::Other(host)) => {
                 FailedPull { namespace: Some(host.to_owned()), ..self.pull_of(name.clone()) }
             }
             (Err(_), Namespace::Own) => self.pull_of(name.clone()),
-        };
-        self.app.services.record_failed_pull(pull, failure);
+        })
     }
 
     fn pull_of(&self, repository: Name) -> FailedPull {
@@ -143,7 +144,10 @@ impl Drop for Attempt<'_> {
         let waited = self.waiting_since.map(|since| since.elapsed());
         if let Some(waited) = waited.filter(|waited| *waited >= LONG_WAIT && !self.is_later_ask()) {
             let message = format!("the client left after {} s without an answer", waited.as_secs());
-            self.record(PullFailure { reason: "timeout", message, cause: None });
+            let failure = PullFailure { reason: "timeout", message, cause: None };
+            if let Some(pull) = self.failed_pull(&failure) {
+                self.app.services.record_unfinished_pull(pull, failure);
+            }
         }
     }
 }

@@ -77,7 +77,7 @@ impl Metrics {
             "flotilla_pulls",
             "Pulls of a `manifest` or a `blob`, by result: `hit`, `miss` (fetched or revalidated), `stale` \
              (stored, and the upstream could not be asked), `passthrough` (not stored), `denied`, `notfound`, \
-             `error`",
+             `error` (also a response that broke off, or for which the client waited 5 s and left)",
             metrics.pulls.clone(),
         );
         registry.register(
@@ -118,6 +118,10 @@ impl Metrics {
 
     pub(super) fn denied(&self, kind: &'static str) {
         self.count(kind, "denied");
+    }
+
+    pub(super) fn unfinished(&self, kind: &'static str) {
+        self.count(kind, "error");
     }
 
     pub(super) fn unmapped(&self, kind: &'static str) {
