@@ -3,6 +3,10 @@ pub(crate) mod transport;
 use std::{
     fmt,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -34,6 +38,7 @@ pub struct Client {
     /// `None` for the few calls that need no signature.
     credentials: Option<Credentials>,
     region: String,
+    is_isolated: Arc<AtomicBool>,
 }
 
 /// The reply to a call whose input lets the node stream a blob.
@@ -120,6 +125,7 @@ impl Client {
             transport: Transport::new(endpoint, ca_file)?,
             credentials: Some(credentials),
             region: region.into(),
+            is_isolated: Arc::default(),
         })
     }
 
@@ -129,7 +135,12 @@ impl Client {
         region: String,
         ca_file: Option<&PathBuf>,
     ) -> Result<Self, TransportError> {
-        Ok(Self { transport: Transport::new(endpoint, ca_file)?, credentials: None, region })
+        Ok(Self {
+            transport: Transport::new(endpoint, ca_file)?,
+            credentials: None,
+            region,
+            is_isolated: Arc::default(),
+        })
     }
 
     pub(crate) fn sign_with(&mut self, credentials: Credentials) {
@@ -143,7 +154,12 @@ impl Client {
             secret_access_key: Secret::from(String::new()),
             session_token: None,
         };
-        Self { transport: Transport::by_socket(path), credentials: Some(credentials), region }
+        Self {
+            transport: Transport::by_socket(path),
+            credentials: Some(credentials),
+            region,
+            is_isolated: Arc::default(),
+        }
     }
 
     pub fn endpoint(&self) -> &Endpoint {
@@ -152,6 +168,11 @@ impl Client {
 
     pub(crate) fn transport(&self) -> &Transport {
         &self.transport
+    }
+
+    /// Returns whether the last reply came from an isolated node, whose state may be outdated.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Ordering::Relaxed)
     }
 
     pub(crate) fn region(&self) -> &str {
@@ -221,6 +242,7 @@ impl Client {
 
     /// Returns the body of a successful reply, or the error that the reply reports.
     fn body_of(&self, reply: Response<Bytes>) -> Result<Bytes, CallError> {
+        self.is_isolated.store(reply.headers().contains_key("x-flotilla-isolated"), Ordering::Relaxed);
         if reply.status() == StatusCode::OK {
             return Ok(reply.into_body());
         }

@@ -1,6 +1,6 @@
 //! Types for all commands: a [`Session`] for calling a node, and a [`Report`] for returning their output.
 
-use std::{io::Write, path::PathBuf};
+use std::{io::Write, path::PathBuf, sync::Once};
 
 use flotilla_aws::{ErrorCode, Operation};
 use flotilla_base::Timestamp;
@@ -99,13 +99,25 @@ impl Session {
     pub(crate) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
         O::check(input)?;
         let reply = self.client.post(O::SERVICE, O::target(), flotilla_aws::json::encode(input).into()).await;
+        self.warn_if_isolated();
         reply.and_then(|reply| self.client.decode(&reply)).map_err(|error| self.explain(error))
     }
 
     /// Like [`Session::call`], with the timeout of [`Client::call_patiently`].
     pub(crate) async fn call_patiently<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
         O::check(input)?;
-        self.client.call_patiently::<O>(input).await.map_err(|error| self.explain(error))
+        let reply = self.client.call_patiently::<O>(input).await;
+        self.warn_if_isolated();
+        reply.map_err(|error| self.explain(error))
+    }
+
+    /// Warns at once rather than in the report, because an outdated answer may also make the command fail.
+    fn warn_if_isolated(&self) {
+        static WARNED: Once = Once::new();
+        if self.client.is_isolated() {
+            let text = "the node is isolated from the cluster's leader, so its answers may be outdated";
+            WARNED.call_once(|| drop(writeln!(crate::output::terminal::stderr(), "{WARNING}{text}")));
+        }
     }
 
     fn is_local(&self) -> bool {

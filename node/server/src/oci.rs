@@ -52,9 +52,6 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         Err(error) => error.into_response(context, None),
     };
     response.headers_mut().insert(API_VERSION, const { HeaderValue::from_static("registry/2.0") });
-    if app.services.pull.is_isolated() {
-        response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
-    }
     response
 }
 

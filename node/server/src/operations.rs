@@ -55,11 +55,7 @@ fn ready(app: &AppState, verbose: bool) -> Response<Body> {
     let not_ready = if app.draining.load(Ordering::Relaxed) { Some("stopping") } else { app.admin.local.ready().err() };
     let status = if not_ready.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !verbose {
-        let mut response = plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
-        if app.services.pull.is_isolated() {
-            response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
-        }
-        return response;
+        return plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
     }
     let raft = app.admin.local.raft();
     let node = app.admin.local.node();

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use flotilla_runtime::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 
 use crate::{
@@ -48,10 +48,14 @@ impl BoundListeners {
 
 impl RequestHandler for Router {
     async fn handle(self: &Arc<Self>, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
-        match self.app.trail(request.headers()) {
+        let mut response = match self.app.trail(request.headers()) {
             Some(trail) => Box::pin(trail.scope(self.route(context, request))).await,
             None => oci::refuse_loop(&context),
+        };
+        if self.app.services.pull.is_isolated() {
+            response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
         }
+        response
     }
 
     fn drain(&self) {

@@ -62,6 +62,10 @@ fn one_node_of_three_serves_and_refuses_to_write() {
         first.get(&manifest_path(APP, "latest")).header("x-flotilla-isolated") == Some("true")
     });
     assert_eq!(cluster.node(0).metrics().sum("flotilla_raft_has_leader", &[]), Some(0.0));
+    let listed = cluster.node(0).command(&["image", "list", "--blocked"]).output().unwrap();
+    assert!(listed.status.success() && String::from_utf8_lossy(&listed.stderr).contains("isolated"), "{listed:?}");
+    let waited = cluster.node(0).command(&["cache", "list", "--wait", "--every-ms", "1"]).output().unwrap();
+    assert!(!waited.status.success(), "the node may not know of a running job: {waited:?}");
 
     cluster.restart(1);
     wait_for("writes to be accepted again", WAIT_TIMEOUT, || {

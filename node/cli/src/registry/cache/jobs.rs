@@ -28,7 +28,7 @@ pub struct JobsOptions {
     /// Show only this job, and list its failed images
     #[arg(value_name = "ID")]
     id: Option<String>,
-    /// Wait until the jobs have ended; exit with 1 if an image failed
+    /// Wait until the jobs have ended; exit with 1 if an image failed, or its job was cancelled
     #[arg(long = "wait")]
     watch: bool,
     /// Milliseconds between polls of --wait
@@ -74,10 +74,10 @@ pub(super) async fn show(options: JobsOptions, session: &Session) -> Result<Repo
         let jobs = jobs_table(&described.warmings, session);
         if is_one { jobs + &failures(&described.warmings) } else { jobs }
     });
-    let failed: usize = described.warmings.iter().map(|warming| warming.failed_images.len()).sum();
+    let unheld = |warming: &Warming| warming.image_count.saturating_sub(warming.held_image_count);
+    let failed: u64 = described.warmings.iter().map(unheld).sum();
     if options.watch && failed > 0 {
-        report.outcome =
-            Err(CliError::Outcome(format!("{} could not be fetched completely", count(failed as u64, "image"))));
+        report.outcome = Err(CliError::Outcome(format!("{} could not be fetched completely", count(failed, "image"))));
     }
     Ok(report)
 }
@@ -96,6 +96,12 @@ async fn watch(
     let (mut progress, mut failures) = (Progress::new(), 0);
     let outcome = loop {
         match session.call::<DescribeWarmings>(input).await {
+            Ok(_) if session.client.is_isolated() && failures < FAILURES_MAX => failures += 1,
+            Ok(_) if session.client.is_isolated() => {
+                break Err(CliError::Outcome(
+                    "the node is isolated, and cannot know whether the jobs have ended".into(),
+                ));
+            }
             Ok(described) => {
                 let Some(step) = step(&described.warmings) else { break Ok(described) };
                 failures = 0;
@@ -205,6 +211,13 @@ mod tests {
         );
         assert_eq!(report.outcome.unwrap_err().to_string(), "1 image could not be fetched completely");
         assert_eq!(calls(&node), vec![("DescribeWarmings".to_owned(), r#"{"warmingId":"1f"}"#.to_owned()); 3]);
+    }
+
+    #[tokio::test]
+    async fn waiting_for_a_job_fails_if_it_is_cancelled() {
+        let node = FakeNode::start(&[(200, &described("CANCELLED", 1, ""))]).await;
+        let report = execute_line(&node, &["cache", "list", "1f", "--wait"]).await.unwrap();
+        assert_eq!(report.outcome.unwrap_err().to_string(), "1 image could not be fetched completely");
     }
 
     #[tokio::test]
