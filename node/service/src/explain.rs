@@ -88,6 +88,11 @@ impl Explain {
                 ExplainedStep::failed(Step::Decision, format!("{blocked}{concerns}"), hint).due_to(Setting::Block, what)
             }
             _ if allowed.finding != StepResult::Ok => allowed,
+            _ if self.pull.refuses_pulls() => {
+                let text =
+                    "this node refuses all pulls until it has caught up with a leader, as pull.isolated_pulls asks";
+                ExplainedStep::failed(Step::Decision, text, "`flotilla status` shows which nodes it cannot reach")
+            }
             Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
                 let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
                 ExplainedStep::failed(Step::Decision, why, hint).due_to(Setting::Encryption, &target.repository)

@@ -2,7 +2,7 @@
 //! ready.
 
 use cluster_tests::{
-    Image,
+    Flotilla, Image,
     aws::Aws,
     process::{Builder, files_below},
     wait_for, wait_for_some,
@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::support::{
     cluster::assert_served,
     common::{WAIT_TIMEOUT, manifest_path},
-    damage::Damage,
+    damage::{Damage, start_accepting_pushes},
     push,
 };
 
@@ -109,4 +109,19 @@ fn losing_the_file_of_large_values_loses_no_manifest() {
             );
         }
     }
+}
+
+#[test]
+fn explain_fails_on_a_node_that_refuses_pulls_without_a_majority() {
+    let builder = cluster_tests::cluster::Builder::new(crate::FLOTILLA, 3);
+    let mut cluster = start_accepting_pushes(builder.config("[pull]\nisolated_pulls = \"refuse\""));
+    push::image(&push::root(&cluster, 0), APP, "v1", &Image::oci(1_850, &[300]));
+    let name = format!("{APP}:v1");
+    let explain = |node: &Flotilla| node.command(&["explain", &name]).output().unwrap();
+    wait_for("the node to allow the pull", WAIT_TIMEOUT, || explain(cluster.node(0)).status.success());
+    (0..3).for_each(|node| cluster.kill(node));
+    cluster.restart(0);
+    let explained = explain(cluster.node(0));
+    let text = String::from_utf8_lossy(&explained.stdout);
+    assert!(!explained.status.success() && text.contains("pull.isolated_pulls"), "{explained:?}");
 }

@@ -43,6 +43,11 @@ enum Answer {
 }
 
 impl Pull {
+    /// Returns whether this node refuses all pulls, because its state may be outdated.
+    pub(crate) fn refuses_pulls(&self) -> bool {
+        self.context.check_isolated().is_err()
+    }
+
     /// Works out what each step of a pull would do, for `flotilla explain`. Two steps are left to the caller: mapping
     /// the name and checking permissions.
     pub(crate) async fn examine(
