@@ -43,6 +43,9 @@ pub struct DesiredVoters {
 }
 
 impl Cluster {
+    /// Maximum number of trusted authorities.
+    pub const MAX_AUTHORITIES: usize = 16;
+
     pub fn get(&self, node: NodeId) -> Option<&ClusterNode> {
         self.nodes.get(&node)
     }

@@ -20,7 +20,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, Proposer, ServiceError};
-use flotilla_state::{Op, View};
+use flotilla_state::{Cluster, Op, View};
 use tokio::sync::Semaphore;
 
 use super::{Joining, NodeView, Nodes, keys::KeyChange, report::name_of, run_detached};
@@ -232,6 +232,7 @@ impl Rotation {
         reencrypted += self.reencrypt(permit, id).await?;
         let has_authority = self.view.load().cluster.trusted().next().is_some();
         if has_authority {
+            self.make_room_for_authority(permit).await?;
             self.authorities.create().await?;
         }
         let nodes = self.nodes.all();
@@ -247,6 +248,17 @@ impl Rotation {
         tracing::warn!(key = id, resealed = reencrypted, "rotated the cluster key");
         let nodes_without = without.into_iter().map(|node| name_of(&nodes, node)).collect();
         Ok(KeyRotation { key_id: id, reencrypted, nodes_without })
+    }
+
+    /// Retires the oldest authority that no node uses, if no further one would be allowed.
+    async fn make_room_for_authority(&self, permit: Permit<'_>) -> Result<(), ServiceError> {
+        let cluster = self.view.load().cluster.clone();
+        let members = || cluster.nodes.values().filter(|node| cluster.admits(node.id())).flat_map(|node| &node.member);
+        let unused = cluster.trusted().map(|it| it.id).filter(|id| members().all(|member| member.authority != *id));
+        if let Some(id) = unused.min().filter(|_| cluster.trusted().count() >= Cluster::MAX_AUTHORITIES) {
+            self.proposer.propose_without_key(permit, Op::RetireAuthority { id }).await?;
+        }
+        Ok(())
     }
 
     async fn reencrypt(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {

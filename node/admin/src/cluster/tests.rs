@@ -217,6 +217,17 @@ async fn key_rotation_installs_the_new_key_and_drops_the_old_one_on_all_nodes() 
 }
 
 #[tokio::test]
+async fn a_key_rotation_makes_room_for_its_authority() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    one.admin.authorities.create_first().await.unwrap();
+    while one.admin.authorities.create().await.is_ok() {}
+    two.advance_past(&one).await;
+    let rotation = one.admin.rotation.rotate_key(permit(&operator())).await.unwrap();
+    assert!(rotation.nodes_without.is_empty() && !two.keyring.has(1));
+}
+
+#[tokio::test]
 async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_one_later() {
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;

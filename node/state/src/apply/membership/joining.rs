@@ -8,7 +8,7 @@ use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 
 use super::nodes::{check_addresses, check_weight};
 use crate::{
-    Authority, ClusterNode, Join, JoinRequest, JoinToken, Outcome,
+    Authority, Cluster, ClusterNode, Join, JoinRequest, JoinToken, Outcome,
     apply::{Applier, OpError},
     format::{AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, MEMBERS, NODES, PROCESSES, node_key, number_key},
 };
@@ -20,7 +20,6 @@ const MAX_NODES: usize = 128;
 /// any unknown node, it then needs a join token.
 const MAX_GONE_NODES: usize = 1_024;
 
-const MAX_AUTHORITIES: usize = 16;
 const MAX_JOIN_TOKENS: usize = 256;
 const MAX_JOIN_REQUESTS: usize = 256;
 
@@ -39,10 +38,10 @@ impl Applier<'_, '_> {
             return Err(Refusal::AuthorityExists(authority.id).into());
         }
         let (retired, stored): (Vec<_>, Vec<_>) = stored.into_iter().partition(|stored| stored.retired);
-        check_limit("authorities", stored.len(), MAX_AUTHORITIES)?;
+        check_limit("authorities", stored.len(), Cluster::MAX_AUTHORITIES)?;
         // Make room for the new authority by deleting the oldest retired ones, if necessary. Also delete any retired
         // one that has expired. This is safe, because retired authorities are kept only for information.
-        let room = MAX_AUTHORITIES - stored.len() - 1;
+        let room = Cluster::MAX_AUTHORITIES - stored.len() - 1;
         let surplus = retired.len().saturating_sub(room);
         for (at, retired) in retired.into_iter().enumerate() {
             if at < surplus || retired.not_after < self.meta.time {
