@@ -165,12 +165,12 @@ groups:
 
       # Eviction starts at storage.high_watermark, 90% by default. Keep this threshold above it.
       - alert: FlotillaCacheCrowdedOut
-        expr: sum without (class) (flotilla_storage_bytes) > 0.95 * (flotilla_storage_capacity_bytes > 0)
+        expr: sum without (class) (flotilla_storage_bytes) >= 0.95 * flotilla_storage_capacity_bytes
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: "Blobs that cannot be evicted fill the disk of {{ $labels.instance }}."
+          summary: "Files that cannot be evicted fill the disk of {{ $labels.instance }}."
           runbook_url: docs/troubleshooting.md#flotillacachecrowdedout
 
       - alert: FlotillaBlobsDamaged

@@ -103,8 +103,7 @@ pub async fn assemble(
     let joined = node_credentials.as_ref().map(|node_credentials| node_credentials.identity.cluster);
     let reserve = reserve(config, host, folder.path())?;
     let max_level = context.max_level;
-    let bind =
-        |node_credentials| PeerPort::bind(host, &config.peer, node_credentials, reserve, max_level, &mut registry);
+    let bind = |node_credentials| PeerPort::bind(host, &config.peer, node_credentials, max_level, &mut registry);
     let port = node_credentials.map(bind).transpose()?;
     let health = port.as_ref().map_or_else(|| Publisher::new(Health::default()).1, PeerPort::health);
 

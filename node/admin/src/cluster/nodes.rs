@@ -33,6 +33,8 @@ pub struct NodeView {
     pub suspect: bool,
     /// The state of the node's blob disk. It counts as working if no report was requested.
     pub disk: DiskHealth,
+    /// Whether the disk is full or does not work. For the local node, this needs a report.
+    pub has_disk_trouble: bool,
     /// The node's health as seen by the local node. `None` for the local node itself, and for a node that never
     /// responded.
     pub health_seen: Option<PeerHealth>,
@@ -320,6 +322,7 @@ impl Nodes {
         let has_vote = matches!(role, NodeRole::Leader | NodeRole::Voter);
         NodeView {
             disk: DiskHealth::Working,
+            has_disk_trouble: health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full),
             role,
             share: view.cluster.map.share(id),
             drained: !has_vote && view.cluster.has_handed_over(node),

@@ -175,13 +175,13 @@ impl Reports {
         if let Some(fault) = node.disk.fault() {
             warnings.push(format!("node '{name}' is not ready, and other nodes avoid it: {fault}"));
         }
-        if let Some(peer) = node.health_seen.as_ref().filter(|_| !node.suspect) {
-            if node.is_disk_full() {
-                warnings.push(format!("the disk of node '{name}' is full: it stores nothing new"));
-            }
-            if peer.sample.clock.0.abs_diff(peer.last_heard.0) > CLOCK_WARNING_MS {
-                warnings.push(format!("the clock of node '{name}' differs by more than 5 s"));
-            }
+        if node.is_disk_full() && !node.suspect {
+            warnings.push(format!("the disk of node '{name}' is full: it stores nothing new"));
+        }
+        if let Some(peer) = node.health_seen.as_ref().filter(|_| !node.suspect)
+            && peer.sample.clock.0.abs_diff(peer.last_heard.0) > CLOCK_WARNING_MS
+        {
+            warnings.push(format!("the clock of node '{name}' differs by more than 5 s"));
         }
         if let Some(work) = node.report.as_ref().and_then(|report| report.as_ref().ok()?.work) {
             if work.is_full {

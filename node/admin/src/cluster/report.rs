@@ -221,13 +221,14 @@ impl Reports {
             if id == self.node {
                 node.report = Some(Ok(self.report()));
                 (node.disk, node.halted) = (self.blobs.disk_health(), self.halt());
+                node.has_disk_trouble = self.blobs.is_disk_full() || node.disk != DiskHealth::Working;
                 node.catching_up = self.consensus.progress_of(id).await;
             } else if node.suspect {
                 node.report = Some(Err("it is unreachable".to_owned()));
             } else {
                 let (peers, consensus, clock) = (self.peers.clone(), self.consensus.clone(), self.host.clock.clone());
                 let is_unheard = node.health_seen.as_ref().is_none_or(|peer| peer.rtt.is_none());
-                let seems_full = node.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full);
+                let seems_full = node.has_disk_trouble;
                 calls.spawn(async move {
                     let disk =
                         async { if seems_full { peers.call::<GetDiskHealth>(id, &()).await.ok() } else { None } };
@@ -247,7 +248,7 @@ impl Reports {
                 node.report = Some(answer.map(|answer| answer.head).map_err(|error| causes(&error)));
                 if let Some(health) = health {
                     node.applied_lag = applied_lag(&self.view.load(), &health);
-                    node.health_seen = Some(health);
+                    (node.has_disk_trouble, node.health_seen) = (health.sample.disk_full, Some(health));
                 }
             }
         }
@@ -256,7 +257,7 @@ impl Reports {
 
 impl NodeView {
     pub fn is_disk_full(&self) -> bool {
-        self.disk == DiskHealth::Working && self.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full)
+        self.disk == DiskHealth::Working && self.has_disk_trouble
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_admin::IntroducedNodes;
-use flotilla_base::{BootId, ByteLen, NodeId};
+use flotilla_base::{BootId, NodeId};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{
     FailureDetector, Greeting, Health, HealthSample, MAX_PAUSES, Peer, PeerError, PeerMetrics, PeerNetwork,
@@ -51,9 +51,6 @@ pub struct PeerPort {
 impl PeerPort {
     /// Binds the port without serving it yet.
     ///
-    /// `reserve` is used later, for the status that this node reports to other nodes. The disk is reported as full
-    /// while less than `reserve` is free.
-    ///
     /// # Errors
     /// Fails if the `[peer]` settings are invalid, an address cannot be bound, or the node's key or certificates are
     /// unusable.
@@ -61,7 +58,6 @@ impl PeerPort {
         host: &Host,
         section: &PeerSection,
         credentials: NodeCredentials,
-        reserve: ByteLen,
         max_level: u16,
         registry: &mut Registry,
     ) -> Result<Self, StartError> {
@@ -81,7 +77,6 @@ impl PeerPort {
             consensus: Arc::clone(&consensus),
             blobs: Arc::clone(&blobs),
             upstreams: Arc::clone(&upstreams),
-            reserve,
             max_level,
             draining: Arc::clone(&draining),
         };
@@ -250,7 +245,6 @@ struct StatusSampler {
     consensus: ConsensusSlot,
     blobs: Arc<OnceLock<BlobStore>>,
     upstreams: Arc<OnceLock<Upstreams>>,
-    reserve: ByteLen,
     max_level: u16,
     draining: Arc<AtomicBool>,
 }
@@ -261,8 +255,7 @@ impl StatusSampler {
         let status = consensus.as_ref().map(|consensus| consensus.status());
         let heartbeat = consensus.as_ref().map(|consensus| consensus.heartbeat());
         let heard = status.as_ref().map_or(Duration::MAX, |status| status.leader_heard);
-        let has_trouble =
-            |blobs: &BlobStore| blobs.usage().free < self.reserve || blobs.disk_health() != DiskHealth::Working;
+        let has_trouble = |blobs: &BlobStore| blobs.is_disk_full() || blobs.disk_health() != DiskHealth::Working;
         HealthSample {
             seen: consensus.map(|consensus| consensus.view().load().seen()).unwrap_or_default(),
             clock: self.host.clock.now(),

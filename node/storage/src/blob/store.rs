@@ -266,6 +266,11 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.remove(&digest)).await
     }
 
+    /// Returns whether less than the reserve is free.
+    pub fn is_disk_full(&self) -> bool {
+        self.0.space().free_bytes < self.0.config.reserve.0
+    }
+
     pub fn usage(&self) -> BlobUsage {
         let space = self.0.space();
         BlobUsage {

@@ -280,14 +280,15 @@ tests:
       - {series: 'flotilla_storage_capacity_bytes{instance="bad"}', values: '100x60'}
       - {series: 'flotilla_storage_bytes{instance="evicting", class="sealed"}', values: '90x60'}
       - {series: 'flotilla_storage_capacity_bytes{instance="evicting"}', values: '100x60'}
-      - {series: 'flotilla_storage_bytes{instance="unmeasured", class="sealed"}', values: '90x60'}
-      - {series: 'flotilla_storage_capacity_bytes{instance="unmeasured"}', values: '0x60'}
+      - {series: 'flotilla_storage_bytes{instance="within its reserve", class="sealed"}', values: '0x60'}
+      - {series: 'flotilla_storage_capacity_bytes{instance="within its reserve"}', values: '0x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 59m, exp_samples: []}
       - expr: *firing
         eval_time: 60m
         exp_samples:
           - {labels: '{alertname="FlotillaCacheCrowdedOut", instance="bad"}', value: 1}
+          - {labels: '{alertname="FlotillaCacheCrowdedOut", instance="within its reserve"}', value: 1}
 
   - name: a durable blob has no good copy
     interval: 1m
