@@ -198,9 +198,10 @@ fn failures_text(failures: &[FailedPullRecord]) -> String {
             format!("{host}{}{part}", failure.repository_name),
             failure.reason.clone(),
             failure.requests.to_string(),
+            failure.node_name.clone(),
         ]
     };
-    let table = table(["TIME", "WHO", "FROM", "IMAGE", "REASON", "REQUESTS"], failures.iter().map(row));
+    let table = table(["TIME", "WHO", "FROM", "IMAGE", "REASON", "REQUESTS", "NODE"], failures.iter().map(row));
     let mut rows = table.split_inclusive('\n');
     let mut text = rows.next().unwrap_or_default().to_owned();
     for (row, failure) in rows.zip(failures) {
@@ -239,15 +240,15 @@ mod tests {
 
     const FAILED: &str = r#"{"failures": [{"time": 1795373910.5, "principal": "anonymous", "sourceIp": "10.0.0.1",
         "repositoryName": "a", "imageTag": "1", "image": "r.example/a:1", "reason": "blocked", "message": "a\nleak",
-        "requests": 2}]}"#;
+        "requests": 2, "nodeName": "n3"}]}"#;
 
     #[tokio::test]
     async fn a_failure_comes_with_its_explain_command_and_an_older_node_is_not_taken_for_one_without_failures() {
         let node = FakeNode::start(&[(200, FAILED), (200, FOUND)]).await;
         assert_eq!(
             execute_line(&node, &["pulls", "--failed"]).await.unwrap().text,
-            "TIME                  WHO        FROM      IMAGE  REASON   REQUESTS\n\
-             2026-11-22T18:58:30Z  anonymous  10.0.0.1  a:1    blocked  2\n  a\u{fffd}leak\n  \
+            "TIME                  WHO        FROM      IMAGE  REASON   REQUESTS  NODE\n\
+             2026-11-22T18:58:30Z  anonymous  10.0.0.1  a:1    blocked  2         n3\n  a\u{fffd}leak\n  \
              flotilla explain r.example/a:1 --as anonymous --from 10.0.0.1\n"
         );
         let refused = execute_line(&node, &["pulls", "--failed"]).await;
