@@ -157,11 +157,13 @@ impl Authorities {
     /// Issues a certificate for `node`, and returns it with the id of the signing authority. The certificate's key must be
     /// recorded in the replicated state before the node gets it.
     pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, IssuedCertificate), ServiceError> {
-        let cluster = self.view.load().meta.cluster;
+        let view = self.view.load();
+        // With a slow clock, this node would issue certificates that have already expired.
+        let (cluster, now) = (view.meta.cluster, self.host.clock.now().max(view.meta.time));
         let cluster =
             cluster.ok_or(ServiceError::Unexpected("issuing a certificate before the cluster was founded"))?;
         let (authority, opened) = self.decrypt_newest()?;
-        let issued = opened.issue(request, node, cluster, self.serial(), self.host.clock.now());
+        let issued = opened.issue(request, node, cluster, self.serial(), now);
         Ok((authority, issued.map_err(ServiceError::Authority)?))
     }
 

@@ -75,3 +75,22 @@ fn voters_with_expired_certificates_elect_a_leader_although_one_has_moved() {
         wait_for("the new certificate to be recorded", WAIT_TIMEOUT, || expiry(&cluster, name) > Some(before));
     }
 }
+
+/// While a machine is suspended, its clock goes on, but its timers do not.
+#[test]
+fn a_node_renews_a_certificate_that_expired_while_it_was_suspended() {
+    let Some(faketime) = required(find_faketime(), "libfaketime") else { return };
+    let (mut cluster, clock) = (Builder::new(crate::FLOTILLA, 1).start(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&clock, "+0").unwrap();
+    let flags = ["NO_FAKE_STAT", "FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"];
+    flags.iter().for_each(|name| cluster.node_mut(0).set_env(name, "1"));
+    cluster.node_mut(0).set_env("LD_PRELOAD", faketime.to_str().unwrap());
+    cluster.node_mut(0).set_env("FAKETIME_TIMESTAMP_FILE", clock.path().to_str().unwrap());
+    cluster.kill(0);
+    cluster.restart(0);
+    wait_for_majority(&cluster, 0);
+    let expiry = || nodes(&cluster, 0).first()?["certificateExpiresAt"].as_f64();
+    let before = expiry().unwrap();
+    std::fs::write(&clock, "+100d").unwrap();
+    wait_for("a new certificate", WAIT_TIMEOUT, || expiry() > Some(before));
+}

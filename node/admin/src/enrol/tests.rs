@@ -267,6 +267,17 @@ async fn a_token_expires_even_if_state_time_does_not_advance() {
 }
 
 #[tokio::test]
+async fn a_node_with_a_slow_clock_issues_no_expired_certificate() {
+    let world = World::new().await;
+    let now = world.clock.load(Ordering::Relaxed);
+    let last_year = AtomicU64::new(now - 365 * 24 * 3_600_000);
+    let host = Host { clock: Clock::Simulated(Arc::new(last_year)), ..world.authorities.host.clone() };
+    let authorities = Authorities::new(&host, &world.consensus, &world.keyring);
+    let (_, issued) = authorities.issue(NodeId(2), &NodeKey::generate().unwrap().request().unwrap()).unwrap();
+    assert!(issued.not_after > Timestamp(now));
+}
+
+#[tokio::test]
 async fn a_replayed_request_and_a_retry_after_expiry_are_refused() {
     let world = World::new().await;
     world.add_token(b"secret", |token| token).await;

@@ -182,7 +182,20 @@ impl CredentialRenewer {
             });
             // Wait for a change or for the timeout. The wait also ends early at shutdown, when the state is no longer
             // published.
-            let _ = timeout(wait, changed).await;
+            tokio::select! {
+                biased;
+                _ = timeout(wait, changed) => {}
+                () = self.until_expiry() => {}
+            }
+        }
+    }
+
+    /// Waits until a certificate that is still valid expires. A machine's timers stand still while it is suspended.
+    async fn until_expiry(&self) {
+        let is_valid = || self.host.clock.now() <= self.quic.identity().not_after();
+        let was_valid = is_valid();
+        while !was_valid || is_valid() {
+            sleep(ISOLATION_CHECK_INTERVAL).await;
         }
     }
 
