@@ -223,7 +223,7 @@ impl Upstream {
 
     /// Records that a downloaded blob did not match its digest, which only the caller can find out.
     pub fn note_wrong_bytes(&self) {
-        self.session.site.contact.note_undelivered(Content::Blob);
+        self.session.site.contact.note_undelivered(Content::Blob, Duration::ZERO);
     }
 
     /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.

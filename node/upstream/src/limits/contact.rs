@@ -7,8 +7,9 @@ use tokio::time::Instant;
 
 use crate::UpstreamError;
 
-/// How long undelivered content counts, unless other content of its kind arrives. A warm cache may not ask for any.
-const UNDELIVERED_FOR: Duration = Duration::from_secs(600);
+/// How long undelivered content counts after one failure and after several in a row, unless content of its kind arrives.
+/// The client's retry may have succeeded at another node, and a warm cache may not ask again.
+const UNDELIVERED_FOR: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
 /// How this node's latest requests to an upstream ended. Nodes send this to each other, and the greatest value
 /// describes the cluster.
@@ -35,14 +36,14 @@ pub(crate) struct Contact(Mutex<State>);
 #[derive(Default)]
 struct State {
     latest: Reachability,
-    /// For each kind of [`Content`], the time at which the latest request for it failed.
-    undelivered_at: [Option<Instant>; 2],
+    /// For each kind of [`Content`], the time until which the failure of its latest request counts.
+    undelivered_until: [Option<Instant>; 2],
 }
 
 impl Contact {
     pub(crate) fn reachability(&self) -> Reachability {
         let state = self.0.lock();
-        let lacks_content = state.undelivered_at.iter().flatten().any(|at| at.elapsed() < UNDELIVERED_FOR);
+        let lacks_content = state.undelivered_until.iter().flatten().any(|until| Instant::now() < *until);
         if lacks_content { Reachability::Failed } else { state.latest }
     }
 
@@ -52,13 +53,13 @@ impl Contact {
     }
 
     pub(crate) fn note_delivered(&self, content: Content) {
-        self.0.lock().undelivered_at[content as usize] = None;
+        self.0.lock().undelivered_until[content as usize] = None;
     }
 
     /// Records the error with which a request for content has ended, after all retries.
     pub(crate) fn note_error(&self, content: Content, error: &UpstreamError) {
         use UpstreamError::{Blocked, Loop, Mismatch, NotARegistry, Throttled, Unavailable};
-        if matches!(
+        let is_upstreams_fault = matches!(
             error,
             Unavailable { .. }
                 | Throttled { .. }
@@ -66,16 +67,45 @@ impl Contact {
                 | Mismatch { .. }
                 | Blocked { .. }
                 | Loop { .. }
-        ) {
-            self.note_undelivered(content);
+        );
+        // An outage is over with the next response of any kind, but the store of blobs may fail on its own.
+        let is_outage = self.0.lock().latest == Reachability::Failed
+            && !(matches!(content, Content::Blob) && error.status().is_some());
+        if is_upstreams_fault && !is_outage {
+            self.note_undelivered(content, error.retry_after().unwrap_or_default());
         }
     }
 
-    pub(crate) fn note_undelivered(&self, content: Content) {
-        let mut state = self.0.lock();
-        // An outage is over with the next response of any kind.
-        if state.latest != Reachability::Failed {
-            state.undelivered_at[content as usize] = Some(Instant::now());
+    /// Records that content has not arrived, and that the upstream will not be asked again during `pause`.
+    pub(crate) fn note_undelivered(&self, content: Content, pause: Duration) {
+        let ((first, repeated), now) = (UNDELIVERED_FOR, Instant::now());
+        let until = &mut self.0.lock().undelivered_until[content as usize];
+        let is_repeated = until.is_some_and(|until| now < until + repeated);
+        *until = Some(now + if is_repeated { repeated } else { pause.clamp(first, repeated) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::HttpError;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_failure_counts_briefly_and_repeated_ones_outlast_the_answers_to_other_requests() {
+        let (contact, source) = (Contact::default(), HttpError::Status { target: "a".into(), status: 503 });
+        let error = UpstreamError::Unavailable { host: "a".into(), source, retry_after: None };
+        for expected in [Reachability::Answered, Reachability::Failed] {
+            contact.note_response(Reachability::Failed);
+            contact.note_error(Content::Blob, &error);
+            contact.note_response(Reachability::Answered);
+            contact.note_delivered(Content::Manifest);
+            assert_eq!(contact.reachability(), Reachability::Failed);
+            advance(UNDELIVERED_FOR.0).await;
+            assert_eq!(contact.reachability(), expected);
         }
+        contact.note_delivered(Content::Blob);
+        assert_eq!(contact.reachability(), Reachability::Answered);
     }
 }
