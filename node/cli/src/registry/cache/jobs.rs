@@ -1,6 +1,6 @@
 //! Starts, shows and cancels the background jobs in which the cluster fetches images.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use flotilla_aws::flotilla::{
@@ -66,15 +66,20 @@ pub(super) async fn start(input: &StartWarmingInput, session: &Session) -> Resul
 pub(super) async fn show(options: JobsOptions, session: &Session) -> Result<Report, CliError> {
     let is_one = options.id.is_some();
     let input = DescribeWarmingsInput { warming_id: options.id };
+    let mut awaited = BTreeSet::from_iter(input.warming_id.clone());
     let described = match options.watch {
-        true => watch(&input, Duration::from_millis(options.every_ms), session).await?,
+        true => watch(&input, Duration::from_millis(options.every_ms), &mut awaited, session).await?,
         false => session.call::<DescribeWarmings>(&input).await?,
     };
     let mut report = session.report(&described, || {
         let jobs = jobs_table(&described.warmings, session);
         if is_one { jobs + &failures(&described.warmings) } else { jobs }
     });
-    let unheld = |warming: &Warming| warming.image_count.saturating_sub(warming.held_image_count);
+    // The list also has the jobs of the last days, and one that was cancelled then does not concern this wait.
+    let unheld = |warming: &Warming| match awaited.contains(&warming.warming_id) {
+        true => warming.image_count.saturating_sub(warming.held_image_count),
+        false => warming.failed_images.len() as u64,
+    };
     let failed: u64 = described.warmings.iter().map(unheld).sum();
     if options.watch && failed > 0 {
         report.outcome = Err(CliError::Outcome(format!("{} could not be fetched completely", count(failed, "image"))));
@@ -87,17 +92,20 @@ pub(super) async fn cancel(id: String, session: &Session) -> Result<Report, CliE
     Ok(session.report(&cancelled, || jobs_table(std::slice::from_ref(&cancelled.warming), session)))
 }
 
-/// Polls the jobs and shows their progress until none of them is running.
+/// Polls the jobs and shows their progress until none of them is running. Adds the running ones to `awaited`.
 async fn watch(
     input: &DescribeWarmingsInput,
     every: Duration,
+    awaited: &mut BTreeSet<String>,
     session: &Session,
 ) -> Result<DescribeWarmingsOutput, CliError> {
     let (mut progress, mut failures) = (Progress::new(), 0);
     let outcome = loop {
-        match session.call::<DescribeWarmings>(input).await {
-            Ok(_) if session.client.is_isolated() && failures < FAILURES_MAX => failures += 1,
-            Ok(_) if session.client.is_isolated() => {
+        let described = session.call::<DescribeWarmings>(input).await;
+        let may_lack_jobs = input.warming_id.is_none() && session.client.is_isolated();
+        match described {
+            Ok(_) if may_lack_jobs && failures < FAILURES_MAX => failures += 1,
+            Ok(_) if may_lack_jobs => {
                 break Err(CliError::Outcome(
                     "the node is isolated, and cannot know whether the jobs have ended".into(),
                 ));
@@ -105,6 +113,8 @@ async fn watch(
             Ok(described) => {
                 let Some(step) = step(&described.warmings) else { break Ok(described) };
                 failures = 0;
+                let running = described.warmings.iter().filter(|it| it.status == WarmingStatus::InProgress);
+                awaited.extend(running.map(|warming| warming.warming_id.clone()));
                 progress.show(&step);
             }
             Err(error) if error.is_transient() && failures < FAILURES_MAX => failures += 1,
@@ -215,9 +225,14 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_for_a_job_fails_if_it_is_cancelled() {
-        let node = FakeNode::start(&[(200, &described("CANCELLED", 1, ""))]).await;
-        let report = execute_line(&node, &["cache", "list", "1f", "--wait"]).await.unwrap();
-        assert_eq!(report.outcome.unwrap_err().to_string(), "1 image could not be fetched completely");
+        let (running, cancelled) = (described("IN_PROGRESS", 0, ""), described("CANCELLED", 1, ""));
+        let node = FakeNode::start(&[(200, &cancelled), (200, &running), (200, &cancelled), (200, &cancelled)]).await;
+        for line in [&["cache", "list", "1f", "--wait"][..], &["cache", "list", "--wait", "--every-ms", "1"]] {
+            let report = execute_line(&node, line).await.unwrap();
+            assert_eq!(report.outcome.unwrap_err().to_string(), "1 image could not be fetched completely");
+        }
+        let later = execute_line(&node, &["cache", "list", "--wait"]).await.unwrap();
+        assert!(later.outcome.is_ok(), "an earlier cancellation must not fail a wait");
     }
 
     #[tokio::test]
