@@ -50,6 +50,16 @@ impl CacheRule {
             |_: &&str| self.credential_arn.is_none() && upstream::EcrHost::parse(&self.upstream_host).is_some();
         self.custom_role_arn.as_deref().filter(applies)
     }
+
+    /// Returns the name that a repository below the rule's prefix has at the upstream.
+    pub fn upstream_name(&self, repository: &Name) -> Option<Name> {
+        let rest = self.prefix.rest(repository)?;
+        let name = match &self.upstream_prefix {
+            Some(prefix) => format!("{prefix}/{rest}"),
+            None => upstream::full_name(&self.upstream_host, rest).into_owned(),
+        };
+        name.parse().ok()
+    }
 }
 
 /// Flotilla's own options for a cache rule, which do not exist in AWS's API. They are stored next to the rule, and
@@ -240,12 +250,8 @@ impl CacheRules {
     /// Returns where a repository's content comes from: the cache rule that covers it, and its name at that rule's
     /// upstream. The rule's filters are ignored.
     pub fn origin_of(&self, repository: &Name) -> Option<Origin> {
-        let (rule, rest) = self.covering(repository)?;
-        let name = match &rule.upstream_prefix {
-            Some(prefix) => format!("{prefix}/{rest}"),
-            None => upstream::full_name(&rule.upstream_host, rest).into_owned(),
-        };
-        Some(Origin { rule: rule.prefix.clone(), name: name.parse().ok()? })
+        let rule = self.rule_of(repository)?;
+        Some(Origin { rule: rule.prefix.clone(), name: rule.upstream_name(repository)? })
     }
 
     fn covering<'a>(&self, repository: &'a Name) -> Option<(&CacheRule, &'a str)> {

@@ -208,9 +208,11 @@ pub(crate) const REFUSED_DELETIONS: Table = Table(84);
 pub(crate) const COMPARISONS: Table = Table(85);
 /// migration's id, name of a repository that was deleted while the migration repeats → nothing
 pub(crate) const SKIPPED_REPOSITORIES: Table = Table(86);
+/// name → `Supplier`
+pub(crate) const SUPPLIERS: Table = Table(87);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 87] = [
+pub const TABLES: [Table; 88] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -298,6 +300,7 @@ pub const TABLES: [Table; 87] = [
     REFUSED_DELETIONS,
     COMPARISONS,
     SKIPPED_REPOSITORIES,
+    SUPPLIERS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

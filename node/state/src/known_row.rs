@@ -32,7 +32,7 @@ pub enum BackupRow {
 
 impl BackupRow {
     /// The tables that decide whether a repository has an upstream.
-    pub const RULE_TABLES: [Table; 5] = [CACHE_RULES, RULE_OPTIONS, DOCUMENTS, REPOSITORIES, SECRETS];
+    pub const RULE_TABLES: [Table; 6] = [CACHE_RULES, RULE_OPTIONS, DOCUMENTS, REPOSITORIES, SECRETS, SUPPLIERS];
 
     /// Decodes one row of `table`.
     ///

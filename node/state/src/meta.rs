@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 29;
+pub const MAX_LEVEL: u16 = 30;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -224,6 +224,11 @@ impl Meta {
     /// Whether lifecycle runs and expiries spare an image that was restored or pushed after its selection.
     pub(crate) fn spares_changed_images(&self) -> bool {
         self.level >= 29
+    }
+
+    /// Whether the state records which upstream has last supplied each repository.
+    pub(crate) fn knows_suppliers(&self) -> bool {
+        self.level >= 30
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

@@ -4,19 +4,42 @@
 use flotilla_base::store::StoreError;
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Settings,
-    cache_rule::CacheRules,
+    Prefix, Settings,
+    cache_rule::{CacheRule, CacheRules},
     document::{CacheRuleContent, Documents},
 };
+use serde::{Deserialize, Serialize};
 
-use crate::{Tables, View};
+use crate::{Tables, View, format::SUPPLIERS};
+
+/// The rule and the upstream repository that have last supplied content to a repository.
+///
+/// A new supplier stands for the earlier content too. Otherwise a cache that was moved to a mirror would stay full.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Supplier {
+    rule: Prefix,
+    host: String,
+    name: Name,
+}
+
+impl Supplier {
+    pub(crate) fn of(rule: &CacheRule, repository: &Name) -> Option<Self> {
+        let name = rule.upstream_name(repository)?;
+        Some(Self { rule: rule.prefix.clone(), host: rule.upstream_host.clone(), name })
+    }
+
+    /// Returns whether `other` is meant to supply the same content. A rule that merely matches the name is not.
+    fn is_continued_by(&self, other: &Self) -> bool {
+        self.rule == other.rule || (&self.host, &self.name) == (&other.host, &other.name)
+    }
+}
 
 /// The parts of a node's state, or of a backup's, that decide.
 pub struct RefetchInputs<'a> {
     pub rules: &'a CacheRules,
     pub documents: &'a Documents,
     pub settings: &'a Settings,
-    /// Supplies the repositories and the secrets.
+    /// Has the repositories, their suppliers and the secrets.
     pub tables: Tables<'a>,
 }
 
@@ -38,9 +61,15 @@ impl RefetchInputs<'_> {
         {
             return Ok(false);
         }
-        // Once a rule is deleted, a broader one matches its repositories, but leads to other content.
-        let creator = self.tables.repository(repository)?.and_then(|repository| repository.cached_by);
-        Ok(creator.is_none_or(|creator| creator.precedence() <= rule.prefix.precedence()))
+        let supplier = match self.tables.row::<Supplier>(SUPPLIERS, repository.as_str().as_bytes())? {
+            // Nothing has arrived since level 30.
+            None => match self.tables.repository(repository)?.and_then(|repository| repository.cached_by) {
+                Some(creator) => self.rules.get(&creator).and_then(|creator| Supplier::of(creator, repository)),
+                None => return Ok(true),
+            },
+            recorded => recorded,
+        };
+        Ok(supplier.zip(Supplier::of(rule, repository)).is_some_and(|(last, present)| last.is_continued_by(&present)))
     }
 }
 

@@ -25,6 +25,7 @@ mod pushes;
 mod random;
 mod recount;
 mod referrers;
+mod refetch;
 mod refounding;
 mod refusals;
 mod remote_deletions;

@@ -47,6 +47,7 @@ impl Applier<'_, '_> {
 
         let incarnation = self.ensure_repository(destination, &name)?.incarnation;
         self.mark_private(&name, rule.as_ref())?;
+        self.record_supplier(&name, rule.as_ref())?;
         let key = digest_key(&name, &digest);
         let is_new = self.tables().link(&name, &digest)?.is_none();
         if is_new {

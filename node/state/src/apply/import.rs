@@ -80,6 +80,7 @@ impl Applier<'_, '_> {
         let created_repository = matches!(destination, Destination::New(..));
         let repository = self.ensure_repository(destination, name)?;
         self.mark_private(name, rule.as_ref())?;
+        self.record_supplier(name, rule.as_ref())?;
         let existed = self.tables().image(name, &import.digest)?.is_some();
         self.record_image(name, import.digest, &manifest, &bytes, Provenance::Cached)?;
         self.unarchive_parts(name, &import.digest)?;

@@ -17,10 +17,11 @@ use crate::{
     Outcome, Tables,
     format::{
         DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES,
-        REPOSITORY_USAGE, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, digest_key, empty_row, read_digest, read_tag,
+        REPOSITORY_USAGE, SUPPLIERS, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, digest_key, empty_row, read_digest, read_tag,
         repository_prefix,
     },
     policy_hash,
+    refetch::Supplier,
 };
 
 /// Maximum number of resource tags on one resource, the same as in AWS.
@@ -88,6 +89,14 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
+    /// Records that `rule` has supplied an image or a blob to the repository.
+    pub(super) fn record_supplier(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
+        match rule.filter(|_| self.meta.knows_suppliers()).and_then(|rule| Supplier::of(rule, name)) {
+            Some(supplier) => self.put(SUPPLIERS, name.as_str().as_bytes().to_vec(), &supplier),
+            None => Ok(()),
+        }
+    }
+
     /// Returns `name` if this incarnation still has it. Otherwise the repository is gone, even if its name is in use.
     pub(super) fn name_of_incarnation(&self, name: Name, incarnation: u64) -> Result<Name, OpError> {
         match self.tables().repository(&name)? {
@@ -122,6 +131,7 @@ impl Applier<'_, '_> {
         })?;
         self.remove(REPOSITORIES, name.as_str().as_bytes().to_vec())?;
         self.remove(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec())?;
+        self.remove(SUPPLIERS, name.as_str().as_bytes().to_vec())?;
         self.remove(LIFECYCLE_RUNS, name.as_str().as_bytes().to_vec())?;
         self.remove(PULL_COUNTS, name.as_str().as_bytes().to_vec())?;
         self.remove(REPOSITORY_USAGE, name.as_str().as_bytes().to_vec())?;

@@ -14,8 +14,8 @@ const PAGE_SIZE: usize = 1_000;
 /// Knows which repositories have lost their upstream, as [`View::can_refetch`] decides.
 ///
 /// The state knows whose images name a blob, but has no index of other links. For those, this keeps a list of the caches
-/// without an upstream, and rebuilds it only when the cluster's configuration changes. Pulls cannot make the list
-/// outdated, because they add cached blobs only to repositories that have an upstream.
+/// without an upstream, and rebuilds it only when the cluster's configuration changes. A pull can only give a
+/// repository an upstream, so the list never lacks one.
 #[derive(Default)]
 pub struct Refetch {
     without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
@@ -61,7 +61,7 @@ impl Refetch {
             return Ok(false);
         }
         for repository in &*self.without_upstream(view)? {
-            if tables.link(repository, digest)?.is_some() {
+            if tables.link(repository, digest)?.is_some() && !view.can_refetch(repository)? {
                 return Ok(true);
             }
         }
