@@ -1,9 +1,10 @@
 use std::{net::IpAddr, sync::Arc};
 
-use flotilla_base::RequestId;
+use flotilla_base::{LogIndex, RequestId};
 use flotilla_registry::{access::PrincipalArn, document::Requester};
 use flotilla_state::IdempotencyKey;
 use flotilla_upstream::Priority;
+use parking_lot::Mutex;
 
 use crate::SignedIn;
 
@@ -26,6 +27,32 @@ pub struct Caller {
     pub idempotency: Option<IdempotencyKey>,
     /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,
+    pub judged_at: JudgedAt,
+}
+
+/// The log index of the state by which a caller was judged, until the request has committed a change. Its later changes
+/// need no check, and would take its own revocations for missed ones.
+#[derive(Debug, Default)]
+pub struct JudgedAt(Mutex<Option<LogIndex>>);
+
+impl JudgedAt {
+    pub fn new(index: Option<LogIndex>) -> Self {
+        Self(Mutex::new(index))
+    }
+
+    pub(crate) fn get(&self) -> Option<LogIndex> {
+        *self.0.lock()
+    }
+
+    pub(crate) fn confirm(&self) {
+        *self.0.lock() = None;
+    }
+}
+
+impl Clone for JudgedAt {
+    fn clone(&self) -> Self {
+        Self::new(self.get())
+    }
 }
 
 impl Caller {
@@ -42,6 +69,7 @@ impl Caller {
             region: None,
             idempotency: None,
             session: None,
+            judged_at: JudgedAt::default(),
         }
     }
 

@@ -59,11 +59,13 @@ impl Proposer {
     ) -> Result<Outcome, ServiceError> {
         let caller = permit.caller();
         let change = self.audit.as_ref().map(|audit| audit.begin_change(permit, &op));
-        let outcome = self.consensus.propose(&caller.principal, idempotency_key, op).await;
+        let outcome =
+            self.consensus.propose_if_current(caller.judged_at.get(), &caller.principal, idempotency_key, op).await;
         if let Some(change) = change {
             change.finish(&outcome);
         }
         let outcome = outcome?;
+        caller.judged_at.confirm();
         tracing::info!(principal = %caller.principal, action = permit.action().0, request_id = %caller.request, "changed");
         Ok(outcome)
     }

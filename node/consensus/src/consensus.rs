@@ -221,11 +221,28 @@ impl Consensus {
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
+        self.propose_if_current(None, by, idempotency, op)
+    }
+
+    /// Like [`Consensus::propose`], for an operation that was authorized by the state at `seen`.
+    ///
+    /// # Errors
+    /// Also `Unavailable` if that state may have lacked a revocation, because this node was absent.
+    pub fn propose_if_current<'a>(
+        &'a self,
+        seen: Option<LogIndex>,
+        by: &'a PrincipalArn,
+        idempotency: Option<IdempotencyKey>,
+        op: Op,
+    ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
         // Boxed, so that this code is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
             let OpProperties { level: needed, waits_for, survives } = op.properties();
             if survives == Survives::Disaster {
                 self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
+            }
+            if let Some(seen) = seen.filter(|_| self.halt.reason().is_none()) {
+                self.check_decision(seen).await?;
             }
             let queue = self.queue.lock().clone();
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
@@ -338,6 +355,6 @@ impl Drop for Consensus {
     }
 }
 
-fn unavailable() -> Unavailable {
+pub(crate) fn unavailable() -> Unavailable {
     Unavailable { retry_after: RETRY_AFTER }
 }

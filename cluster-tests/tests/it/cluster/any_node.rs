@@ -229,3 +229,32 @@ fn referrers_that_one_node_listed_are_served_by_all_in_an_outage_and_after_a_res
     cluster.restart(0);
     wait_for("the restarted node to list the signature", WAIT_TIMEOUT, || lists_signature(cluster.client(0)));
 }
+
+#[test]
+fn a_returning_node_changes_nothing_for_a_key_that_was_revoked_in_its_absence() {
+    let mut cluster = cluster_tests::cluster::Builder::new(crate::FLOTILLA, 3).start();
+    let (root, kept) = (cluster.aws(0), json!({"repositoryName": "own/kept"}));
+    root.ecr("CreateRepository", &kept);
+    cluster.node(0).run(&["user", "create", "leaver"]);
+    cluster.node(0).run(&["user", "policy", "attach", "leaver", "Administrator"]);
+    let key: Value =
+        serde_json::from_str(&cluster.node(0).run(&["key", "create", "--user", "leaver", "--json"])).unwrap();
+    let text = |member: &str| key["accessKey"][member].as_str().unwrap().to_owned();
+    let leaver = Aws { access_key_id: text("accessKeyId"), secret: text("secretAccessKey"), ..cluster.aws(2) };
+    leaver.ecr("DescribeRepositories", &json!({"repositoryNames": ["own/kept"]}));
+    cluster.kill(2);
+    let disable = || cluster.node(0).command(&["key", "disable", &text("accessKeyId")]).output().unwrap();
+    wait_for("the revocation", WAIT_TIMEOUT, || disable().status.success());
+
+    [0, 1].into_iter().for_each(|node| cluster.freeze(node));
+    cluster.restart(2);
+    std::thread::scope(|scope| {
+        let deletion = scope.spawn(|| leaver.try_ecr("DeleteRepository", &kept));
+        // The call waits up to 5 s for a leader, and the test's input is that one appears meanwhile.
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        [0, 1].into_iter().for_each(|node| cluster.thaw(node));
+        assert!(deletion.join().unwrap().is_err());
+    });
+    // The same node accepts a change of a caller who is still allowed.
+    wait_for("the repository's deletion", WAIT_TIMEOUT, || cluster.aws(2).try_ecr("DeleteRepository", &kept).is_ok());
+}

@@ -62,10 +62,18 @@ impl LeaderClient {
     ) -> Result<Replies, ProposeError> {
         let attempt_timeout =
             RESPONSE_TIMEOUT + Duration::from_millis(len_bytes.saturating_mul(1_000) / MIN_BYTES_PER_SECOND);
+        self.unless_hopeless(self.send_until(commands, attempt_timeout, deadline)).await
+    }
+
+    /// Awaits `work`, which needs a leader, unless this node has to restart or is stopping without a majority.
+    pub(crate) async fn unless_hopeless<T>(
+        &self,
+        work: impl Future<Output = Result<T, ProposeError>>,
+    ) -> Result<T, ProposeError> {
         tokio::select! {
             biased;
             _ = self.fence.wait() => Err(ProposeError::Stopped),
-            result = self.send_until(commands, attempt_timeout, deadline) => result,
+            result = work => result,
             () = self.until_stopping_without_majority() => Err(Unavailable { retry_after: RETRY_AFTER }.into()),
         }
     }

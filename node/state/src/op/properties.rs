@@ -50,6 +50,11 @@ impl Op {
         self.into()
     }
 
+    /// Returns whether the operation may take access away. Those that only move a tag are frequent, and cannot.
+    pub(crate) fn may_revoke(&self) -> bool {
+        self.properties().waits_for == AllNodes && !matches!(self, Self::ImportImage(_) | Self::PushImage(_))
+    }
+
     pub fn properties(&self) -> OpProperties {
         let all_nodes_if = |revokes: bool| if revokes { AllNodes } else { OwnNode };
         let moves_tag = |import: &ImportImage| import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0);
@@ -73,7 +78,9 @@ impl Op {
                     | Family::BucketUse
                     | Family::BackupHistory
             );
-            (level, all_nodes_if(family.is_watched()), if is_user_data { Disaster } else { Crash })
+            let decides_nothing =
+                matches!(family, Family::Stack | Family::LifecyclePreview | Family::Warming | Family::Migration);
+            (level, all_nodes_if(!decides_nothing), if is_user_data { Disaster } else { Crash })
         };
         let of_event = |event: &EventKind| match event {
             EventKind::Received { .. } => 15,
