@@ -67,16 +67,23 @@ impl Session {
     }
 }
 
-/// Creates the role. Returns a session of it, and another one that has been ended.
-pub fn prepare(site: &Site<'_>, node: &Node) -> [Session; 2] {
+/// Creates the role. Returns a session of it, one that has been ended, and one of a deleted role of the same name.
+pub fn prepare(site: &Site<'_>, node: &Node) -> [Session; 3] {
     let create = format!(
         "role create pod --issuer {ISSUER} --subject system:serviceaccount:shop:web --max-session {LIFE_SECONDS}"
     );
-    eventually(|| done_if("already exists", node.run(&create)));
-    eventually(|| node.run("role policy attach pod arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly"));
-    let [lasting, ended] = [(); 2].map(|()| eventually(|| Session::begin(site, node, "web")));
+    let create_role = || {
+        eventually(|| done_if("already exists", node.run(&create)));
+        eventually(|| node.run("role policy attach pod arn:aws:iam::aws:policy/AmazonEC2ContainerRegistryReadOnly"));
+    };
+    let begin = || eventually(|| Session::begin(site, node, "web"));
+    create_role();
+    let of_deleted_role = begin();
+    eventually(|| done_if("NoSuchEntity", node.run("role delete pod --force")));
+    create_role();
+    let (lasting, ended) = (begin(), begin());
     eventually(|| ended.call(node, "flotilla", "Flotilla_20261101.EndSession", &json!({})));
-    [lasting, ended]
+    [lasting, ended, of_deleted_role]
 }
 
 pub fn compare(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
@@ -84,10 +91,9 @@ pub fn compare(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
         Ok(_) => panic!("the role admits a pod that it does not trust"),
         Err(error) => ensure(error.contains("AccessDenied"), || error)?,
     }
-    let (fresh, [lasting, ended]) = (Session::begin(site, node, "web")?, site.sessions.as_ref().unwrap());
-    let (valid, invalid) =
-        if model.state.has_ended_sessions { (&fresh, vec![lasting, ended]) } else { (lasting, vec![ended]) };
-    for session in invalid {
+    let (fresh, [lasting, ended @ ..]) = (Session::begin(site, node, "web")?, site.sessions.as_ref().unwrap());
+    let (valid, invalid) = if model.state.has_ended_sessions { (&fresh, Some(lasting)) } else { (lasting, None) };
+    for session in ended.iter().chain(invalid) {
         session.expect_listing(node, REPOSITORIES[0].name, Some("UnrecognizedClientException"))?;
     }
     for (id, repository) in REPOSITORIES.iter().enumerate().filter(|(_, it)| !it.is_private) {

@@ -121,7 +121,7 @@ pub struct Site<'a> {
     pub robot_keys: Option<[robot::Key; 2]>,
     pub issuer: Issuer,
     /// A session that must last, and one that was ended.
-    pub sessions: Option<[Session; 2]>,
+    pub sessions: Option<[Session; 3]>,
     pub browsers: Option<Browsers>,
     /// The join tokens that were used or revoked.
     pub spent_tokens: Vec<String>,

@@ -1,6 +1,7 @@
 //! IAM operations. Each is a short `serve!` block that calls `service::Principals`; the input and output types come
 //! from `flotilla_aws`.
 
+mod forced_deletion;
 mod keys;
 mod other_credentials;
 mod policies;
@@ -16,6 +17,7 @@ use flotilla_base::Timestamp;
 use flotilla_registry::policy::Kind;
 use flotilla_service::{DocumentEntry, Principals};
 
+pub(super) use self::forced_deletion::policy_removals;
 use super::{
     AwsError, Call, Failure, Handle,
     page::{Page, page_of},

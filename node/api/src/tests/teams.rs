@@ -144,6 +144,27 @@ async fn readers_and_writers_reach_only_their_prefix_and_removal_keeps_the_image
 }
 
 #[tokio::test]
+async fn a_role_loses_its_policies_only_together_with_its_sessions() {
+    let world = world().await;
+    let role_name = world.call::<PutTeam>(&whole_team("team")).await.unwrap().team.writers.role_name.unwrap();
+    let deny = |action: &str| json!({"Version": "2012-10-17", "Statement": [{"Effect": "Deny", "Action": action, "Resource": "*"}]});
+    let lock_out = json!({"RoleName": role_name, "PolicyName": "leaver", "PolicyDocument": deny("*").to_string()});
+    world.call::<iam::role::PutRolePolicy>(&serde_json::from_value(lock_out).unwrap()).await.unwrap();
+    let (deletion, role) =
+        (DeleteRoleWithPoliciesInput { role_name: role_name.clone() }, json!({"RoleName": role_name}));
+    let role = serde_json::from_value(role).unwrap();
+    for action in ["DeleteRole", "DeleteRolePolicy", "DetachRolePolicy"] {
+        let policies = policy_set(&deny(&format!("iam:{action}")).to_string(), &["AdministratorAccess"]);
+        let key = user(&world, &action.to_lowercase(), policies).await;
+        let refused = world.call_as::<DeleteRoleWithPolicies>(key.pair(), &deletion).await.unwrap_err().message;
+        assert!(refused.contains(action), "{refused}");
+        assert_eq!(world.call::<iam::role::ListRolePolicies>(&role).await.unwrap().policy_names, ["leaver"]);
+    }
+    world.call::<DeleteRoleWithPolicies>(&deletion).await.unwrap();
+    assert_eq!(world.call::<iam::role::ListRolePolicies>(&role).await.unwrap_err().code, "NoSuchEntityException");
+}
+
+#[tokio::test]
 async fn a_repetition_completes_and_changes_only_what_it_names() {
     let world = world().await;
     let first = world.call::<PutTeam>(&whole_team("org/team")).await.unwrap().team;

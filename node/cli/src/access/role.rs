@@ -2,9 +2,11 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use flotilla_aws::{
+    ErrorCode,
     ecr::Tag,
+    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput},
     iam::{
-        CreateRole, CreateRoleInput, DeleteRole, GetRole, ListRoles, ListRolesInput, Role, RoleInput,
+        CreateRole, CreateRoleInput, DeleteRole, Done, GetRole, ListRoles, ListRolesInput, Role, RoleInput,
         UpdateAssumeRolePolicy, UpdateAssumeRolePolicyInput,
         role::{AttachRolePolicy, PolicyAt},
         trust::PERSON_SESSION_SECONDS,
@@ -159,15 +161,23 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
             Ok(with_warnings(report, &input.policy_document, session).await)
         }
         RoleCommand::Delete { name, force } => {
-            if force {
-                strip(&name, session).await?;
-            }
-            let input = RoleInput { role_name: name };
-            let done = session.call::<DeleteRole>(&input).await?;
-            Ok(session.report(&done, || format!("removed {}\n", plain(&input.role_name))))
+            delete(&name, force, session).await?;
+            Ok(session.report(&Done {}, || format!("removed {}\n", plain(&name))))
         }
         RoleCommand::Policy(command) => run_policy(command, session).await,
     }
+}
+
+async fn delete(name: &str, force: bool, session: &Session) -> Result<(), CliError> {
+    if force {
+        match session.call::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: name.to_owned() }).await
+        {
+            // The node runs an earlier release.
+            Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => strip(name, session).await?,
+            deleted => return deleted.map(drop),
+        }
+    }
+    session.call::<DeleteRole>(&RoleInput { role_name: name.to_owned() }).await.map(drop)
 }
 
 async fn create(input: &CreateRoleInput, policies: &[String], session: &Session) -> Result<Report, CliError> {

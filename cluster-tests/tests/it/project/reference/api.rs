@@ -22,12 +22,13 @@ const SERVICES: [(&str, &str); 8] = [
 ];
 
 /// The resource in a policy that each expression of a handler stands for.
-const RESOURCES: [(&str, &str); 7] = [
+const RESOURCES: [(&str, &str); 8] = [
     ("repository_resource", "`repository/NAME`"),
     ("scope_resource", "`repository/NAME`, or `*` for a prefix"),
     ("all_below", "`repository/PREFIX/*`"),
     ("Resource::Prefix", "`repository/PREFIX/*`"),
     ("Resource::SigningProfile", "the signing profile"),
+    ("Entity::Role", "the role"),
     ("Resource::Registry", "`*`"),
     ("Resource::Cluster", "`*`"),
 ];

@@ -95,6 +95,15 @@ impl Principals {
         self.documents.delete(permit, name, check_no_policies::<Role>).await
     }
 
+    /// Deletes a role together with the policies that it has in `role`.
+    ///
+    /// # Errors
+    /// `Refused(NoDocument)` if the role does not exist. `Refused(Moved)` if it has other policies by now.
+    pub async fn delete_role_with_policies(&self, permit: Permit<'_>, role: &Role) -> Result<(), ServiceError> {
+        let check = |stored: &Role| if stored.policies == role.policies { Ok(()) } else { Err(Refusal::Moved.into()) };
+        self.documents.delete(permit, &role.name, check).await
+    }
+
     /// Creates a managed policy with `text` as its first version.
     ///
     /// # Errors

@@ -8,6 +8,8 @@ use crate::aws::{self, AwsError, Call, Failure, Handle};
 #[derive(Default)]
 pub(super) struct Plan {
     steps: Vec<Step>,
+    /// The permissions that the steps' handlers will check themselves.
+    pub(super) further: Vec<Demand>,
     /// Hints for the caller.
     pub(super) notes: Vec<String>,
 }
@@ -34,7 +36,7 @@ impl Plan {
 
     /// Makes the calls in order, and returns the output of the last. A caller who lacks a permission changes nothing.
     pub(super) async fn run(&self, call: Call<'_>) -> Result<Vec<u8>, Failure> {
-        self.steps.iter().try_for_each(|step| call.require(&step.demand))?;
+        self.steps.iter().map(|step| &step.demand).chain(&self.further).try_for_each(|it| call.require(it))?;
         let mut output = Vec::new();
         for (done, step) in self.steps.iter().enumerate() {
             output = match send(call, step.service, step.operation, &step.input).await {

@@ -3,11 +3,11 @@
 use flotilla_aws::{
     ErrorCode,
     ecr::{DeleteRepositoryCreationTemplate, DeleteRepositoryCreationTemplateInput},
-    flotilla::{BYTES_QUOTA, DeleteRobot, DeleteRobotInput, PutQuota, PutQuotaInput},
-    iam::{
-        DeletePolicy, DeletePolicyVersion, DeleteRole, PolicyInput, PolicyVersionInput, RoleInput,
-        role::{DeleteRolePolicy, DetachRolePolicy, PolicyAt, PolicyNamed},
+    flotilla::{
+        BYTES_QUOTA, DeleteRobot, DeleteRobotInput, DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput, PutQuota,
+        PutQuotaInput,
     },
+    iam::{DeletePolicy, DeletePolicyVersion, PolicyInput, PolicyVersionInput},
 };
 use flotilla_registry::document::{ManagedPolicy, Role, User};
 
@@ -16,7 +16,7 @@ use super::{
     plan::Plan,
     policies::Members,
 };
-use crate::aws::{AwsError, Call, Failure};
+use crate::aws::{AwsError, Call, Failure, iam::policy_removals};
 
 pub(super) async fn plan(call: Call<'_>, inventory: &Inventory, prefix: &str) -> Result<Plan, Failure> {
     if !inventory.prefixes().contains(prefix) {
@@ -78,15 +78,8 @@ fn check_policies_are_unused(call: Call<'_>, inventory: &Inventory, prefix: &str
 }
 
 pub(super) fn delete_role(plan: &mut Plan, role: &Role) -> Result<(), Failure> {
-    let owner = || role.name.clone();
-    // The managed policies go first, so that an inline Deny holds for as long as they allow anything.
-    for arn in &role.policies.attached {
-        plan.add::<DetachRolePolicy>(&PolicyAt { owner: owner(), policy_arn: arn.clone() })?;
-    }
-    for name in role.policies.inline.keys() {
-        plan.add::<DeleteRolePolicy>(&PolicyNamed { owner: owner(), policy_name: name.clone() })?;
-    }
-    plan.add::<DeleteRole>(&RoleInput { role_name: owner() })
+    plan.further.extend(policy_removals(role)?);
+    plan.add::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: role.name.clone() })
 }
 
 fn delete_policy(plan: &mut Plan, policy: &ManagedPolicy, account_id: &str) -> Result<(), Failure> {
