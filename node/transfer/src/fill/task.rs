@@ -17,7 +17,7 @@ use std::{
 
 use flotilla_base::ByteLen;
 use flotilla_runtime::Lead;
-use flotilla_storage::{Begun, BlobReader, PartialWriter, StorageError};
+use flotilla_storage::{Begun, BlobLookup, BlobReader, PartialWriter, StorageError};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep};
 
@@ -237,7 +237,7 @@ impl<'a> FillTask<'a> {
             }
         }
         // An earlier fill may have ended after this one's request looked for the blob.
-        if writer.is_none() && self.core.blobs.is_complete(&self.fill.digest).await.unwrap_or(false) {
+        if writer.is_none() && matches!(self.core.blobs.peek(&self.fill.digest).await, Ok(BlobLookup::Complete(_))) {
             return self.on_already_complete();
         }
         if writer.as_ref().is_none_or(|writer| writer.resume_at() < writer.len().0) {
