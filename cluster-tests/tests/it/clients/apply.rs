@@ -162,6 +162,28 @@ fn run_json(flotilla: &Flotilla, arguments: &[&str]) -> Value {
     serde_json::from_str(&flotilla.run(&[arguments, &["--json"]].concat())).unwrap()
 }
 
+#[test]
+fn pruning_a_role_that_cannot_be_deleted_leaves_its_deny() {
+    let (_hub, flotilla) = with_image(&Image::oci(722, &[1]));
+    let template = "
+Resources:
+  Ops:
+    Type: AWS::IAM::Role
+    Properties:
+      RoleName: ops
+      AssumeRolePolicyDocument:
+        Statement: [{Effect: Allow, Principal: {AWS: !Ref AWS::AccountId}, Action: 'sts:AssumeRole'}]
+      Policies: [{PolicyName: guard, PolicyDocument: {Statement: [{Effect: Deny, Action: 'iam:*', Resource: '*'}]}}]
+";
+    apply_text(&flotilla, template);
+    flotilla.run(&["role", "policy", "attach", "ops", "Administrator"]);
+    let file = flotilla.folder().join("stack.yaml");
+    fs::write(&file, "Resources: {}\n").unwrap();
+    let pruned = flotilla.command(&["apply", "-f", file.to_str().unwrap(), "--prune"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&pruned.stderr).contains("policy/AdministratorAccess"), "{pruned:?}");
+    assert!(flotilla.run(&["role", "show", "ops"]).contains("guard"));
+}
+
 /// Applies `template` with `--prune`, and returns the report of its stack.
 fn apply_text(flotilla: &Flotilla, template: &str) -> Value {
     let file = flotilla.folder().join("stack.yaml");

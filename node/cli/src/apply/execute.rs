@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::{
     MAX_CONCURRENT_CALLS, TemplateError,
     evaluate::{Attributes, DeployContext, EvaluationState, Scope, is_known},
-    kind::{DesiredResource, Pending, ResourceKind, Update},
+    kind::{DesiredResource, Pending, ResourceKind, Update, policy, principal},
     plan::{Action, Orphan, OrphanAction, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
     resource::{evaluate_resource, stand_in},
@@ -164,8 +164,8 @@ impl Executor<'_> {
         failure
     }
 
-    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Resource
-    /// kinds are deleted in the reverse of their creation order.
+    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Roles
+    /// go first, and then the kinds in the reverse of their creation order.
     async fn delete(&mut self, orphan: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
@@ -174,18 +174,27 @@ impl Executor<'_> {
                 by_kind.entry(kind.order()).or_default().push((kind, &orphan.resource));
             }
         }
+        let pruned = Vec::from_iter(by_kind.values().flatten().map(|(_, resource)| resource.physical_id.as_str()));
+        for (_, role) in by_kind.values().flatten().filter(|(kind, _)| kind.name == principal::ROLE.name) {
+            if let Err(error) = policy::prune_role(session, &role.physical_id, &pruned).await {
+                return Some(stopped(role, &error));
+            }
+        }
         for resources in by_kind.values().rev() {
             let jobs = resources.iter().map(|(kind, resource)| {
-                Job::of(kind, resource, kind.handler.delete(session, &resource.physical_id, resource.force))
+                let deletion = kind.handler.delete(session, &resource.physical_id, resource.force);
+                // A resource that is already gone must not stop the other jobs.
+                let unless_gone = |error: CliError| if error.is_not_found() { Ok(()) } else { Err(error) };
+                Job::of(kind, resource, Box::pin(async move { deletion.await.or_else(unless_gone) }))
             });
             let results = self.run(jobs.collect()).await;
             let mut failure = None;
             for ((_, resource), result) in resources.iter().zip(results) {
                 match result {
-                    Some(Err(error)) if !error.is_not_found() => {
+                    Some(Err(error)) => {
                         let _ = failure.get_or_insert_with(|| stopped(resource, &error));
                     }
-                    Some(_) => done.deleted.push((*resource).clone()),
+                    Some(Ok(())) => done.deleted.push((*resource).clone()),
                     None => {}
                 }
             }

@@ -6,7 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_aws::iam::{ListRoles, ListRolesInput, ListUsers, ListUsersInput};
+use flotilla_aws::{
+    ErrorCode,
+    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput},
+    iam::{ListRoles, ListRolesInput, ListUsers, ListUsersInput},
+};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
@@ -197,6 +201,25 @@ impl ResourceHandler for Policies {
                 }
             }
         })
+    }
+}
+
+/// Deletes a role in one change with its policies, so that its sessions never lack a Deny. Fails, and removes none of
+/// them, unless all are `pruned`.
+pub(in crate::apply) async fn prune_role(session: &Session, name: &str, pruned: &[&str]) -> Result<(), CliError> {
+    let ids = ids_of(session, HolderKind::Role, name.to_owned()).await?;
+    if let Some(other) = ids.iter().find(|id| !pruned.contains(&id.as_str())) {
+        let policy = PolicyId::parse(other).policy;
+        return Err(CliError::Outcome(format!(
+            "the role also has the policy {policy}, which this stack does not remove"
+        )));
+    }
+    match session.call::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: name.to_owned() }).await {
+        // At a node of an earlier release, the role goes after its policies.
+        Err(error) if !error.is_not_found() && error.service_code() != Some(ErrorCode::UNKNOWN_OPERATION.0) => {
+            Err(error)
+        }
+        _ => Ok(()),
     }
 }
 
