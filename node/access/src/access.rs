@@ -26,7 +26,7 @@ mod visibility;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use flotilla_base::{LogIndex, Secret, Timestamp};
+use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::{
     access::{AccessKey, Action, PrincipalArn, Resource},
     policy::{CallKeys, NO_KEYS},
@@ -220,11 +220,6 @@ impl Access {
             sign_in_cache: SignInCache::new(&parts.host.entropy),
             key_uses,
         }
-    }
-
-    /// Returns the log index of the state by which callers are judged now.
-    pub fn applied(&self) -> LogIndex {
-        self.view.load().applied
     }
 
     pub fn policy_engine(&self) -> Arc<PolicyEngine> {

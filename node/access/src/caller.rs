@@ -1,10 +1,10 @@
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use flotilla_base::{LogIndex, RequestId};
+use flotilla_base::RequestId;
+use flotilla_consensus::{ProposeError, Unavailable};
 use flotilla_registry::{access::PrincipalArn, document::Requester};
 use flotilla_state::IdempotencyKey;
 use flotilla_upstream::Priority;
-use parking_lot::Mutex;
 
 use crate::SignedIn;
 
@@ -27,32 +27,9 @@ pub struct Caller {
     pub idempotency: Option<IdempotencyKey>,
     /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,
-    pub judged_at: JudgedAt,
-}
-
-/// The log index of the state by which a caller was judged, until the request has committed a change. Its later changes
-/// need no check, and would take its own revocations for missed ones.
-#[derive(Debug, Default)]
-pub struct JudgedAt(Mutex<Option<LogIndex>>);
-
-impl JudgedAt {
-    pub fn new(index: Option<LogIndex>) -> Self {
-        Self(Mutex::new(index))
-    }
-
-    pub(crate) fn get(&self) -> Option<LogIndex> {
-        *self.0.lock()
-    }
-
-    pub(crate) fn confirm(&self) {
-        *self.0.lock() = None;
-    }
-}
-
-impl Clone for JudgedAt {
-    fn clone(&self) -> Self {
-        Self::new(self.get())
-    }
+    /// Whether the node could not catch up before it judged the caller, and so may have missed a revocation. Such a
+    /// caller changes nothing in the replicated state.
+    pub may_be_revoked: bool,
 }
 
 impl Caller {
@@ -69,7 +46,7 @@ impl Caller {
             region: None,
             idempotency: None,
             session: None,
-            judged_at: JudgedAt::default(),
+            may_be_revoked: false,
         }
     }
 
@@ -93,6 +70,14 @@ impl Caller {
             private: self.private,
             region: self.region.clone(),
         }
+    }
+
+    /// Checks that the caller may cause changes, including those that are attributed to the node.
+    ///
+    /// # Errors
+    /// `Unavailable` if the caller's access may have ended.
+    pub fn check_not_revoked(&self) -> Result<(), ProposeError> {
+        if self.may_be_revoked { Err(Unavailable { retry_after: Duration::from_secs(1) }.into()) } else { Ok(()) }
     }
 
     /// Returns the priority to use when this node asks an upstream on behalf of this caller.

@@ -25,7 +25,7 @@ pub use audit::{
     client_network, subject_of,
 };
 pub use batch::{Batch, flush_periodically};
-pub use caller::{Caller, JudgedAt};
+pub use caller::Caller;
 pub use error::{Limit, Objection, ObjectionKind, PushError, ServiceError};
 pub use iam::{
     policies::PolicyTexts,

@@ -59,13 +59,14 @@ impl Proposer {
     ) -> Result<Outcome, ServiceError> {
         let caller = permit.caller();
         let change = self.audit.as_ref().map(|audit| audit.begin_change(permit, &op));
-        let outcome =
-            self.consensus.propose_if_current(caller.judged_at.get(), &caller.principal, idempotency_key, op).await;
+        let outcome = match caller.check_not_revoked() {
+            Ok(()) => self.consensus.propose(&caller.principal, idempotency_key, op).await,
+            Err(error) => Err(error),
+        };
         if let Some(change) = change {
             change.finish(&outcome);
         }
         let outcome = outcome?;
-        caller.judged_at.confirm();
         tracing::info!(principal = %caller.principal, action = permit.action().0, request_id = %caller.request, "changed");
         Ok(outcome)
     }
@@ -91,6 +92,10 @@ impl Proposer {
             change.finish(&outcome);
         }
         Ok(outcome?)
+    }
+
+    pub(crate) async fn barrier_before_change(&self) -> bool {
+        self.consensus.barrier_before_change().await
     }
 
     pub fn is_isolated(&self) -> bool {

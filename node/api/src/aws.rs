@@ -125,8 +125,14 @@ async fn dispatch(
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
     let (row, payload) = protocol.read(&head, &body)?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
-    let caller = signer.verify(app, context, &head, &body, row);
-    let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
+    let identify = async {
+        if row.only_reads() {
+            return signer.verify(app, context, &head, &body, row);
+        }
+        let may_be_revoked = app.services.access.may_miss_revocations().await;
+        Ok(Caller { may_be_revoked, ..Signer::find(app, &head).await?.verify(app, context, &head, &body, row)? })
+    };
+    let caller = identify.await.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
     context.log.update(|fields| fields.principal = Some(caller.principal.to_string()));
     let reply = row.run(app, context, &caller, payload).await;
     reply.inspect_err(|error| failed_pulls::record_call(app, &caller, row, &body, error))
@@ -160,6 +166,10 @@ async fn serve_unsigned(
         return Err(AwsError::new(ErrorCode::ACCESS_DENIED, text));
     }
     context.log.update(|fields| fields.operation = Some(row.action.0));
+    if !row.only_reads() {
+        // A role's trust policy may have changed. An isolated node still signs callers in, so that they can pull.
+        app.services.access.catch_up().await;
+    }
     row.run(app, context, &context.caller(PrincipalArn::anonymous()), payload).await
 }
 

@@ -43,7 +43,8 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(ROOT));
         return response;
     }
-    let visitor = context.caller(PrincipalArn::anonymous());
+    let may_be_revoked = head.method == Method::POST && app.services.access.may_miss_revocations().await;
+    let visitor = Caller { may_be_revoked, ..context.caller(PrincipalArn::anonymous()) };
     // `http.allow_plaintext` does not apply, because an eavesdropper could use the cookie to act as the user for hours.
     let user = match flotilla_console::session_token(&head.headers).filter(|_| context.private) {
         // This fails only for a key that this node does not know and cannot ask about, so the session is of no use.

@@ -5,7 +5,6 @@
 //! A node is *new* from a start with a state that does not list it, until it has caught up once. It serves no clients,
 //! so it confirms the changes that it defers. Any other node answers that it is behind.
 
-mod absence;
 pub(crate) mod progress;
 
 use std::{
@@ -25,10 +24,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::{
-    absence::Absences,
-    progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL},
-};
+use self::progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL};
 use crate::{
     Consensus,
     log_store::LogStore,
@@ -58,7 +54,6 @@ pub(crate) struct CatchUp {
     is_new: bool,
     goal: Mutex<Goal>,
     returned: Notify,
-    absences: Absences,
     /// An install holds its file to the end, even if the leader gives up the request.
     snapshot: Mutex<Weak<IncomingSnapshot>>,
 }
@@ -82,10 +77,7 @@ impl CatchUp {
             move || if is_listed { markers.is_set(Marker::New) } else { markers.set(Marker::New, &[]).map(|()| true) };
         let is_new = blocking.run(find).await?;
         let goal = Goal { index: LogIndex(0), defers_from: is_new.then(Instant::now) }.into();
-        let absences = Absences::default();
-        absences.begin();
         Ok(Arc::new(Self {
-            absences,
             view,
             log,
             blocking,
@@ -115,8 +107,6 @@ impl CatchUp {
                     tracing::warn!(%error, "failed to remove state/new, so the next start will wait for a leader");
                 }
                 caught_up.publish(true);
-            } else {
-                self.absences.end(1, LogIndex(0));
             }
             self.goal.lock().defers_from = None;
             loop {
@@ -133,7 +123,7 @@ impl CatchUp {
     /// Applies what the leader has committed, and what is deferred meanwhile. Returns `None` if the state is closed.
     async fn catch_up(&self, leader_client: &LeaderClient) -> Option<()> {
         let rounds = async {
-            let (absences, committed) = (self.absences.count(), leader_client.read_index().await);
+            let committed = leader_client.read_index().await;
             // A node that serves clients is worth waiting for, until it has needed longer than a change would wait.
             self.goal.lock().defers_from.get_or_insert(Instant::now() + VISIBILITY_TIMEOUT);
             for round in 0..=DEFERRING_ROUNDS {
@@ -145,7 +135,6 @@ impl CatchUp {
                 };
                 self.view.clone().wait_until(|view| view.applied >= index).await?;
             }
-            self.absences.end(absences, self.view.load().revoked_since);
             Some(())
         };
         tokio::select! {
@@ -216,7 +205,6 @@ impl Consensus {
     /// Begins to catch up again if a leader's request ends a time without one. Call it before the contact is recorded.
     pub(crate) fn notice_return(&self) {
         if !self.hears_leader() {
-            self.catch_up.absences.begin();
             self.catch_up.returned.notify_waiters();
         }
     }

@@ -45,6 +45,8 @@ use crate::{
 
 /// How long a caller waits for the outcome of a proposal.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a failed barrier is tried again.
+const BARRIER_PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait for the command that creates a new cluster to commit. It is generous, because the commit depends on
 /// this one node's disk, which may be busy.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -221,28 +223,11 @@ impl Consensus {
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
-        self.propose_if_current(None, by, idempotency, op)
-    }
-
-    /// Like [`Consensus::propose`], for an operation that was authorized by the state at `seen`.
-    ///
-    /// # Errors
-    /// Also `Unavailable` if that state may have lacked a revocation, because this node was absent.
-    pub fn propose_if_current<'a>(
-        &'a self,
-        seen: Option<LogIndex>,
-        by: &'a PrincipalArn,
-        idempotency: Option<IdempotencyKey>,
-        op: Op,
-    ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
         // Boxed, so that this code is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
             let OpProperties { level: needed, waits_for, survives } = op.properties();
             if survives == Survives::Disaster {
                 self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
-            }
-            if let Some(seen) = seen.filter(|_| self.halt.reason().is_none()) {
-                self.check_decision(seen).await?;
             }
             let queue = self.queue.lock().clone();
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
@@ -315,6 +300,23 @@ impl Consensus {
         }
     }
 
+    /// Like [`Consensus::read_barrier`], but waits through an election as a proposal does. Returns whether this node
+    /// has caught up. An isolated one does not wait. Cancel safe.
+    pub fn barrier_before_change(&self) -> BoxFuture<'_, bool> {
+        let pass = async {
+            while !self.is_isolated() && self.halt.reason().is_none() {
+                if self.read_barrier().await.is_ok() {
+                    return Ok(());
+                }
+                sleep(BARRIER_PAUSE).await;
+            }
+            Err(unavailable().into())
+        };
+        Box::pin(async {
+            matches!(timeout(PROPOSE_TIMEOUT, self.leader_client.unless_hopeless(pass)).await, Ok(Ok(())))
+        })
+    }
+
     /// Stops consensus. It refuses new proposals, finishes the queued ones, hands over leadership and syncs the state
     /// to disk.
     ///
@@ -355,6 +357,6 @@ impl Drop for Consensus {
     }
 }
 
-pub(crate) fn unavailable() -> Unavailable {
+fn unavailable() -> Unavailable {
     Unavailable { retry_after: RETRY_AFTER }
 }

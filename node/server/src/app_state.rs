@@ -3,7 +3,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 use flotilla_admin::Admin;
 use flotilla_registry::{access::PrincipalArn, upstream};
 use flotilla_runtime::{Host, Trail};
-use flotilla_service::{Caller, JudgedAt, Services};
+use flotilla_service::{Caller, Services};
 use http::HeaderMap;
 use prometheus_client::registry::Registry;
 
@@ -162,13 +162,7 @@ fn is_valid_hop(hop: &[u8]) -> bool {
 impl RequestContext {
     /// Returns a `Caller` for this request that has only a principal, without key or session details.
     pub fn caller(&self, principal: PrincipalArn) -> Caller {
-        let judged_at = JudgedAt::new(self.seen);
-        Caller {
-            source_ip: Some(self.client),
-            private: self.private,
-            judged_at,
-            ..Caller::internal(principal, self.request_id)
-        }
+        Caller { source_ip: Some(self.client), private: self.private, ..Caller::internal(principal, self.request_id) }
     }
 }
 

@@ -29,7 +29,7 @@ use std::net::IpAddr;
 pub use bind_error::BindError;
 pub(crate) use body::Body;
 pub use config::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
-use flotilla_base::{LogIndex, RequestId};
+use flotilla_base::RequestId;
 pub use listener::BoundListeners;
 pub(crate) use ns::Ns;
 pub use public_url::{InvalidHost, PublicUrl};
@@ -67,8 +67,6 @@ pub struct RequestContext {
     pub public_url: PublicUrl,
     pub ecr_hosts: public_url::EcrHosts,
     pub log: observe::RequestLog,
-    /// How far the state was when the request arrived. `None` if no policy applies, or if no client has sent it.
-    pub(crate) seen: Option<LogIndex>,
 }
 
 impl RequestContext {
@@ -85,7 +83,6 @@ impl RequestContext {
             public_url: PublicUrl { scheme: "http", authority: "localhost".to_owned() },
             ecr_hosts: public_url::EcrHosts::default(),
             log: observe::RequestLog::default(),
-            seen: None,
         }
     }
 }

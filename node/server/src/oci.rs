@@ -75,6 +75,12 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
     if matches!((endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
         return Err(ask_to_sign_in());
     }
+    // A blob changes no image, so its upload need not pay for a barrier.
+    let changes_image = matches!(
+        endpoint,
+        Endpoint::PutManifest { .. } | Endpoint::DeleteManifest { .. } | Endpoint::DeleteBlob { .. }
+    );
+    let may_be_revoked = changes_image && Box::pin(app.services.access.may_miss_revocations()).await;
     let identity = match sign_in_with_layer_token(app, endpoint, head).await {
         Some(identity) => identity,
         None => match sign_in::sign_in(app, context, &credentials, required).await {
@@ -107,7 +113,7 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
         return Err(error);
     }
     attempt.lookup = lookup::intention(&scope, endpoint, head);
-    let caller = Caller { session_policy, ..context.caller(identity) };
+    let caller = Caller { session_policy, may_be_revoked, ..context.caller(identity) };
     let sender = match replicas::sender(app, &caller, &head.headers) {
         Ok(sender) => sender,
         Err(error) => {

@@ -72,7 +72,6 @@ impl Router {
         {
             context.public_url = url.clone();
         }
-        context.seen = (context.listener_kind != ListenerKind::Socket).then(|| self.app.services.access.applied());
         let path = request.uri().path();
         let is_registry = !matches!(context.listener_kind, ListenerKind::Admin | ListenerKind::Socket);
         if (path == "/v2" || path.starts_with("/v2/")) && is_registry {

@@ -172,9 +172,6 @@ impl Applier<'_, '_> {
         }
         let key_hash = idempotency.map(|key| deduplication::key_hash(&by, &key));
         self.by = by;
-        if op.may_revoke() {
-            self.overlay.note_revocation();
-        }
         let reply = match self.tables().previous_outcome(key_hash.as_ref(), self.meta.time)? {
             Some(outcome) => Ok(outcome),
             None => match self.op(op, single) {

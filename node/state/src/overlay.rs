@@ -71,8 +71,6 @@ pub struct Changes {
     pub scans: bool,
     /// Whether an image was deleted or archived, or an attachment lost its tag.
     pub withdrawals: bool,
-    /// Whether an operation was applied that can take access away.
-    pub revocations: bool,
     /// Blobs that may have to be copied to more nodes. A blob is listed when it is pushed, when it is first added to a
     /// repository, or when one more region must keep it.
     pub blobs: Vec<Digest>,
@@ -110,10 +108,6 @@ impl<'a> Overlay<'a> {
             batch.put(BOOKKEEPING, KEY_CONSENSUS, format::encode_verbatim(&record));
         }
         (batch, changes, hash)
-    }
-
-    pub(crate) fn note_revocation(&mut self) {
-        self.changes.revocations = true;
     }
 
     pub(crate) fn note_blob(&mut self, digest: &Digest) {

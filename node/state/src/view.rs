@@ -45,8 +45,6 @@ pub struct View {
     /// The log index of the last change that can have cost an image its trusted signature: of a document or a cache
     /// rule, or the deletion or archiving of an image. Pushes and pulls do not advance it.
     pub trust_since: LogIndex,
-    /// The log index of the last change that can have taken access away.
-    pub revoked_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
     first_stamped_event: Option<u64>,
@@ -85,7 +83,6 @@ impl View {
             replication_since: tables.applied()?.unwrap_or_default(),
             scans_since: tables.applied()?.unwrap_or_default(),
             trust_since: tables.applied()?.unwrap_or_default(),
-            revoked_since: tables.applied()?.unwrap_or_default(),
             meta: tables.meta()?,
             rules: Arc::new(tables.rules()?),
             templates: Arc::new(tables.templates()?),
@@ -144,9 +141,6 @@ impl View {
         }
         if changes.documents || changes.rules || changes.withdrawals {
             next.trust_since = applied;
-        }
-        if changes.revocations {
-            next.revoked_since = applied;
         }
         if changes.events {
             next.events = tables.event_range()?;

@@ -121,6 +121,12 @@ impl Access {
         }
     }
 
+    /// Catches up before the caller of a change is judged, because a revocation does not wait for a node that is down,
+    /// cut off or slow. Returns the value of [`Caller::may_be_revoked`].
+    pub async fn may_miss_revocations(&self) -> bool {
+        !self.proposer.barrier_before_change().await
+    }
+
     /// Returns a permit for the demand's resource without any check.
     pub fn waive<'a>(&self, caller: &'a Caller, demand: &'a Demand) -> Permit<'a> {
         Permit::new(caller, demand.recorded_action).on(&demand.resource)

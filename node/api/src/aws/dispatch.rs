@@ -89,6 +89,13 @@ impl Row {
         Box::pin(async move { reply.await.map_err(rename_error) })
     }
 
+    /// Returns whether the operation's verb says that it changes nothing.
+    pub(super) fn only_reads(&self) -> bool {
+        let verbs =
+            ["BatchCheck", "BatchGet", "Check", "Describe", "Explain", "Find", "Get", "List", "Read", "Resolve"];
+        verbs.iter().chain(&["Review", "Search", "Simulate"]).any(|verb| self.name.starts_with(verb))
+    }
+
     /// Returns the demand of an input in JSON, which need not be complete.
     pub(super) fn demand_for(&self, body: &[u8]) -> Option<Demand> {
         let mut input = (self.default_input)();

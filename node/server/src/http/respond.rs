@@ -94,7 +94,6 @@ pub(super) async fn respond<A: RequestHandler>(
         ecr_hosts: settings.hosts.ecr_hosts.clone(),
         public_url,
         log: observation.record.clone(),
-        seen: None,
     };
     let head_only = request.method() == Method::HEAD;
     let mut response = shared.app.handle(context, request).await;

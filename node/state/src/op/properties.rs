@@ -50,11 +50,6 @@ impl Op {
         self.into()
     }
 
-    /// Returns whether the operation may take access away. Those that only move a tag are frequent, and cannot.
-    pub(crate) fn may_revoke(&self) -> bool {
-        self.properties().waits_for == AllNodes && !matches!(self, Self::ImportImage(_) | Self::PushImage(_))
-    }
-
     pub fn properties(&self) -> OpProperties {
         let all_nodes_if = |revokes: bool| if revokes { AllNodes } else { OwnNode };
         let moves_tag = |import: &ImportImage| import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0);
