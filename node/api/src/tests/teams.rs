@@ -150,8 +150,10 @@ async fn a_role_loses_its_policies_only_together_with_its_sessions() {
     let deny = |action: &str| json!({"Version": "2012-10-17", "Statement": [{"Effect": "Deny", "Action": action, "Resource": "*"}]});
     let lock_out = json!({"RoleName": role_name, "PolicyName": "leaver", "PolicyDocument": deny("*").to_string()});
     world.call::<iam::role::PutRolePolicy>(&serde_json::from_value(lock_out).unwrap()).await.unwrap();
-    let (deletion, role) =
-        (DeleteRoleWithPoliciesInput { role_name: role_name.clone() }, json!({"RoleName": role_name}));
+    let (deletion, role) = (
+        DeleteRoleWithPoliciesInput { role_name: role_name.clone(), only_policies: None },
+        json!({"RoleName": role_name}),
+    );
     let role = serde_json::from_value(role).unwrap();
     for action in ["DeleteRole", "DeleteRolePolicy", "DetachRolePolicy"] {
         let policies = policy_set(&deny(&format!("iam:{action}")).to_string(), &["AdministratorAccess"]);

@@ -13,5 +13,7 @@ shapes! {
     DeleteRoleWithPoliciesInput {
         /// The role's name, without its path.
         role_name: String,
+        + /// Fail if the role has a policy other than these, given by their names or ARNs.
+        only_policies: Vec<String>,
     }
 }

@@ -170,8 +170,8 @@ pub(crate) async fn run(command: RoleCommand, session: &Session) -> Result<Repor
 
 async fn delete(name: &str, force: bool, session: &Session) -> Result<(), CliError> {
     if force {
-        match session.call::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: name.to_owned() }).await
-        {
+        let input = DeleteRoleWithPoliciesInput { role_name: name.to_owned(), only_policies: None };
+        match session.call::<DeleteRoleWithPolicies>(&input).await {
             // The node runs an earlier release.
             Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => strip(name, session).await?,
             deleted => return deleted.map(drop),

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::{
     MAX_CONCURRENT_CALLS, TemplateError,
     evaluate::{Attributes, DeployContext, EvaluationState, Scope, is_known},
-    kind::{DesiredResource, Pending, ResourceKind, Update, policy, principal},
+    kind::{DesiredResource, Pending, ResourceKind, Update, policy},
     plan::{Action, Orphan, OrphanAction, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
     resource::{evaluate_resource, stand_in},
@@ -164,8 +164,8 @@ impl Executor<'_> {
         failure
     }
 
-    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Roles
-    /// go first, and then the kinds in the reverse of their creation order.
+    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Resource
+    /// kinds are deleted in the reverse of their creation order, but a role goes together with its policies.
     async fn delete(&mut self, orphan: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
@@ -174,18 +174,10 @@ impl Executor<'_> {
                 by_kind.entry(kind.order()).or_default().push((kind, &orphan.resource));
             }
         }
-        let pruned = Vec::from_iter(by_kind.values().flatten().map(|(_, resource)| resource.physical_id.as_str()));
-        for (_, role) in by_kind.values().flatten().filter(|(kind, _)| kind.name == principal::ROLE.name) {
-            if let Err(error) = policy::prune_role(session, &role.physical_id, &pruned).await {
-                return Some(stopped(role, &error));
-            }
-        }
+        let pruned = &Vec::from_iter(by_kind.values().flatten().map(|(_, resource)| *resource));
         for resources in by_kind.values().rev() {
             let jobs = resources.iter().map(|(kind, resource)| {
-                let deletion = kind.handler.delete(session, &resource.physical_id, resource.force);
-                // A resource that is already gone must not stop the other jobs.
-                let unless_gone = |error: CliError| if error.is_not_found() { Ok(()) } else { Err(error) };
-                Job::of(kind, resource, Box::pin(async move { deletion.await.or_else(unless_gone) }))
+                Job::of(kind, resource, Box::pin(delete_resource(session, kind, resource, pruned)))
             });
             let results = self.run(jobs.collect()).await;
             let mut failure = None;
@@ -194,7 +186,7 @@ impl Executor<'_> {
                     Some(Err(error)) => {
                         let _ = failure.get_or_insert_with(|| stopped(resource, &error));
                     }
-                    Some(Ok(())) => done.deleted.push((*resource).clone()),
+                    Some(Ok(role)) => done.deleted.extend([*resource].into_iter().chain(role).cloned()),
                     None => {}
                 }
             }
@@ -244,6 +236,25 @@ impl Executor<'_> {
         }
         results
     }
+}
+
+/// Deletes one of the `pruned` resources, unless it is already gone. Returns the role that went with it, if any.
+async fn delete_resource<'a>(
+    session: &Session,
+    kind: &ResourceKind,
+    resource: &StackResource,
+    pruned: &[&'a StackResource],
+) -> Result<Option<&'a StackResource>, CliError> {
+    let deletion = async {
+        if kind.name == policy::KIND.name
+            && let Some(role) = policy::pruned_role(&resource.physical_id, pruned)
+            && policy::prune_role(session, &role.physical_id, pruned).await?
+        {
+            return Ok(Some(role));
+        }
+        kind.handler.delete(session, &resource.physical_id, resource.force).await.map(|()| None)
+    };
+    deletion.await.or_else(|error| if error.is_not_found() { Ok(None) } else { Err(error) })
 }
 
 /// A pending change to one resource.

@@ -11,7 +11,7 @@ pub(super) mod key;
 mod managed_policy;
 mod password;
 pub(super) mod policy;
-pub(super) mod principal;
+mod principal;
 mod registry;
 pub(super) mod repository;
 mod secret;

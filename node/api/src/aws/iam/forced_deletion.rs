@@ -2,6 +2,7 @@
 //! would go on without its Denies.
 
 use flotilla_aws::{
+    ErrorCode,
     events::NoOutput,
     flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput},
     iam::{
@@ -16,7 +17,7 @@ use flotilla_registry::{
 };
 use flotilla_service::Demand;
 
-use crate::aws::{Call, Failure, Handle, OpenTo, demand_of};
+use crate::aws::{AwsError, Call, Failure, Handle, OpenTo, demand_of};
 
 impl Handle for DeleteRoleWithPolicies {
     const ACTION: Action = Action("flotilla:DeleteRoleWithPolicies");
@@ -28,6 +29,12 @@ impl Handle for DeleteRoleWithPolicies {
 
     async fn handle(call: Call<'_>, input: DeleteRoleWithPoliciesInput) -> Result<NoOutput, Failure> {
         let role = call.principals().find::<Role>(call.permit, &input.role_name).await?.value;
+        let mut policies = role.policies.inline.keys().chain(&role.policies.attached);
+        if let Some(other) = input.only_policies.and_then(|only| policies.find(|policy| !only.contains(policy))) {
+            return Err(
+                AwsError::new(ErrorCode::DELETE_CONFLICT, format!("the role also has the policy {other}")).into()
+            );
+        }
         for mut demand in policy_removals(&role)? {
             call.services().access.resolve(call.permit.caller(), &mut demand).await?;
             call.require(&demand)?;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use flotilla_aws::{
     ErrorCode,
-    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput},
+    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput, StackResource},
     iam::{ListRoles, ListRolesInput, ListUsers, ListUsersInput},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -23,7 +23,7 @@ use super::{
     *,
 };
 
-pub(super) static KIND: ResourceKind = ResourceKind {
+pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
     name: "AWS::IAM::Policy",
     properties: &[
         property("PolicyName", Shape::Text, Change::NotCompared),
@@ -204,22 +204,29 @@ impl ResourceHandler for Policies {
     }
 }
 
-/// Deletes a role in one change with its policies, so that its sessions never lack a Deny. Fails, and removes none of
-/// them, unless all are `pruned`.
-pub(in crate::apply) async fn prune_role(session: &Session, name: &str, pruned: &[&str]) -> Result<(), CliError> {
-    let ids = ids_of(session, HolderKind::Role, name.to_owned()).await?;
-    if let Some(other) = ids.iter().find(|id| !pruned.contains(&id.as_str())) {
-        let policy = PolicyId::parse(other).policy;
-        return Err(CliError::Outcome(format!(
-            "the role also has the policy {policy}, which this stack does not remove"
-        )));
-    }
-    match session.call::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: name.to_owned() }).await {
-        // At a node of an earlier release, the role goes after its policies.
-        Err(error) if !error.is_not_found() && error.service_code() != Some(ErrorCode::UNKNOWN_OPERATION.0) => {
-            Err(error)
-        }
-        _ => Ok(()),
+/// Returns the role that has the policy `id`, if that role is among the `pruned` resources.
+pub(in crate::apply) fn pruned_role<'a>(id: &str, pruned: &[&'a StackResource]) -> Option<&'a StackResource> {
+    let PolicyId { kind: HolderKind::Role, holder, .. } = PolicyId::parse(id) else { return None };
+    pruned.iter().copied().find(|it| it.resource_type == principal::ROLE.name && it.physical_id == holder)
+}
+
+/// Deletes a role in one change with its policies, so that its sessions never lack a Deny. Returns `false` if the node
+/// runs an earlier release, which cannot do that.
+///
+/// # Errors
+/// Fails, and removes nothing, if the role has a policy that is not `pruned`.
+pub(in crate::apply) async fn prune_role(
+    session: &Session,
+    name: &str,
+    pruned: &[&StackResource],
+) -> Result<bool, CliError> {
+    let policies = pruned.iter().filter(|it| it.resource_type == KIND.name).map(|it| PolicyId::parse(&it.physical_id));
+    let own = policies.filter(|id| matches!(id.kind, HolderKind::Role) && id.holder == name);
+    let only_policies = Some(own.map(|id| id.policy.to_owned()).collect());
+    let input = DeleteRoleWithPoliciesInput { role_name: name.to_owned(), only_policies };
+    match session.call::<DeleteRoleWithPolicies>(&input).await {
+        Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => Ok(false),
+        deleted => deleted.map(|_| true),
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) static USER: ResourceKind = ResourceKind {
     handler: &Users,
 };
 
-pub(in crate::apply) static ROLE: ResourceKind = ResourceKind {
+pub(super) static ROLE: ResourceKind = ResourceKind {
     name: "AWS::IAM::Role",
     properties: &[
         property("RoleName", Shape::Text, Change::Replaces).or(Otherwise::Anything),

@@ -83,6 +83,17 @@ impl FakeIam {
         Ok(json!({}))
     }
 
+    pub(super) fn delete_role_with_policies(&mut self, input: &Value) -> Result<Value, &'static str> {
+        let key = ("Role", input["roleName"].as_str().unwrap().to_owned());
+        let role = self.identities.get(&key).ok_or("NoSuchEntityException")?;
+        let is_named = |policy: &String| input["onlyPolicies"].as_array().unwrap().contains(&json!(policy));
+        if !role.inline.keys().chain(&role.attached).all(is_named) {
+            return Err("DeleteConflictException");
+        }
+        self.identities.remove(&key);
+        Ok(json!({}))
+    }
+
     fn policy(&mut self, operation: &str, input: &Value) -> Result<Value, &'static str> {
         let text = |name: &str| input[name].as_str().unwrap_or_default().to_owned();
         if operation == "ListPolicies" {

@@ -38,6 +38,8 @@ impl Cluster {
             let names = ["UserName", "RoleName", "PolicyName", "PolicyArn"].map(|name| input[name].as_str());
             self.record_change(operation, &names.into_iter().flatten().collect::<Vec<_>>().join(" "));
             self.access.answer(operation, &input)
+        } else if operation == "DeleteRoleWithPolicies" {
+            self.access.delete_role_with_policies(&input)
         } else if operation == "ReviewPolicy" {
             Ok(json!({}))
         } else if call.target.starts_with("TrentService") {

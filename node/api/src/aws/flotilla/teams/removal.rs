@@ -79,7 +79,10 @@ fn check_policies_are_unused(call: Call<'_>, inventory: &Inventory, prefix: &str
 
 pub(super) fn delete_role(plan: &mut Plan, role: &Role) -> Result<(), Failure> {
     plan.further.extend(policy_removals(role)?);
-    plan.add::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput { role_name: role.name.clone() })
+    plan.add::<DeleteRoleWithPolicies>(&DeleteRoleWithPoliciesInput {
+        role_name: role.name.clone(),
+        only_policies: None,
+    })
 }
 
 fn delete_policy(plan: &mut Plan, policy: &ManagedPolicy, account_id: &str) -> Result<(), Failure> {
