@@ -1,7 +1,6 @@
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc};
 
 use flotilla_base::RequestId;
-use flotilla_consensus::{ProposeError, Unavailable};
 use flotilla_registry::{access::PrincipalArn, document::Requester};
 use flotilla_state::IdempotencyKey;
 use flotilla_upstream::Priority;
@@ -27,9 +26,6 @@ pub struct Caller {
     pub idempotency: Option<IdempotencyKey>,
     /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,
-    /// Whether the node could not catch up before it judged the caller, and so may have missed a revocation. Such a
-    /// caller changes nothing in the replicated state.
-    pub may_be_revoked: bool,
 }
 
 impl Caller {
@@ -46,7 +42,6 @@ impl Caller {
             region: None,
             idempotency: None,
             session: None,
-            may_be_revoked: false,
         }
     }
 
@@ -70,14 +65,6 @@ impl Caller {
             private: self.private,
             region: self.region.clone(),
         }
-    }
-
-    /// Checks that the caller may cause changes, including those that are attributed to the node.
-    ///
-    /// # Errors
-    /// `Unavailable` if the caller's access may have ended.
-    pub fn check_not_revoked(&self) -> Result<(), ProposeError> {
-        if self.may_be_revoked { Err(Unavailable { retry_after: Duration::from_secs(1) }.into()) } else { Ok(()) }
     }
 
     /// Returns the priority to use when this node asks an upstream on behalf of this caller.

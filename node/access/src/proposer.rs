@@ -59,10 +59,7 @@ impl Proposer {
     ) -> Result<Outcome, ServiceError> {
         let caller = permit.caller();
         let change = self.audit.as_ref().map(|audit| audit.begin_change(permit, &op));
-        let outcome = match caller.check_not_revoked() {
-            Ok(()) => self.consensus.propose(&caller.principal, idempotency_key, op).await,
-            Err(error) => Err(error),
-        };
+        let outcome = self.consensus.propose(&caller.principal, idempotency_key, op).await;
         if let Some(change) = change {
             change.finish(&outcome);
         }
@@ -94,8 +91,8 @@ impl Proposer {
         Ok(outcome?)
     }
 
-    pub(crate) async fn barrier_before_change(&self) -> bool {
-        self.consensus.barrier_before_change().await
+    pub(crate) async fn barrier_before_change(&self) -> Result<(), ServiceError> {
+        Ok(self.consensus.barrier_before_change().await?)
     }
 
     pub fn is_isolated(&self) -> bool {

@@ -126,11 +126,10 @@ async fn dispatch(
     let (row, payload) = protocol.read(&head, &body)?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
     let identify = async {
-        if row.only_reads() {
-            return signer.verify(app, context, &head, &body, row);
-        }
-        let may_be_revoked = app.services.access.may_miss_revocations().await;
-        Ok(Caller { may_be_revoked, ..Signer::find(app, &head).await?.verify(app, context, &head, &body, row)? })
+        let caught_up = row.catch_up(app).await;
+        let signer = if matches!(caught_up, Ok(true)) { Signer::find(app, &head).await? } else { signer };
+        let caller = signer.verify(app, context, &head, &body, row)?;
+        caught_up.map(|_| caller).map_err(|error| AwsError::from_service(&error, &app.account_id()))
     };
     let caller = identify.await.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
     context.log.update(|fields| fields.principal = Some(caller.principal.to_string()));
@@ -166,10 +165,7 @@ async fn serve_unsigned(
         return Err(AwsError::new(ErrorCode::ACCESS_DENIED, text));
     }
     context.log.update(|fields| fields.operation = Some(row.action.0));
-    if !row.only_reads() {
-        // A role's trust policy may have changed. An isolated node still signs callers in, so that they can pull.
-        app.services.access.catch_up().await;
-    }
+    row.catch_up(app).await.map_err(|error| AwsError::from_service(&error, &app.account_id()))?;
     row.run(app, context, &context.caller(PrincipalArn::anonymous()), payload).await
 }
 

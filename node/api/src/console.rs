@@ -13,7 +13,7 @@ use flotilla_service::{Caller, ConsoleSignInError, ServiceError};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 
-use crate::aws::{self, AwsError};
+use crate::aws::{self, AwsError, Row};
 
 /// Maximum size of a form from a visitor who is not signed in. It fits an access key, a link or a role's ticket.
 const SIGN_IN_LIMIT_BYTES: usize = 8 << 10;
@@ -43,10 +43,10 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(ROOT));
         return response;
     }
-    let may_be_revoked = head.method == Method::POST && app.services.access.may_miss_revocations().await;
-    let visitor = Caller { may_be_revoked, ..context.caller(PrincipalArn::anonymous()) };
+    let visitor = context.caller(PrincipalArn::anonymous());
     // `http.allow_plaintext` does not apply, because an eavesdropper could use the cookie to act as the user for hours.
-    let user = match flotilla_console::session_token(&head.headers).filter(|_| context.private) {
+    let token = flotilla_console::session_token(&head.headers).filter(|_| context.private);
+    let user = match token {
         // This fails only for a key that this node does not know and cannot ask about, so the session is of no use.
         Some(token) => app.services.console.resume(&visitor, token).await.ok().flatten(),
         None => None,
@@ -69,7 +69,7 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         now: app.host.clock.now(),
         nonce: app.host.entropy.u128(),
     };
-    let node = Node { app, context, visitor, user };
+    let node = Node { app, context, visitor, token, user };
     let body = body.map_err(|error| node.error(&aws::body_error(&error)));
     flotilla_console::serve(&node, &request, &head, body).await.map(Body::Full)
 }
@@ -79,10 +79,21 @@ struct Node<'a> {
     app: &'a AppState,
     context: &'a RequestContext,
     visitor: Caller,
+    token: Option<&'a str>,
     user: Option<Caller>,
 }
 
 impl Node<'_> {
+    /// Returns the user, if their session still holds once the node has caught up for `call`.
+    async fn user_for(&self, call: &Call) -> Result<Option<Caller>, ServiceError> {
+        match (Row::find(call.service, call.operation), self.token) {
+            (Some(row), Some(token)) if self.user.is_some() && row.catch_up(self.app).await? => {
+                self.app.services.console.resume(&self.visitor, token).await
+            }
+            _ => Ok(self.user.clone()),
+        }
+    }
+
     fn error(&self, error: &AwsError) -> ApiError {
         // Pages ask for things that need not exist, such as a policy, so that is no error of the request.
         if !error.code().0.ends_with("NotFoundException") {
@@ -152,9 +163,9 @@ impl Backend for Node<'_> {
 
     fn call<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Vec<u8>, ApiError>> {
         Box::pin(async move {
-            let user = self.user.as_ref().ok_or_else(|| ApiError::new(ErrorCode::ACCESS_DENIED, "Sign in first."))?;
-            let region = call.region.map(str::to_owned).or_else(|| user.region.clone());
-            let caller = Caller { region, ..user.clone() };
+            let user = self.user_for(call).await.map_err(|error| self.service_error(&error))?;
+            let user = user.ok_or_else(|| ApiError::new(ErrorCode::ACCESS_DENIED, "Sign in first."))?;
+            let caller = Caller { region: call.region.map(str::to_owned).or(user.region), ..user };
             let output = aws::call(self.app, self.context, &caller, call.service, call.operation, &call.input).await;
             output.map_err(|error| self.error(&error))
         })

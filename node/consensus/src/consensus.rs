@@ -300,9 +300,11 @@ impl Consensus {
         }
     }
 
-    /// Like [`Consensus::read_barrier`], but waits through an election as a proposal does. Returns whether this node
-    /// has caught up. An isolated one does not wait. Cancel safe.
-    pub fn barrier_before_change(&self) -> BoxFuture<'_, bool> {
+    /// Like [`Consensus::read_barrier`], but waits through an election as a proposal does. Cancel safe.
+    ///
+    /// # Errors
+    /// `Unavailable` after 5 s, or at once on a node that is isolated or has halted.
+    pub fn barrier_before_change(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
         let pass = async {
             while !self.is_isolated() && self.halt.reason().is_none() {
                 if self.read_barrier().await.is_ok() {
@@ -313,7 +315,7 @@ impl Consensus {
             Err(unavailable().into())
         };
         Box::pin(async {
-            matches!(timeout(PROPOSE_TIMEOUT, self.leader_client.unless_hopeless(pass)).await, Ok(Ok(())))
+            timeout(PROPOSE_TIMEOUT, self.leader_client.unless_hopeless(pass)).await.map_err(|_| unavailable())?
         })
     }
 

@@ -75,12 +75,13 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
     if matches!((endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
         return Err(ask_to_sign_in());
     }
-    // A blob changes no image, so its upload need not pay for a barrier.
-    let changes_image = matches!(
-        endpoint,
-        Endpoint::PutManifest { .. } | Endpoint::DeleteManifest { .. } | Endpoint::DeleteBlob { .. }
-    );
-    let may_be_revoked = changes_image && Box::pin(app.services.access.may_miss_revocations()).await;
+    let caught_up = match endpoint {
+        // A blob changes no image, so its upload pays for no barrier unless it may create the repository.
+        Endpoint::BeginUpload { name } | Endpoint::Upload { name, .. } if app.services.push.knows(name) => Ok(()),
+        Endpoint::Inventory { .. } => Ok(()),
+        endpoint if endpoint.is_write() => Box::pin(app.services.access.catch_up_for_change()).await,
+        _ => Ok(()),
+    };
     let identity = match sign_in_with_layer_token(app, endpoint, head).await {
         Some(identity) => identity,
         None => match sign_in::sign_in(app, context, &credentials, required).await {
@@ -113,7 +114,7 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
         return Err(error);
     }
     attempt.lookup = lookup::intention(&scope, endpoint, head);
-    let caller = Caller { session_policy, may_be_revoked, ..context.caller(identity) };
+    let caller = Caller { session_policy, ..context.caller(identity) };
     let sender = match replicas::sender(app, &caller, &head.headers) {
         Ok(sender) => sender,
         Err(error) => {
@@ -129,6 +130,10 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
             if namespace != Namespace::Own {
                 let text = "a mirror accepts no pushes: push under a name of this registry";
                 return Err(OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, text));
+            }
+            if let Err(error) = caught_up {
+                Box::pin(discard(body)).await;
+                return Err(OciError::from_service(&error, &app.account_id()));
             }
             let push = pushes::WriteRequest { app, context, caller: &caller, scope: &scope, head, sender };
             Box::pin(push.serve(endpoint, body)).await

@@ -122,9 +122,13 @@ impl Access {
     }
 
     /// Catches up before the caller of a change is judged, because a revocation does not wait for a node that is down,
-    /// cut off or slow. Returns the value of [`Caller::may_be_revoked`].
-    pub async fn may_miss_revocations(&self) -> bool {
-        !self.proposer.barrier_before_change().await
+    /// cut off or slow.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node cannot catch up. The request must then be refused before its handler runs, which may
+    /// propose as the node.
+    pub async fn catch_up_for_change(&self) -> Result<(), ServiceError> {
+        self.proposer.barrier_before_change().await
     }
 
     /// Returns a permit for the demand's resource without any check.

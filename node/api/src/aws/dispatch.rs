@@ -15,6 +15,41 @@ use super::{
     signing_profiles,
 };
 
+/// The beginnings of the names of operations that change nothing, or only an unfinished upload.
+const READS: &[&str] = &[
+    "BatchCheck",
+    "BatchGet",
+    "Check",
+    "Describe",
+    "Explain",
+    "Find",
+    "Get",
+    "List",
+    "Preview",
+    "Read",
+    "Relay",
+    "Resolve",
+    "Review",
+    "Search",
+    "Simulate",
+    "UploadLayerPart",
+    "Validate",
+];
+/// The same for operations that act or hand something out, and must work without a majority.
+const LOCAL_OPERATIONS: &[&str] = &[
+    "AbortPromotion",
+    "AssumeRole",
+    "CreateBackup",
+    "CreateConsoleLink",
+    "EvictCache",
+    "Export",
+    "PromoteNode",
+    "RefreshImage",
+    "StartScrub",
+    "Test",
+    "WarmImage",
+];
+
 type Replying<'a> = BoxFuture<'a, Result<Reply, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
@@ -89,11 +124,21 @@ impl Row {
         Box::pin(async move { reply.await.map_err(rename_error) })
     }
 
-    /// Returns whether the operation's verb says that it changes nothing.
-    pub(super) fn only_reads(&self) -> bool {
-        let verbs =
-            ["BatchCheck", "BatchGet", "Check", "Describe", "Explain", "Find", "Get", "List", "Read", "Resolve"];
-        verbs.iter().chain(&["Review", "Search", "Simulate"]).any(|verb| self.name.starts_with(verb))
+    /// Catches up as far as the operation needs, and returns whether its caller must be identified again. An operation
+    /// counts as a change of the replicated state unless it is listed.
+    ///
+    /// # Errors
+    /// `Unavailable` for such a change, if the node reaches no majority.
+    pub(crate) async fn catch_up(&self, app: &AppState) -> Result<bool, ServiceError> {
+        let is_among = |beginnings: &[&str]| beginnings.iter().any(|beginning| self.name.starts_with(beginning));
+        if is_among(READS) {
+            return Ok(false);
+        }
+        match is_among(LOCAL_OPERATIONS) {
+            true => app.services.access.catch_up().await,
+            false => app.services.access.catch_up_for_change().await?,
+        }
+        Ok(true)
     }
 
     /// Returns the demand of an input in JSON, which need not be complete.

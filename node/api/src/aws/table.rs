@@ -371,7 +371,7 @@ pub(crate) static TABLE: &[Row] = &[
 ];
 
 impl Row {
-    pub(super) fn find(service: Service, name: &str) -> Option<&'static Self> {
+    pub(crate) fn find(service: Service, name: &str) -> Option<&'static Self> {
         TABLE.iter().find(|row| row.service == service && row.name == name)
     }
 }

@@ -89,7 +89,6 @@ impl ImageUses {
         let recorded_at =
             view.tables().reporter(&cluster)?.map(|it| if is_complete { it.complete_at } else { it.reported_at });
         let is_heartbeat_due = recorded_at.is_none_or(|at| view.meta.time.since(at) >= HEARTBEAT);
-        permit.caller().check_not_revoked()?;
         let now = self.proposer.certain_time(view.meta.time);
         let (policy, pull, permit, name) =
             (self.policy.clone(), self.pull.clone(), permit.into_owned(), cluster.clone());

@@ -139,7 +139,6 @@ impl Repositories {
         incarnation: u64,
     ) -> Result<Repository, ServiceError> {
         let caller = permit.caller();
-        caller.check_not_revoked()?;
         let is_retry = self.view.load().has_outcome(&caller.principal, caller.idempotency.as_ref())?;
         if !is_retry {
             self.empty(name, incarnation).await?;

@@ -37,6 +37,11 @@ impl Push {
         find()?.ok_or_else(|| Refusal::NoRepository(name.clone()).into())
     }
 
+    /// Returns whether this node's state has the repository.
+    pub fn knows(&self, name: &Name) -> bool {
+        self.view.load().tables().repository(name).is_ok_and(|found| found.is_some())
+    }
+
     /// Makes sure that the repository exists, and that its key allows pushes. A missing one is created if the caller
     /// may create it and a creation template covers its name. Another account's replication needs no template.
     ///
