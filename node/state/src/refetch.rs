@@ -34,12 +34,12 @@ impl Supplier {
     }
 }
 
-/// The parts of a node's state, or of a backup's, that decide.
+/// The parts of a node's or a backup's state on which a refetch depends.
 pub struct RefetchInputs<'a> {
     pub rules: &'a CacheRules,
     pub documents: &'a Documents,
     pub settings: &'a Settings,
-    /// Has the repositories, their suppliers and the secrets.
+    /// The rows of the repositories, their suppliers and the secrets.
     pub tables: Tables<'a>,
 }
 
@@ -62,7 +62,7 @@ impl RefetchInputs<'_> {
             return Ok(false);
         }
         let supplier = match self.tables.row::<Supplier>(SUPPLIERS, repository.as_str().as_bytes())? {
-            // Nothing has arrived since level 30.
+            // No rule has supplied the repository since level 30, so the one that created it stands in.
             None => match self.tables.repository(repository)?.and_then(|repository| repository.cached_by) {
                 Some(creator) => self.rules.get(&creator).and_then(|creator| Supplier::of(creator, repository)),
                 None => return Ok(true),

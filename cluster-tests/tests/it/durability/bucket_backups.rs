@@ -316,7 +316,7 @@ fn an_incomplete_scheduled_backup_is_repeated_once_its_blob_is_back_even_after_a
 fn a_backup_without_a_majority_says_why_it_is_not_good() {
     let (folder, mut cluster) = (tempfile::tempdir().unwrap(), Builder::new(crate::FLOTILLA, 3).start());
     let line = ["backup", "create", "--to", folder.path().to_str().unwrap()];
-    assert!(!cluster.node(0).run(&line).contains("not good"));
+    wait_for("a good backup", WAIT_TIMEOUT, || !cluster.node(0).run(&line).contains("not good"));
     [1, 2].into_iter().for_each(|node| cluster.kill(node));
     let text = cluster.node(0).run(&line);
     assert!(text.contains("not good") && text.contains("no majority"), "{text}");

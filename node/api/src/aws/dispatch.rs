@@ -35,7 +35,7 @@ const READS: &[&str] = &[
     "UploadLayerPart",
     "Validate",
 ];
-/// The same for operations that act or hand something out, and must work without a majority.
+/// The beginnings of the names of operations that act or hand something out, and must work without a majority.
 const LOCAL_OPERATIONS: &[&str] = &[
     "AbortPromotion",
     "AssumeRole",

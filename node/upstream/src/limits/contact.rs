@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::UpstreamError;
 
-/// How long undelivered content counts after one failure and after several in a row, unless content of its kind arrives.
+/// How long one failure to deliver content counts, and how long several in a row do, unless such content arrives.
 /// The client's retry may have succeeded at another node, and a warm cache may not ask again.
 const UNDELIVERED_FOR: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
