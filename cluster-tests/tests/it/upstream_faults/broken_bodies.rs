@@ -220,6 +220,9 @@ fn status_and_metrics_show_an_upstream_that_answers_but_does_not_deliver() {
         let image = Image::oci(seed, &[3 * MIB]);
         let ((hub, flotilla), layer) = (with_image(&image), &image.layers()[0]);
         let warns = || flotilla.run(&["status"]).contains("last request to");
+        // A later prefetch of the configuration would count as a delivered blob, and end the warning.
+        let configuration = image.blobs.iter().find(|blob| blob.digest() != layer.digest()).unwrap();
+        assert_complete(&client(&flotilla).fetch(&blob_path(APP, configuration), &[]), configuration);
         hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, fault);
         assert_incomplete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
         // The upstream still answers for manifests.
