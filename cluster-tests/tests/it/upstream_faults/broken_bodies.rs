@@ -9,7 +9,6 @@ use cluster_tests::{
     wait_for,
 };
 
-use crate::support::cluster::assert_served;
 use crate::support::common::{
     APP, MIB, WAIT_TIMEOUT, assert_complete, assert_incomplete, blob_path, client, manifest_path, pull,
     server_with_hub, with_image,
@@ -232,7 +231,8 @@ fn status_and_metrics_show_an_upstream_that_answers_but_does_not_deliver() {
         wait_for(&format!("a counted error: {name}"), WAIT_TIMEOUT, || errors() >= Some(1.0));
         if name == "wrong bytes" {
             hub.heal();
-            assert_served(&client(&flotilla), APP, "latest", &image);
+            let is_served = || client(&flotilla).fetch(&blob_path(APP, layer), &[]).matches(layer);
+            wait_for("the right bytes", WAIT_TIMEOUT, is_served);
             assert!(!warns());
         }
     };
