@@ -465,6 +465,7 @@ impl Access {
             | Body::Keys(_)
             | Body::OfSession(..)
             | Body::OfSessionWithId(..)
+            | Body::OfChain(..)
             | Body::Upload { .. }
             | Body::BoundUpload { .. }
             | Body::Layer { .. }

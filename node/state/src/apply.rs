@@ -7,6 +7,7 @@
 mod archive;
 mod arrivals;
 mod blobs;
+mod blocks;
 mod collection;
 mod config;
 mod deduplication;

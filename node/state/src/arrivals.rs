@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Tables,
-    format::{ARRIVALS, MIGRATED, TAG_ARRIVALS, digest_key, repository_prefix, tag_key},
+    format::{ARRIVALS, MIGRATED, RETURNED_TAGS, TAG_ARRIVALS, digest_key, repository_prefix, tag_key},
 };
 
 /// The way in which an image came from another registry. Add new variants only at the end, because it is stored.
@@ -35,7 +35,28 @@ impl Arrival {
     }
 }
 
+/// The way in which a tag got its value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TagOrigin {
+    pub arrival: Option<Arrival>,
+    /// Whether a remote has returned the value. This cluster had sent it, but may itself have migrated it.
+    pub is_returned: bool,
+}
+
+impl TagOrigin {
+    pub(crate) const OWN: Self = Self::of(None);
+
+    pub(crate) const fn of(arrival: Option<Arrival>) -> Self {
+        Self { arrival, is_returned: false }
+    }
+}
+
 impl Tables<'_> {
+    pub(crate) fn tag_origin(&self, name: &Name, tag: &Tag, current: &Digest) -> Result<TagOrigin, StoreError> {
+        let is_returned = self.row::<()>(RETURNED_TAGS, &tag_key(name, tag))?.is_some();
+        Ok(TagOrigin { arrival: self.tag_arrival(name, tag, current)?, is_returned })
+    }
+
     /// Returns how a tag came to name the image `current`, or `None` if it was set here.
     pub fn tag_arrival(&self, name: &Name, tag: &Tag, current: &Digest) -> Result<Option<Arrival>, StoreError> {
         self.row(TAG_ARRIVALS, &tag_key(name, tag))?.map_or_else(|| self.arrival(name, current), Ok)

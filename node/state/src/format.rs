@@ -210,9 +210,17 @@ pub(crate) const COMPARISONS: Table = Table(85);
 pub(crate) const SKIPPED_REPOSITORIES: Table = Table(86);
 /// name → `Supplier`
 pub(crate) const SUPPLIERS: Table = Table(87);
+/// digest of a manifest, name of a block that covers it → nothing
+pub(crate) const BLOCKED_MANIFESTS: Table = Table(88);
+/// name, digest of a restorable image → the `TagOrigin` of each tag that it had. Without a row, they have the image's.
+pub(crate) const DELETED_TAG_ORIGINS: Table = Table(89);
+/// name, tag whose value a remote has returned → nothing
+pub(crate) const RETURNED_TAGS: Table = Table(90);
+/// key of `REPLICATIONS` → the settled `ReplicationRecord` that the waiting one has replaced
+pub(crate) const FORMER_REPLICATIONS: Table = Table(91);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 88] = [
+pub const TABLES: [Table; 92] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -301,6 +309,10 @@ pub const TABLES: [Table; 88] = [
     COMPARISONS,
     SKIPPED_REPOSITORIES,
     SUPPLIERS,
+    BLOCKED_MANIFESTS,
+    DELETED_TAG_ORIGINS,
+    RETURNED_TAGS,
+    FORMER_REPLICATIONS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 30;
+pub const MAX_LEVEL: u16 = 31;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -229,6 +229,21 @@ impl Meta {
     /// Whether the state records which upstream has last supplied each repository.
     pub(crate) fn knows_suppliers(&self) -> bool {
         self.level >= 30
+    }
+
+    /// Whether every node can read the token of a session that names the first session of its chain.
+    pub fn reads_session_chains(&self) -> bool {
+        self.level >= 31
+    }
+
+    /// Whether a block of a digest keeps the manifests that it covers.
+    pub(crate) fn keeps_blocked_manifests(&self) -> bool {
+        self.level >= 31
+    }
+
+    /// Whether a tag's origin outlasts its deletion and its return, and a delivery outlasts a cancelled repetition.
+    pub(crate) fn remembers_origins(&self) -> bool {
+        self.level >= 31
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

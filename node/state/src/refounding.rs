@@ -61,7 +61,7 @@ impl Refounding {
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS | SCANNERS | UNSENT_TAGS
-            | COMPARISONS => None,
+            | FORMER_REPLICATIONS | COMPARISONS => None,
             // An image may have been pushed again since the backup, so its deletion must not reach a remote.
             REMOTE_DELETIONS
             | REMOTE_DELETION_NUMBERS

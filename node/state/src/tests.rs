@@ -4,6 +4,7 @@ mod actions;
 mod archive;
 mod arrivals;
 mod attachments;
+mod blocks;
 mod collection;
 mod console;
 mod deduplication;

@@ -12,7 +12,7 @@ use flotilla_state::Op;
 use super::{Access, KeyLookup, SignInError, SignInFailure, SignedIn};
 use crate::{
     Caller, Permit, ServiceError,
-    iam::token::{Body, Purpose, SessionId, SessionKey},
+    iam::token::{Body, FirstSession, Purpose, SessionId, SessionKey},
 };
 
 /// The temporary credentials of a session. They are returned once and not stored.
@@ -30,6 +30,12 @@ impl SignedIn {
     fn session_id(&self) -> Option<SessionId> {
         let session = self.session.as_ref().filter(|session| session.role.is_some())?;
         session.id.or_else(|| Some(SessionId::of(&self.principal.0, self.ends_at?)))
+    }
+
+    /// Returns the role session with which this one's chain began, which may be this one itself.
+    pub(crate) fn first_session(&self) -> Option<FirstSession> {
+        let session = self.session.as_ref()?;
+        session.first.clone().or_else(|| Some(FirstSession { role: session.role.clone()?, id: self.session_id()? }))
     }
 }
 
@@ -109,15 +115,16 @@ impl Access {
             }
             ends_at = active_key.ends_at.into_iter().chain(ends_at).min();
         }
-        if let Some((name, id)) = role
-            && !self.has_role(name, id).await?
-        {
-            return Ok(None);
+        let first = signed_in.session.as_ref().and_then(|session| session.first.as_ref());
+        for (name, id) in role.into_iter().chain(first.map(|first| &first.role)) {
+            if !self.has_role(name, id).await? {
+                return Ok(None);
+            }
         }
-        if let Some(id) = signed_in.session_id()
-            && self.view.load().tables().is_token_used(id.number, id.expires_at)?
-        {
-            return Ok(None);
+        for id in signed_in.session_id().into_iter().chain(first.map(|first| first.id)) {
+            if self.view.load().tables().is_token_used(id.number, id.expires_at)? {
+                return Ok(None);
+            }
         }
         Ok(Some(SignedIn { ends_at, ..signed_in }))
     }

@@ -169,7 +169,7 @@ impl Sessions {
         } else {
             Duration::MAX
         });
-        let own = signed_in.in_session(Session { role: None, policy: None, id: None });
+        let own = signed_in.in_session(Session { role: None, policy: None, id: None, first: None });
         self.access.session_keys(self.make_key(), own, duration)
     }
 
@@ -217,8 +217,9 @@ impl Sessions {
             self.uses.note(&KeyUse::id_of_role(&role.name), "sts", region, self.clock.now());
         }
         let principal = PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{}/{name}", role.name));
-        let session =
-            Session { role: Some((role.name.clone(), role.id.clone())), policy: policy.map(Arc::from), id: None };
+        let first = requester.as_ref().filter(|_| view.meta.reads_session_chains()).and_then(SignedIn::first_session);
+        let role = Some((role.name.clone(), role.id.clone()));
+        let session = Session { role, policy: policy.map(Arc::from), id: None, first };
         SignedIn::for_assumed_role(requester, principal, session)
     }
 

@@ -111,13 +111,16 @@ pub enum Body {
     Console(ConsoleClaims),
     /// Like [`Body::OfSession`], for a session that has an id.
     OfSessionWithId(SessionId, Box<Session>, Box<Body>),
+    /// Wraps the body of a session that another role session has begun.
+    OfChain(FirstSession, Box<Body>),
 }
 
 impl Body {
-    pub(crate) fn in_session(self, session: Session) -> Self {
-        match session.id {
-            Some(id) => Self::OfSessionWithId(id, Box::new(session), Box::new(self)),
-            None => Self::OfSession(Box::new(session), Box::new(self)),
+    pub(crate) fn in_session(self, mut session: Session) -> Self {
+        match (session.first.take(), session.id) {
+            (Some(first), _) => Self::OfChain(first, Box::new(self.in_session(session))),
+            (None, Some(id)) => Self::OfSessionWithId(id, Box::new(session), Box::new(self)),
+            (None, None) => Self::OfSession(Box::new(session), Box::new(self)),
         }
     }
 
@@ -126,6 +129,10 @@ impl Body {
         match self {
             Self::OfSession(session, body) => (Some(Arc::new(*session)), *body),
             Self::OfSessionWithId(id, session, body) => (Some(Arc::new(Session { id: Some(id), ..*session })), *body),
+            Self::OfChain(first, body) => {
+                let (session, body) = body.split_session();
+                (session.map(|it| Arc::new(Session { first: Some(first), ..Arc::unwrap_or_clone(it) })), body)
+            }
             body => (None, body),
         }
     }
@@ -150,9 +157,18 @@ pub struct Session {
     pub role: Option<(String, String)>,
     /// The session policy, which caps the session's permissions.
     pub policy: Option<Arc<str>>,
-    /// The [`Body`] stores this, because earlier releases read the other fields.
+    /// The [`Body`] stores this and `first`, because earlier releases read the other fields.
     #[serde(skip)]
     pub id: Option<SessionId>,
+    #[serde(skip)]
+    pub first: Option<FirstSession>,
+}
+
+/// The role session with which a chain of role sessions began. The others end with it, and with its role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirstSession {
+    pub role: (String, String),
+    pub id: SessionId,
 }
 
 /// Identifies a role session in all tokens that stem from it. Ending the session records this as a used token.

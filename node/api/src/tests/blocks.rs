@@ -1,6 +1,7 @@
 //! Tests of blocked images through the OCI and AWS APIs.
 
 use flotilla_aws::{
+    Service::Flotilla,
     ecr::{
         BatchGetImage, BatchGetImageInput, CreateRepository, GetDownloadUrlForLayer, GetDownloadUrlForLayerInput,
         ImageIdentifier, PutImage, PutImageInput,
@@ -14,7 +15,7 @@ use flotilla_aws::{
 use serde_json::json;
 
 use super::{
-    push::{codes, manifest, sha256},
+    push::{MANIFEST, codes, manifest, sha256},
     world::{KEY_ID, World},
 };
 
@@ -96,6 +97,34 @@ async fn a_blocked_image_is_denied_by_every_api_until_it_is_unblocked() {
     let audited = audited.iter().filter(|record| record.access_key_id.as_deref() == Some(KEY_ID));
     let audited: Vec<_> = audited.filter_map(|record| record.action.as_deref()).take(2).collect();
     assert_eq!(audited, ["flotilla:UnblockImage", "flotilla:BlockImage"]);
+}
+
+#[tokio::test]
+async fn a_blocked_digest_covers_its_parts_after_its_deletion() {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let world = World::for_pushes().await;
+    for blob in [&b"{}"[..], b"layer"] {
+        world.push_blob("own/app", blob).await;
+    }
+    let image = manifest(&[b"{}", b"layer"], json!({}));
+    assert_eq!(world.push_manifest("own/app", &sha256(&image), &image).await.status, 201);
+    let child = json!({"mediaType": MANIFEST, "digest": sha256(&image), "size": image.len()});
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [child]}).to_string().into_bytes();
+    let path = |kind: &str, bytes: &[u8]| format!("/v2/own/app/{kind}/{}", sha256(bytes));
+    let content_type = format!("Content-Type: {INDEX}");
+    assert_eq!(world.push("PUT", &path("manifests", &index), &[&content_type], &index).await.status, 201);
+    let block = json!({"repositoryName": "own/other", "imageDigest": sha256(&index), "reason": "r"});
+    world.json(Flotilla, "BlockImage", block).await;
+
+    for (deleted, part) in [(&index, path("manifests", &image)), (&image, path("blobs", b"layer"))] {
+        assert_eq!(world.push("DELETE", &path("manifests", deleted), &[], b"").await.status, 202);
+        // Any new block makes the node derive the blocked parts at once.
+        let other = json!({"repositoryName": "own/app", "imageTag": &sha256(deleted)[7..], "reason": "r"});
+        world.json(Flotilla, "BlockImage", other).await;
+        assert_eq!(world.pull(&part, &[]).await.status, 403, "{part}");
+    }
+    world.json(Flotilla, "UnblockImage", json!({"repositoryName": "own/other", "imageDigest": sha256(&index)})).await;
+    assert_eq!(world.pull(&path("blobs", b"layer"), &[]).await.status, 200);
 }
 
 #[tokio::test]

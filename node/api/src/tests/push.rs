@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::world::{ACCOUNT, KEY_ID, SECRET, World, basic};
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 pub(super) fn sha256(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(digest::digest(&digest::SHA256, bytes)))

@@ -11,6 +11,7 @@ use base64::{
     prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
 };
 use flotilla_aws::{
+    Service,
     ecr::{GetAuthorizationToken, GetAuthorizationTokenInput, NoInput},
     flotilla::{EndSession, GetStatus, GetStatusInput},
     iam, json,
@@ -170,6 +171,27 @@ async fn ending_a_session_ends_its_tokens_and_no_other_session() {
     let works = async |keys| caller_arn(&world, &keys).await.is_ok();
     let sessions = [works(ended).await, works(other).await, works(begin().await).await];
     assert_eq!((sessions, world.get("/v2/", &[&bearer]).await.status), ([false, true, true], 401));
+}
+
+#[tokio::test]
+async fn a_chain_of_sessions_ends_with_its_first_session_and_with_that_ones_role() {
+    let world = World::new(false).await;
+    let anyone = || trust(r#""*""#, "sts:AssumeRole", "{}");
+    let (first, further) = (role(&world, "first", anyone()).await, role(&world, "further", anyone()).await);
+    let begin_chain = async || {
+        let mut chain = vec![keys_of(&world.call::<AssumeRole>(&assume(&first)).await.unwrap().credentials)];
+        for at in 0..2 {
+            let next = world.call_with::<AssumeRole>(&chain[at], &assume(&further)).await.unwrap();
+            chain.push(keys_of(&next.credentials));
+        }
+        chain
+    };
+    let (ended, other) = (begin_chain().await, begin_chain().await);
+    let works = async |keys| caller_arn(&world, keys).await.is_ok();
+    world.call_with::<EndSession>(&ended[0], &NoInput {}).await.unwrap();
+    assert_eq!([works(&ended[1]).await, works(&ended[2]).await, works(&other[2]).await], [false, false, true]);
+    world.json(Service::Flotilla, "DeleteRoleWithPolicies", serde_json::json!({"roleName": "first"})).await;
+    assert_eq!([works(&other[1]).await, works(&other[2]).await], [false, false]);
 }
 
 #[tokio::test]

@@ -48,7 +48,7 @@ impl Attempt<'_> {
         tagged: &mut Tagged,
     ) -> Result<(), Fault> {
         let job = &self.sender.job;
-        for value @ WantedTag { tag, is_unsent, is_relayed, set_at, .. } in &wanted.tags {
+        for value @ WantedTag { tag, is_unsent, may_be_outdated, is_relayed, set_at, .. } in &wanted.tags {
             if *is_relayed && !wanted.is_in_backfill {
                 continue;
             }
@@ -60,8 +60,9 @@ impl Attempt<'_> {
                 false => tagged.differing = Some(tag.clone()),
             };
             // An image's only tag is most likely new, so that a look would only cost a round trip.
-            let found =
-                if *is_unsent && wanted.tags.len() == 1 { Ok(None) } else { self.digest_there(&reference).await };
+            let may_undo = *may_be_outdated && !self.sender.is_cluster().await?;
+            let is_likely_new = *is_unsent && wanted.tags.len() == 1 && !may_undo;
+            let found = if is_likely_new { Ok(None) } else { self.digest_there(&reference).await };
             let found = match found {
                 Err(fault) if fault.refusal.is_some() && *is_unsent => None,
                 Err(fault) if fault.is_withheld() => continue,
@@ -72,7 +73,7 @@ impl Attempt<'_> {
                 let writes = if found == *digest {
                     is_cluster && *is_unsent
                 } else {
-                    is_cluster || *is_unsent || is_fallback(tag)
+                    is_cluster || is_fallback(tag) || *is_unsent && (!may_undo || self.has_sent(&found)?)
                 };
                 if !writes {
                     note(found);
@@ -109,5 +110,12 @@ impl Attempt<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the remote has got an image from here, or would get it in a backfill.
+    fn has_sent(&self, digest: &Digest) -> Result<bool, Fault> {
+        let wanted = self.wanted(digest)?;
+        let is_stored = wanted.times.pushed_at.is_some();
+        Ok(is_stored && !wanted.stops_here || self.owes_deletion(digest, None)?)
     }
 }

@@ -17,10 +17,10 @@ use flotilla_registry::{
 use super::{Applier, OpError};
 use crate::{
     ArchiveRecord, Arrival, Outcome, PushImage, TagRecord,
-    arrivals::{TAG_MARK, migrated_key},
+    arrivals::{TAG_MARK, TagOrigin, migrated_key},
     format::{
-        ARCHIVED_IMAGES, ARRIVALS, IMAGES, MIGRATED, TAG_ARRIVALS, TAGS, decode_row, digest_key, read_tag,
-        repository_prefix, tag_key,
+        ARCHIVED_IMAGES, ARRIVALS, IMAGES, MIGRATED, RETURNED_TAGS, TAG_ARRIVALS, TAGS, decode_row, digest_key,
+        read_tag, repository_prefix, tag_key,
     },
 };
 
@@ -69,7 +69,9 @@ impl Applier<'_, '_> {
         {
             let unmoved = stored.filter(|stored| stored.digest == digest);
             if unmoved.is_none() {
-                self.put_tag_arrival(&name, tag, &digest, Some(arrival).filter(|_| !history.tag_returns))?;
+                let is_returned = history.tag_returns;
+                let origin = TagOrigin { arrival: (!is_returned).then(|| arrival.clone()), is_returned };
+                self.put_tag_origin(&name, tag, &digest, &origin)?;
             }
             if let Some(moved_at) = tagged_at.filter(|at| unmoved.is_none_or(|stored| stored.moved_at < *at)) {
                 self.put(TAGS, tag_key(&name, tag), &TagRecord { moved_at, ..record })?;
@@ -105,7 +107,7 @@ impl Applier<'_, '_> {
             // The image's other tags still belong to the registry that set them.
             for tag in self.tables().tags_of(name, digest)? {
                 if self.tables().row::<Option<Arrival>>(TAG_ARRIVALS, &tag_key(name, &tag))?.is_none() {
-                    self.put_tag_arrival(name, &tag, digest, Some(&former))?;
+                    self.put_tag_origin(name, &tag, digest, &TagOrigin::of(Some(former.clone())))?;
                 }
             }
             return Ok(true);
@@ -117,20 +119,29 @@ impl Applier<'_, '_> {
     }
 
     /// Records who has set a tag of the image `digest`.
-    pub(super) fn put_tag_arrival(
+    pub(super) fn put_tag_origin(
         &mut self,
         name: &Name,
         tag: &Tag,
         digest: &Digest,
-        arrival: Option<&Arrival>,
+        origin: &TagOrigin,
     ) -> Result<(), StoreError> {
-        match self.meta.compares_remotes() {
-            false => Ok(()),
-            true if self.tables().arrival(name, digest)?.as_ref() == arrival => {
-                self.remove(TAG_ARRIVALS, tag_key(name, tag))
-            }
-            true => self.put(TAG_ARRIVALS, tag_key(name, tag), &arrival),
+        if !self.meta.compares_remotes() {
+            return Ok(());
         }
+        self.forget_tag_origin(name, tag)?;
+        if self.tables().arrival(name, digest)? != origin.arrival {
+            self.put(TAG_ARRIVALS, tag_key(name, tag), &origin.arrival)?;
+        }
+        if origin.is_returned && self.meta.remembers_origins() {
+            self.put(RETURNED_TAGS, tag_key(name, tag), &())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_tag_origin(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
+        self.remove(TAG_ARRIVALS, tag_key(name, tag))?;
+        self.remove(RETURNED_TAGS, tag_key(name, tag))
     }
 
     /// Takes over the source's times, so that lifecycle rules select the same images on both sides.

@@ -13,7 +13,7 @@ use flotilla_registry::{
 use super::{Applier, OpError};
 use crate::{
     DeletionCause, ImageDeletion, Outcome,
-    format::{DELETIONS, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, deletions_key, digest_tag_key, tag_key},
+    format::{DELETIONS, TAGS, TAGS_BY_DIGEST, deletions_key, digest_tag_key, tag_key},
 };
 
 /// The registries that a deletion affects.
@@ -152,6 +152,7 @@ impl Applier<'_, '_> {
         }
         let tags = self.tables().tags_of(name, digest)?;
         self.send_deletion(name, digest, &tags, true, reach)?;
+        self.retain_deleted(name, digest, &tags)?;
         for tag in &tags {
             self.remove_tag(name, digest, tag)?;
             self.emit_deletion(name, digest, Some(tag))?;
@@ -159,14 +160,13 @@ impl Applier<'_, '_> {
         if tags.is_empty() {
             self.emit_deletion(name, digest, None)?;
         }
-        self.retain_deleted(name, digest, &tags)?;
         self.forget_image(name, digest)?;
         Ok(ImageDeletion::Deleted { digest: *digest, tags })
     }
 
     fn remove_tag(&mut self, name: &Name, digest: &Digest, tag: &Tag) -> Result<(), OpError> {
         self.remove(TAGS, tag_key(name, tag))?;
-        self.remove(TAG_ARRIVALS, tag_key(name, tag))?;
+        self.forget_tag_origin(name, tag)?;
         self.remove(TAGS_BY_DIGEST, digest_tag_key(name, digest, tag))?;
         self.count_deletion(name, tag)?;
         Ok(())

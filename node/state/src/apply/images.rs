@@ -182,10 +182,10 @@ impl Applier<'_, '_> {
         self.remove_manifest_if_unused(digest)
     }
 
-    /// Deletes a manifest unless an image, or a restorable deleted image, refers to it.
+    /// Deletes a manifest unless an image, a restorable deleted image or a block refers to it.
     pub(super) fn remove_manifest_if_unused(&mut self, digest: &Digest) -> Result<(), StoreError> {
         let is_referred_to = self.tables().manifest(digest)?.is_some_and(|manifest| manifest.references > 0);
-        if is_referred_to || self.tables().deleted_image_count(digest)? > 0 {
+        if is_referred_to || self.tables().deleted_image_count(digest)? > 0 || self.is_kept_for_block(digest)? {
             return Ok(());
         }
         self.remove(MANIFESTS, digest.key())?;

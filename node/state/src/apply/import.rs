@@ -20,6 +20,7 @@ use flotilla_registry::{
 use super::{Applier, OpError};
 use crate::{
     ImportImage, Outcome, PART_LIMIT, TagRecord, TagUpdate,
+    arrivals::TagOrigin,
     format::{STAGED_PARTS, TAGS, TAGS_BY_DIGEST, decode_row, digest_tag_key, empty_row, part_key, tag_key},
     records::StagedPart,
 };
@@ -168,7 +169,7 @@ impl Applier<'_, '_> {
         self.meta.last_tag_version += 1;
         let (version, now) = (self.meta.last_tag_version, self.meta.time);
         let record = TagRecord { digest, version, moved_at, validated_at: now };
-        self.put_tag_arrival(name, &update.tag, &digest, None)?;
+        self.put_tag_origin(name, &update.tag, &digest, &TagOrigin::OWN)?;
         self.put(TAGS, tag_key(name, &update.tag), &record)?;
         self.overlay.write(TAGS_BY_DIGEST, digest_tag_key(name, &digest, &update.tag), Some(empty_row()))?;
         Ok(version)

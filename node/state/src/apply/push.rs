@@ -10,7 +10,9 @@ use flotilla_registry::{
 };
 
 use super::{Applier, OpError, blobs::add_copies, images::distinct};
-use crate::{Arrival, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagRecord, TagUpdate, format::*};
+use crate::{
+    Arrival, LinkRecord, Outcome, Placement, PushBlob, PushImage, TagRecord, TagUpdate, arrivals::TagOrigin, format::*,
+};
 
 /// Maximum number of missing blobs and images listed in a refusal.
 pub(super) const MAX_LISTED_MISSING: usize = 100;
@@ -131,7 +133,7 @@ impl Applier<'_, '_> {
             (Some(tag), Some(stored)) if stored.digest == digest => {
                 if renews_tag {
                     self.put(TAGS, tag_key(&name, tag), &TagRecord { moved_at: self.time_after(&stored), ..stored })?;
-                    self.put_tag_arrival(&name, tag, &digest, None)?;
+                    self.put_tag_origin(&name, tag, &digest, &TagOrigin::OWN)?;
                 }
                 stored.version
             }

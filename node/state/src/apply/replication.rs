@@ -26,7 +26,7 @@ use flotilla_registry::{
 use super::{Applier, OpError, collection::check_batch_size};
 use crate::{
     ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationRecord, ReplicationState, WaitingImage,
-    format::{REPLICATION_QUEUE, REPLICATIONS, UNSENT_TAGS, replication_key, waiting_key},
+    format::{FORMER_REPLICATIONS, REPLICATION_QUEUE, REPLICATIONS, UNSENT_TAGS, replication_key, waiting_key},
     payloads::replication::wanted_regions,
 };
 
@@ -241,8 +241,16 @@ impl Applier<'_, '_> {
         if self.meta.compares_remotes() && Destination::from_queue_name(region).is_some() {
             let key = replication_key(name, digest, region);
             match (&before, &after) {
-                (None, Some(_)) => self.put(UNSENT_TAGS, key, &BTreeSet::<Tag>::new())?,
-                (Some(_), None) => self.remove(UNSENT_TAGS, key)?,
+                (None, Some(_)) => {
+                    if let Some(former) = stored.as_ref().filter(|_| self.meta.remembers_origins()) {
+                        self.put(FORMER_REPLICATIONS, key.clone(), former)?;
+                    }
+                    self.put(UNSENT_TAGS, key, &BTreeSet::<Tag>::new())?;
+                }
+                (Some(_), None) => {
+                    self.remove(FORMER_REPLICATIONS, key.clone())?;
+                    self.remove(UNSENT_TAGS, key)?;
+                }
                 _ => {}
             }
         }

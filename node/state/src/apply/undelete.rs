@@ -22,15 +22,16 @@ use flotilla_registry::{
 use super::{Applier, OpError, collection::check_batch_size, images::distinct, push::MAX_LISTED_MISSING};
 use crate::{
     DeletedImage, LinkRecord, MAX_LIFECYCLE_IMAGES, Outcome, TagUpdate, UNDELETE_WINDOW,
+    arrivals::TagOrigin,
     format::{
-        DELETED_BY_TIME, DELETED_IMAGES, DELETED_MANIFESTS, LINKS, corrupt, deletion_key, digest_key, empty_row,
-        read_digest_key,
+        DELETED_BY_TIME, DELETED_IMAGES, DELETED_MANIFESTS, DELETED_TAG_ORIGINS, LINKS, corrupt, deletion_key,
+        digest_key, empty_row, read_digest_key,
     },
 };
 
 impl Applier<'_, '_> {
-    /// Records an image as restorable, with the tags that it had. Call this before removing the image, so that its
-    /// manifest and blobs are never unreferenced in between.
+    /// Records an image as restorable, with the tags that it had. Call this before removing the image or its tags,
+    /// so that its manifest and blobs are never unreferenced in between.
     pub(super) fn retain_deleted(&mut self, name: &Name, digest: &Digest, tags: &[Tag]) -> Result<(), StoreError> {
         // Only pushed images are kept. A cached image can be fetched from its upstream again.
         let pushed = self.tables().image(name, digest)?.filter(|image| image.provenance == Provenance::Pushed);
@@ -43,6 +44,13 @@ impl Applier<'_, '_> {
             self.count_restorable(name, &blob, 1)?;
         }
         self.retain_foreign_layers(name, digest, &manifest)?;
+        let (of_image, mut origins) = (TagOrigin::of(self.tables().arrival(name, digest)?), Vec::new());
+        for tag in tags {
+            origins.push(self.tables().tag_origin(name, tag, digest)?);
+        }
+        if self.meta.remembers_origins() && origins.iter().any(|origin| *origin != of_image) {
+            self.put(DELETED_TAG_ORIGINS, digest_key(name, digest), &origins)?;
+        }
         let (deleted_count, deleted_at) =
             (self.tables().deleted_image_count(digest)?.saturating_add(1), self.meta.time);
         self.put(DELETED_MANIFESTS, digest.key(), &deleted_count)?;
@@ -61,6 +69,7 @@ impl Applier<'_, '_> {
         }
         self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
+        self.remove(DELETED_TAG_ORIGINS, digest_key(name, digest))?;
         self.forget_arrival(name, digest)?;
         if self.meta.restores_whole_images() && self.tables().image(name, digest)?.is_none() {
             self.forget_archiving(name, digest)?;
@@ -166,18 +175,20 @@ impl Applier<'_, '_> {
         let bytes = self.tables().manifest_bytes(digest)?.unwrap_or_default();
         let mut blobs = distinct(&manifest.blobs);
         blobs.extend(self.retained_layers(name, digest)?);
+        let origins: Vec<TagOrigin> =
+            self.tables().row(DELETED_TAG_ORIGINS, &digest_key(name, digest))?.unwrap_or_default();
         self.record_image(name, *digest, &manifest, &bytes, Provenance::Pushed)?;
         self.relink_blobs(name, blobs)?;
         self.replicate(name, digest, &manifest)?;
         let mut named = Vec::new();
-        for tag in wanted.map_or(deleted.tags, |tag| vec![tag.clone()]) {
+        for (at, tag) in wanted.map_or(deleted.tags, |tag| vec![tag.clone()]).into_iter().enumerate() {
             let stored = self.tables().tag(name, &tag)?;
             if stored.is_none() || wanted.is_some() {
                 let expect_version = stored.map_or(0, |stored| stored.version);
                 self.move_tag(name, &TagUpdate { tag: tag.clone(), expect_version }, *digest)?;
                 if wanted.is_none() {
-                    // A received image gets its tags back as received ones.
-                    self.put_tag_arrival(name, &tag, digest, self.tables().arrival(name, digest)?.as_ref())?;
+                    let of_image = TagOrigin::of(self.tables().arrival(name, digest)?);
+                    self.put_tag_origin(name, &tag, digest, origins.get(at).unwrap_or(&of_image))?;
                 }
                 named.push(Some(tag));
             }

@@ -315,6 +315,7 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record("last-tag", &crate::DeletionCause::LastTag);
     fixtures
         .record("supplier", &crate::refetch::Supplier::of(&crate::tests::support::rule("a"), &name("a/b/c")).unwrap());
+    fixtures.record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, is_returned: true }]);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -460,7 +461,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..88).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..92).collect::<Vec<u8>>());
 }
 
 #[test]

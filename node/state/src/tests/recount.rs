@@ -73,10 +73,17 @@ pub(crate) fn check(replica: &Replica) {
         let keys: BTreeSet<Vec<u8>> = replica.rows(table).into_iter().map(|(key, _)| key.to_vec()).collect();
         assert_eq!(keys, expected.remove(&table).unwrap_or_default(), "{table:?}");
     }
-    let stored: BTreeSet<Vec<u8>> = manifests.keys().chain(&deleted).map(Digest::key).collect();
+    let keys = |table| BTreeSet::from_iter(replica.rows(table).into_iter().map(|(key, _)| key.to_vec()));
+    for (part, whole) in
+        [(RETURNED_TAGS, TAGS), (DELETED_TAG_ORIGINS, DELETED_IMAGES), (FORMER_REPLICATIONS, UNSENT_TAGS)]
+    {
+        assert!(keys(part).is_subset(&keys(whole)), "{part:?}");
+    }
+    let mut stored: BTreeSet<Vec<u8>> = manifests.keys().chain(&deleted).map(Digest::key).collect();
+    let blocked = keys(BLOCKED_MANIFESTS);
+    stored.extend(keys(MANIFESTS).into_iter().filter(|key| blocked.iter().any(|row| row.starts_with(key))));
     for table in [MANIFESTS, MANIFEST_BYTES] {
-        let keys: BTreeSet<Vec<u8>> = replica.rows(table).into_iter().map(|(key, _)| key.to_vec()).collect();
-        assert_eq!(keys, stored, "{table:?}");
+        assert_eq!(keys(table), stored, "{table:?}");
     }
     for digest in manifests.keys().chain(&deleted) {
         let references = manifests.get(digest).copied().unwrap_or_default();

@@ -56,6 +56,9 @@ impl Applier<'_, '_> {
         if let Document::Gate(gate) = &document {
             self.forget_document(&DocumentId::of::<ScanGate>(&gate.scope))?;
         }
+        if let Document::Block(block) = &document {
+            self.keep_blocked_manifests(block)?;
+        }
         self.emit_block_event(&document, false)?;
         // Revisions come from a global counter, so a number is never reused, even after a document is deleted.
         self.meta.last_incarnation += 1;
@@ -106,6 +109,7 @@ impl Applier<'_, '_> {
         match &stored.document {
             Document::User(user) => self.end_grants_of(user.arn(&self.tables().settings()?.account_id))?,
             Document::Role(role) => self.end_grants_of(role.arn(&self.tables().settings()?.account_id))?,
+            Document::Block(block) => self.release_blocked_manifests(block)?,
             _ => {}
         }
         self.emit_block_event(&stored.document, true)?;

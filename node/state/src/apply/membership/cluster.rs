@@ -55,6 +55,7 @@ impl Applier<'_, '_> {
         let had_strict_policies = self.meta.has_strict_policies();
         let restored_whole_images = self.meta.restores_whole_images();
         let spared_changed_images = self.meta.spares_changed_images();
+        let kept_blocked_manifests = self.meta.keeps_blocked_manifests();
         self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
@@ -73,6 +74,9 @@ impl Applier<'_, '_> {
         }
         if !spared_changed_images && self.meta.spares_changed_images() {
             self.migrate_to_level_29()?;
+        }
+        if !kept_blocked_manifests {
+            self.keep_manifests_of_all_blocks()?;
         }
         Ok(Outcome::Done)
     }

@@ -11,6 +11,7 @@ use crate::{
     BackfillStatus, MAX_REPLICATIONS, Outcome, ReplicationOutcome, ReplicationRecord, ReplicationReport,
     ReplicationState, WaitingImage,
     apply::{Applier, OpError, collection::check_batch_size},
+    format::{FORMER_REPLICATIONS, replication_key},
 };
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -135,7 +136,9 @@ impl Applier<'_, '_> {
             && Destination::from_queue_name(region).is_some()
             && self.is_archived(name, digest)?;
         let record = ReplicationRecord { state: ReplicationState::MISSING, backfill: None, ..*stored };
-        self.put_replication(name, digest, region, stays.then_some(&record))?;
+        // For the same reason, cancelling a repetition must not erase the delivery before it.
+        let former = self.tables().row(FORMER_REPLICATIONS, &replication_key(name, digest, region))?;
+        self.put_replication(name, digest, region, stays.then_some(record).or(former).as_ref())?;
         self.leave_backfill(stored)
     }
 }
