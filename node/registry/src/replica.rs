@@ -46,6 +46,8 @@ pub enum InventoryQuery {
     Names(Vec<String>),
     /// Asks for the [`Received`] images that follow this digest.
     ReceivedAfter(Option<String>),
+    /// Asks for the [`ReceivedTag`]s of the image with this digest.
+    TagsOf(String),
 }
 
 /// A page of the images and tags that came from the asking account.
@@ -55,6 +57,13 @@ pub struct Received {
     /// Each tag with its digest.
     pub tags: Vec<(String, String)>,
     pub next: Option<String>,
+}
+
+/// A tag that came from the asking account.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReceivedTag {
+    pub tag: String,
+    pub tagged_at: Timestamp,
 }
 
 /// The images that a repository has under some tags and digests.

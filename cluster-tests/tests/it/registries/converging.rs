@@ -203,6 +203,36 @@ fn a_restored_cluster_learns_what_it_has_lost_and_passes_the_pushes_of_a_failove
 }
 
 #[test]
+fn an_expiry_spares_a_tag_that_a_restore_has_lost() {
+    let Some(mut sites) = Sites::start() else { return };
+    let all @ [released, unused, _] = &images();
+    all.iter().enumerate().for_each(|(at, image)| sites.main.push(APP, &format!("build-{at}"), image));
+    let restore = sites.back_up();
+    sites.main.push(APP, "release", released);
+    sites.settle();
+    restore(&mut sites);
+    sites.main.backfill("standby");
+    sites.main.expire(APP, "build");
+    sites.settle();
+    let there = sites.standby.client();
+    assert_eq!([has(&there, APP, "release", released), has(&there, APP, unused.digest(), unused)], [true, false]);
+}
+
+#[test]
+fn deletions_still_follow_after_a_stopped_backfill() {
+    let Some(sites @ Sites { main, .. }) = &Sites::start() else { return };
+    let [image] = images();
+    main.push(APP, "bad", &image);
+    sites.settle();
+    sites.links[2].close();
+    main.stop_new_backfill("plain");
+    sites.connect();
+    main.delete(APP, image.digest());
+    sites.settle();
+    assert!(!has(&sites.clients()[2], APP, image.digest(), &image));
+}
+
+#[test]
 fn a_returned_tag_keeps_the_standbys_own_image_there() {
     let Some(mut sites) = Sites::start() else { return };
     let [image] = images();

@@ -159,6 +159,8 @@ impl Attempt<'_> {
             if spares_tags || !self.writer.has_ecr_api() {
                 self.check_unneeded(digest, since, spares_tags, cause).await?;
             }
+        } else if cause != DeletionCause::Request {
+            self.check_tags_are_known(digest).await?;
         }
         self.sender.job.confirm_leadership().await?;
         if !self.owes_deletion(digest, None)? {

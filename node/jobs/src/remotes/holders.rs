@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Manifest, Reference, Walk};
+use flotilla_registry::replica::{InventoryQuery, ReceivedTag};
 use flotilla_state::DeletionCause;
 use flotilla_upstream::WriteRefusal;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
     fault::Fault,
-    inventory::{MAX_LOOKUPS, patiently},
+    inventory::{MAX_LOOKUPS, patiently, unfit_answer},
     sender::{Attempt, PRESENCE_TTL},
     tags::is_fallback,
 };
@@ -70,6 +71,21 @@ impl Attempt<'_> {
                     WriteRefusal::Rejected,
                     format!("{holder} still needs {}@{image} there", self.there),
                 ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the image has a tag at another cluster that came from here, and that this cluster has neither deleted nor
+    /// moved. A restore or a promotion may have lost that tag, so its lifecycle rules did not see it.
+    pub(super) async fn check_tags_are_known(&self, image: &Digest) -> Result<(), Fault> {
+        let received: Vec<ReceivedTag> = self.ask(InventoryQuery::TagsOf(image.to_string())).await?;
+        for ReceivedTag { tag, tagged_at } in received {
+            let tag = tag.parse().map_err(|_| unfit_answer())?;
+            let here = self.sender.job.view.load().tables().tag(self.here, &tag)?;
+            if here.is_none_or(|record| record.moved_at < tagged_at) && !self.owes_deletion(image, Some(&tag))? {
+                let text = format!("{tag} still needs {}@{image} there", self.there);
+                return Err(Fault::refused(WriteRefusal::Rejected, text));
             }
         }
         Ok(())

@@ -84,6 +84,10 @@ impl WriteRequest<'_> {
                 let after = after.map(|digest| digest.parse()).transpose().map_err(|_| invalid())?;
                 images.received(permit, name, account_id, after).await.map(|it| serde_json::json!(it))
             }
+            Ok(InventoryQuery::TagsOf(digest)) => {
+                let digest = digest.parse().map_err(|_| invalid())?;
+                images.received_tags(permit, name, account_id, &digest).await.map(|it| serde_json::json!(it))
+            }
             _ => return Err(invalid()),
         };
         Ok(json(&answer.map_err(|error| self.service_error(&error))?))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{
     image::Provenance,
-    replica::{Inventory, InventoryEntry, MAX_INVENTORY_NAMES, Received, Removal},
+    replica::{Inventory, InventoryEntry, MAX_INVENTORY_NAMES, Received, ReceivedTag, Removal},
 };
 use flotilla_state::{Arrival, ImageDeletion, Op, Spared};
 use flotilla_transfer::Availability;
@@ -100,6 +100,29 @@ impl Images {
             );
         }
         Ok(Received { digests, tags, next: page.get(MAX_INVENTORY_NAMES - 1).map(|last| last.digest.to_string()) })
+    }
+
+    /// Lists the tags of an image that came from the cluster of `account`.
+    ///
+    /// # Errors
+    /// Fails without a majority.
+    pub async fn received_tags(
+        &self,
+        _: Permit<'_>,
+        name: &Name,
+        account: &str,
+        digest: &Digest,
+    ) -> Result<Vec<ReceivedTag>, ServiceError> {
+        self.proposer.barrier().await?;
+        let (view, mut received) = (self.view.load(), Vec::new());
+        for tag in view.tables().tags_of(name, digest)? {
+            if is_from(view.tables().tag_arrival(name, &tag, digest)?, account)
+                && let Some(record) = view.tables().tag(name, &tag)?
+            {
+                received.push(ReceivedTag { tag: tag.to_string(), tagged_at: record.moved_at });
+            }
+        }
+        Ok(received)
     }
 
     /// Returns the reason, if any, why a deletion in the cluster of `account` must not follow.

@@ -97,7 +97,7 @@ impl World {
 
     fn step(&mut self) {
         let (side, any) = (usize::from(self.rng.chance(0.3)), self.rng.below(3) as usize);
-        match self.rng.below(24) {
+        match self.rng.below(25) {
             0..5 => self.push_new(any),
             5 | 6 => {
                 let image = Image::oci(self.rng.draw(), &[100]);
@@ -122,6 +122,11 @@ impl World {
                 self.sites.links[any].close();
             }
             22 => self.sites.connect(),
+            23 => {
+                println!("the link to {PLAIN} fails, and a backfill is started and stopped");
+                self.sites.links[PLAIN].close();
+                self.sites.main.stop_new_backfill("plain");
+            }
             _ => {
                 println!("{side} is killed");
                 let site = if side == MAIN { &mut self.sites.main } else { &mut self.sites.standby };

@@ -115,6 +115,21 @@ impl Site {
         });
     }
 
+    /// Starts a backfill to a remote that is down, and stops it once it has queued its images.
+    #[track_caller]
+    pub fn stop_new_backfill(&self, remote: &str) {
+        self.run(&format!("replication backfill start {remote}"));
+        let backfill = || self.aws().ecr("ListReplicationBackfills", &json!({}))["backfills"][0].take();
+        let has_ended = || ["STOPPED", "COMPLETE", "FAILED"].iter().any(|it| backfill()["status"] == *it);
+        let lags = || self.aws().flotilla("DescribeReplication", &json!({}))["remotes"].take();
+        let waits = || lags().as_array().unwrap().iter().any(|lag| lag["name"] == remote && !is_empty(lag));
+        wait_for("a waiting image", WAIT_TIMEOUT, || waits() || has_ended());
+        self.command(&format!("replication backfill stop {}", backfill()["replicationBackfillId"].as_str().unwrap()))
+            .output()
+            .unwrap();
+        wait_for("the backfill's end", WAIT_TIMEOUT, has_ended);
+    }
+
     /// Runs a lifecycle rule once that keeps the newest image with such a tag.
     pub fn expire(&self, repository: &str, prefix: &str) {
         let selection = json!({"tagStatus": "tagged", "tagPrefixList": [prefix], "countType": "imageCountMoreThan", "countNumber": 1});
