@@ -111,12 +111,16 @@ impl Migrations {
     }
 
     /// Starts a run of the migration with this host, prefix and mode. A run that the same caller has started with the
-    /// same settings continues instead.
+    /// same settings continues instead. Also returns the migration that was replaced.
     ///
     /// # Errors
     /// As [`Rules::check_login`]. `Denied` if the caller would end another's migration, and may not remove it.
     /// `Refused(Limit)` if there are too many migrations that have not ended.
-    pub async fn start(&self, permit: Permit<'_>, mut settings: MigrationSettings) -> Result<Migration, ServiceError> {
+    pub async fn start(
+        &self,
+        permit: Permit<'_>,
+        mut settings: MigrationSettings,
+    ) -> Result<(Migration, Option<Migration>), ServiceError> {
         self.proposer.barrier().await?;
         if !self.view.load().meta.knows_remotes() {
             let why = "migrations work from level 15 on: upgrade all nodes, and see `flotilla upgrade status`";
@@ -128,27 +132,27 @@ impl Migrations {
         settings.repositories.dedup();
         let (id, by) = (id_of(&settings), caller.requester());
         for _ in 0..MAX_ATTEMPTS {
-            let (expect_revision, former) = match self.stored(&id)? {
+            let (expect_revision, former, replaced) = match self.stored(&id)? {
                 Some(StoredMigration { migration, revision, .. }) => {
                     let is_same = migration.settings == settings
                         && (&migration.by.principal, &migration.by.session_policy)
                             == (&by.principal, &by.session_policy);
                     // A scheduled run leaves out what was deleted here, so it cannot stand for a caller's run.
                     if is_same && migration.run.ended_at.is_none() && !migration.run.is_scheduled {
-                        return Ok(migration);
+                        return Ok((migration, None));
                     }
                     self.check_replacement(caller, &migration).await?;
                     let completed_at = migration.run.completed_at.filter(|_| migration.settings == settings);
-                    (revision, MigrationRun { completed_at, ..*migration.run })
+                    (revision, MigrationRun { completed_at, ..*migration.run.clone() }, Some(migration))
                 }
-                None => self.make_room().await.map(|()| (0, MigrationRun::default()))?,
+                None => self.make_room().await.map(|()| (0, MigrationRun::default(), None))?,
             };
             let run = Box::new(former.next(self.host.clock.now(), false));
             let migration = Migration { id: id.clone(), by: by.clone(), settings: settings.clone(), run };
             let op = Op::PutDocument { expect_revision, document: Box::new(migration.clone().into()) };
             match self.proposer.propose_without_key(permit, op).await {
                 Err(ServiceError::Refused(Refusal::Moved | Refusal::DocumentExists(_) | Refusal::NoDocument(_))) => {}
-                outcome => return outcome.map(|_| migration),
+                outcome => return outcome.map(|_| (migration, replaced)),
             }
         }
         Err(Refusal::Moved.into())
@@ -160,7 +164,7 @@ impl Migrations {
         let (own, theirs) = (&caller.principal, &migration.by.principal);
         let roles = own.session_of(&account).zip(theirs.session_of(&account));
         let is_own = own == theirs || roles.is_some_and(|((own, _), (theirs, _))| own == theirs);
-        if !is_own && (migration.run.ended_at.is_none() || migration.settings.interval.is_some()) {
+        if !is_own && migration.is_at_work() {
             self.services.access.allow(caller, Action("flotilla:DeleteMigration"), &Resource::Registry).await?;
         }
         Ok(())
@@ -255,8 +259,7 @@ impl Migrations {
         if all.len() < Family::Migration.limit() {
             return Ok(());
         }
-        let is_over = |it: &Migration| it.run.ended_at.is_some() && it.settings.interval.is_none();
-        let oldest = all.iter().filter(|it| is_over(&it.migration)).min_by_key(|it| it.migration.run.ended_at);
+        let oldest = all.iter().filter(|it| !it.migration.is_at_work()).min_by_key(|it| it.migration.run.ended_at);
         match oldest {
             Some(oldest) => self.proposer.propose_as_node(oldest.deletion()).await.map(drop),
             None => Ok(()),

@@ -110,6 +110,8 @@ shapes! {
 
     MigrationOutput {
         migration: MigrationDescription,
+        + /// Says if the call has replaced a running or repeating migration that selects other images.
+        warning: String,
     }
 
     DescribeMigrationsInput {
@@ -140,6 +142,8 @@ shapes! {
         counts: MigrationCounts,
         + /// The prefix below which the repositories are stored here.
         prefix: String,
+        + /// A value that changes with the list of repositories and with the filters.
+        selection: String,
         + /// The time between runs; absent if the migration does not repeat.
         interval_seconds: u64,
         + /// Absent while the run is in progress.

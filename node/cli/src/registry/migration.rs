@@ -13,8 +13,8 @@ use std::{
 use clap::{Args, Subcommand};
 use flotilla_aws::flotilla::{
     DeleteMigration, DeleteMigrationInput, DescribeMigrations, DescribeMigrationsInput, ListMigrationNotes,
-    ListMigrationNotesInput, MigrationDescription, MigrationMode, MigrationNote, MigrationStatus, StartMigration,
-    StartMigrationInput,
+    ListMigrationNotesInput, MigrationDescription, MigrationMode, MigrationNote, MigrationOutput, MigrationStatus,
+    StartMigration, StartMigrationInput,
 };
 use serde::Serialize;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ use crate::{
     error::CliError,
     files::input,
     output::{plain, progress::Progress},
-    session::{Report, Session, paged},
+    session::{Report, Session, WARNING, paged},
     time_arg,
 };
 
@@ -137,7 +137,8 @@ pub(crate) async fn migrate(options: MigrateOptions, session: &Session) -> Resul
         custom_role_arn: login.custom_role_arn.clone(),
         interval_seconds,
     };
-    let started = login.undo_if_refused(session.call::<StartMigration>(&input).await, session).await?.migration;
+    let MigrationOutput { migration: started, warning } =
+        login.undo_if_refused(session.call::<StartMigration>(&input).await, session).await?;
     let mut report = if options.background {
         let id = plain(&started.migration_id);
         let text = format!("migration {id} is running: `flotilla migration show {id} --wait` follows it\n");
@@ -146,6 +147,7 @@ pub(crate) async fn migrate(options: MigrateOptions, session: &Session) -> Resul
         follow(started, session).await?
     };
     report.notes.extend(login.notes);
+    report.notes.extend(warning.map(|text| format!("{WARNING}{}", plain(&text))));
     Ok(report)
 }
 
@@ -227,6 +229,13 @@ async fn wait_for_end(
         match describe(&migration.migration_id, session).await {
             // Behind a load balancer, a node that lags may still describe the end of the previous run.
             Ok(described) if described.started_at < migration.started_at => {}
+            // Nodes of release 0.3.0 name no selection.
+            Ok(described)
+                if described.selection.as_ref().zip(migration.selection.as_ref()).is_some_and(|(a, b)| a != b) =>
+            {
+                let by = plain(&described.started_by);
+                return Err(CliError::Outcome(format!("{by} has replaced this run by one with other filters")));
+            }
             Ok(described) => (migration, answered_at) = (described, Instant::now()),
             Err(error) if error.is_transient() && answered_at.elapsed() < PATIENCE => {}
             Err(error) => return Err(error),

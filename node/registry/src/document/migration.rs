@@ -107,6 +107,11 @@ pub enum RunNoteKind {
 }
 
 impl Migration {
+    /// Returns whether a run is in progress, or will follow.
+    pub fn is_at_work(&self) -> bool {
+        self.run.ended_at.is_none() || self.settings.interval.is_some()
+    }
+
     /// Returns whether the migration repeats, and its last run has left something behind.
     pub fn is_failing(&self) -> bool {
         self.settings.interval.is_some_and(|interval| self.run.is_behind(interval))

@@ -6,6 +6,7 @@ use flotilla_aws::flotilla::{MigrationMode, MigrationNoteKind};
 use flotilla_base::RequestId;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
+    Glob,
     access::{Action, Resource},
     document::{Migration, MigrationSettings, RunMode, RunNote, RunNoteKind},
 };
@@ -127,7 +128,7 @@ impl<'a> Run<'a> {
 
     async fn walk_repositories(&self) -> Result<(), Trouble> {
         let settings = self.source.patiently(Content::Manifest, || std::future::ready(self.source_settings())).await?;
-        let mut names = self.repositories().await?;
+        let (mut names, idle_patterns) = self.repositories().await?;
         self.journal.lock().skip_finished(&mut names);
         let mut window = Window::new(MAX_REPOSITORIES);
         for name in names {
@@ -135,14 +136,18 @@ impl<'a> Run<'a> {
             window.add(self.walk_repository(name, settings.as_ref())).await?;
         }
         window.finish().await?;
+        for pattern in idle_patterns {
+            let idle = Trouble::Unsupported("the pattern matches no repository of the source".to_owned());
+            self.note_trouble(Scope::default(), pattern, idle);
+        }
         if let Some(Settings { bringer, job }) = &settings {
             self.bring_settings(Scope::default(), || bringer.registry(job)).await?;
         }
         Ok(())
     }
 
-    /// Returns the sorted names of the source's repositories that pass the filters.
-    async fn repositories(&self) -> Result<Vec<String>, Trouble> {
+    /// Returns the sorted names of the source's repositories that pass the filters, and the patterns that include none.
+    async fn repositories(&self) -> Result<(Vec<String>, Vec<String>), Trouble> {
         let list = || async move {
             let client = self.source.client()?;
             if client.has_ecr_api() {
@@ -164,12 +169,14 @@ impl<'a> Run<'a> {
             )),
         })?;
         let count = listed.len();
+        let is_idle = |glob: &&Glob| !listed.iter().any(|name| glob.matches(name));
+        let idle = Vec::from_iter(self.settings.names.include.iter().filter(is_idle).map(|it| it.0.clone()));
         let selected = listed.into_iter().filter(|name| self.settings.selects(name));
         let cut: BTreeSet<_> = selected.map(|name| name[..name.floor_char_boundary(MAX_NAME_BYTES)].into()).collect();
         if cut.is_empty() && count > 0 {
             return Err(Trouble::Run(format!("no repository passes the filters; the source has {count}")));
         }
-        Ok(cut.into_iter().collect())
+        Ok((cut.into_iter().collect(), idle))
     }
 
     async fn walk_repository(&self, listed: String, settings: Option<&Settings<'_>>) -> Result<(), Trouble> {

@@ -1,14 +1,18 @@
 //! Migrated images come back whole, and outlive lifecycle rules as they do at their source.
 
-use std::fs;
+use std::{fs, process::Stdio};
 
 use cluster_tests::{Image, wait_for};
+use serde_json::json;
 
 use super::{
     images,
     sites::{APP, Sites, has},
 };
-use crate::support::common::WAIT_TIMEOUT;
+use crate::{
+    registries::sending::fixture::{FIRST, rule},
+    support::common::WAIT_TIMEOUT,
+};
 
 #[test]
 fn a_new_tag_brings_a_deleted_or_archived_image_back_with_its_parts() {
@@ -57,4 +61,65 @@ fn a_migration_does_not_undo_a_deletion_that_its_source_has_not_followed() {
     main.delete(APP, "candidate");
     main.run("migrate plain.example.com");
     assert_eq!(main.digest_of(APP, "candidate"), None);
+}
+
+#[test]
+fn a_restored_image_does_not_roll_back_the_tag_of_its_source() {
+    let Some(sites @ Sites { main, plain, .. }) = &Sites::start() else { return };
+    let [old, new] = images();
+    plain.push(APP, "latest", &old);
+    main.run("migrate plain.example.com");
+    main.push(APP, "known-good", &old);
+    sites.settle();
+    main.delete(APP, old.digest());
+    plain.push(APP, "latest", &new);
+    main.run(&format!("image restore {APP}@{}", old.digest()));
+    sites.settle();
+    main.run("migrate plain.example.com");
+    let [here, _, there] = sites.clients();
+    assert_eq!([here, there].map(|client| has(&client, APP, "latest", &new)), [true, true]);
+}
+
+#[test]
+fn a_backfill_does_not_roll_back_the_source_with_a_tag_that_the_standby_has_returned() {
+    let Some(mut sites) = Sites::start() else { return };
+    let [old, new] = images();
+    let restore = sites.back_up();
+    sites.plain.push(APP, "latest", &old);
+    sites.main.run("migrate plain.example.com");
+    sites.settle();
+    restore(&mut sites);
+    let Sites { main, standby, plain, .. } = &sites;
+    plain.push(APP, "latest", &new);
+    standby.set_rules(&[rule(FIRST, false)]);
+    standby.backfill("main");
+    main.run("migrate plain.example.com");
+    main.backfill("plain");
+    assert!(has(&sites.clients()[2], APP, "latest", &new));
+    assert_eq!(main.compare("plain")["TAG"], json!(["app:latest"]));
+}
+
+#[test]
+fn a_command_fails_if_its_run_was_replaced_or_has_compared_nothing() {
+    let Some(sites @ Sites { main, plain, .. }) = &Sites::start() else { return };
+    ["shop/app", "blog/app"].iter().for_each(|name| plain.push(name, "v1", &Image::oci(1, &[100])));
+    let migrate = |options: &str| main.command(&format!("migrate plain.example.com {options}"));
+    sites.links[2].close();
+    let first = migrate("--include shop/*").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_for("the first run", WAIT_TIMEOUT, || main.run("migration list").contains("plain.example.com"));
+    let second = migrate("--include blog/* --background").output().unwrap();
+    sites.connect();
+    let first = first.wait_with_output().unwrap();
+    let compare = |options: &str| migrate(&format!("--compare --include blog/* {options}")).output().unwrap();
+    main.run("migrate plain.example.com --include blog/*");
+    for (output, succeeds, expected) in [
+        (first, false, "replaced this run"),
+        (second, true, "has replaced a running"),
+        (compare("--include shop"), false, "matches no repository"),
+        (compare("--include-tag v.*"), false, "found no image"),
+        (compare("--include-tag v*"), true, "none"),
+    ] {
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.success() == succeeds && said.contains(expected), "{expected}: {said}");
+    }
 }

@@ -13,6 +13,7 @@ use flotilla_registry::{
     Glob,
     document::{GlobFilter, Login, Migration, MigrationSettings, RunMode, RunNote, RunNoteKind},
 };
+use serde_json::json;
 
 use crate::aws::{
     Call, Failure, calls,
@@ -54,7 +55,11 @@ async fn start(call: Call<'_>, input: StartMigrationInput) -> Result<MigrationOu
         anonymous_allowed: input.anonymous_allowed,
         interval: input.interval_seconds.map(Duration::from_secs),
     };
-    Ok(MigrationOutput { migration: shape(call.services().migrations.start(call.permit, settings).await?) })
+    let (started, replaced) = call.services().migrations.start(call.permit, settings).await?;
+    let warning = replaced
+        .filter(|former| former.is_at_work() && selection_of(&former.settings) != selection_of(&started.settings))
+        .map(|_| "this has replaced a running or repeating migration of the same source with other filters".to_owned());
+    Ok(MigrationOutput { migration: shape(started), warning })
 }
 
 async fn describe(call: Call<'_>, input: DescribeMigrationsInput) -> Result<DescribeMigrationsOutput, Failure> {
@@ -82,7 +87,13 @@ async fn list_notes(call: Call<'_>, input: ListMigrationNotesInput) -> Result<Li
 
 async fn delete(call: Call<'_>, input: DeleteMigrationInput) -> Result<MigrationOutput, Failure> {
     let deleted = call.services().migrations.delete(call.permit, &input.migration_id).await?;
-    Ok(MigrationOutput { migration: visible_shape(call, deleted).await? })
+    Ok(MigrationOutput { migration: visible_shape(call, deleted).await?, warning: None })
+}
+
+/// Returns a short value that differs between settings which select different images.
+fn selection_of(settings: &MigrationSettings) -> String {
+    let selection = json!([settings.repositories, settings.names, settings.tags]).to_string();
+    blake3::hash(selection.as_bytes()).to_hex()[..12].to_owned()
 }
 
 fn note_shape(RunNote { kind, subject, reason, .. }: RunNote) -> MigrationNote {
@@ -108,6 +119,7 @@ fn shape(migration: Migration) -> MigrationDescription {
     counts += run.unfinished_counts;
     MigrationDescription {
         migration_id: id,
+        selection: Some(selection_of(&settings)),
         host: settings.host,
         mode: match settings.mode {
             RunMode::Copy => MigrationMode::Copy,

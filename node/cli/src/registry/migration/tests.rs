@@ -34,7 +34,7 @@ async fn a_run_is_followed_past_a_lost_connection_and_a_node_that_lags() {
 #[tokio::test]
 async fn only_a_complete_comparison_says_that_nothing_differs() {
     for (status, failures) in [("COMPLETE", 0), ("INCOMPLETE", 1), ("FAILED", 0)] {
-        let mut ended = migration(status, 1, &json!({"failures": failures}));
+        let mut ended = migration(status, 1, &json!({"failures": failures, "images": 1}));
         ended["mode"] = "COMPARE".into();
         let node = FakeNode::start(&[(200, &json!({"migration": ended}).to_string()), (200, "{}")]).await;
         let report = execute_line(&node, &["migrate", "old.example", "--compare"]).await.unwrap();

@@ -90,9 +90,14 @@ pub(super) fn summary(migration: &MigrationDescription) -> String {
 
 /// Says why a run that has ended is not complete.
 pub(super) fn shortfall(migration: &MigrationDescription) -> Option<String> {
-    let MigrationCounts { failures, differences, .. } = migration.counts;
+    let MigrationCounts { failures, differences, images, .. } = migration.counts;
     let kind = kind(migration);
     match migration.status {
+        MigrationStatus::Complete
+            if migration.mode == MigrationMode::Compare && images == 0 && is_counted(migration) =>
+        {
+            Some("the comparison has found no image at the source that passes the filters".to_owned())
+        }
         MigrationStatus::Complete | MigrationStatus::InProgress => None,
         MigrationStatus::Failed => {
             Some(format!("the {kind} has failed: {}", migration.reason.as_deref().unwrap_or("no reason is given")))
