@@ -80,6 +80,10 @@ fn helm_oras_crane_and_buildx_publish_what_they_cannot_pull_until_it_is_signed()
     site.push(APP, "v2", &Image::of_layers(2, image.layers().to_vec()));
     pulls.iter().for_each(|(tool, arguments)| drop(run(&mut line(tool, arguments))));
     assert_refused(line(crane, "pull HOST/team/app:v2 other-config.tar"));
+    // Nor must an unsigned artifact hold back the file that it shares with an attachment.
+    run(&mut line(oras, "push --plain-http HOST/team/app:v1-sbom root.json"));
+    let file = Content::from_bytes(fs::read(cosign.public_key().with_file_name("root.json")).unwrap());
+    run(&mut line(crane, &format!("blob HOST/team/app@{}", file.digest())));
     site.aws().ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
     assert_refused(line(crane, "copy HOST/team/app:v2 HOST/other/app:v2"));
 }

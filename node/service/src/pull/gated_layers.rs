@@ -102,12 +102,16 @@ impl Pull {
     }
 }
 
-fn blobs_of(view: &View, image: &Digest) -> Result<Vec<Digest>, StoreError> {
-    let manifest = Manifest::parse(None, &view.tables().manifest_bytes(image)?.unwrap_or_default());
-    Ok(manifest.iter().flat_map(Manifest::named_blobs).map(|blob| blob.digest).collect())
+fn manifest_of(view: &View, image: &Digest) -> Result<Option<Manifest>, StoreError> {
+    Ok(Manifest::parse(None, &view.tables().manifest_bytes(image)?.unwrap_or_default()).ok())
 }
 
-/// Finds the images that name a blob, newest first. Attachments count only if no other image does.
+fn blobs_of(view: &View, image: &Digest) -> Result<Vec<Digest>, StoreError> {
+    Ok(manifest_of(view, image)?.iter().flat_map(Manifest::named_blobs).map(|blob| blob.digest).collect())
+}
+
+/// Finds the images that name a blob, newest first. Attachments come last, and count only if all others are inert:
+/// their readers get the same files, but no engine or chart must be completed from them.
 struct Owners {
     view: Arc<View>,
     repository: Name,
@@ -118,7 +122,7 @@ struct Owners {
     unread: Vec<(Timestamp, Digest)>,
     /// The number of images that name the blob and have not been found.
     left: u64,
-    /// The attachments with the blob, or `None` once another image was found.
+    /// The attachments with the blob, or `None` once an image was found that is not inert.
     attachments: Option<VecDeque<Digest>>,
 }
 
@@ -153,7 +157,9 @@ impl Owners {
             }
             self.left -= 1;
             if !only_carries(&self.view, &self.repository, &image, &self.blob)? {
-                self.attachments = None;
+                if !manifest_of(&self.view, &image)?.is_some_and(|manifest| manifest.is_inert()) {
+                    self.attachments = None;
+                }
                 return Ok(Some(image));
             }
             if let Some(attachments) = &mut self.attachments {
@@ -167,9 +173,7 @@ impl Owners {
 /// Returns whether `image` is an attachment that has the blob as a file. Such a manifest passes the gates with any
 /// files, so it cannot vouch for another image's layer.
 fn only_carries(view: &View, repository: &Name, image: &Digest, blob: &Digest) -> Result<bool, StoreError> {
-    let Ok(manifest) = Manifest::parse(None, &view.tables().manifest_bytes(image)?.unwrap_or_default()) else {
-        return Ok(false);
-    };
+    let Some(manifest) = manifest_of(view, image)? else { return Ok(false) };
     Ok(manifest.is_inert()
         && manifest.blobs[0].digest != *blob
         && view.tables().tags_of(repository, image)?.iter().all(|tag| tag.subject().is_some()))
