@@ -151,9 +151,8 @@ impl Rollouts {
                 }
             }
             for refusal in activity.iter().flat_map(|it| &it.refusals) {
-                let requested = images.iter().map(|it| &it.requested);
-                for image in requested.filter(|it| refusal.idle_ms <= it.idle_ms && refusal.concerns(it)) {
-                    tallies.entry(Subject::image(&image.repository, image.digest)).or_default().add_refusal();
+                for image in images.iter().filter(|it| refusal.stops(&it.requested, &it.missing)) {
+                    tallies.entry(image.subject()).or_default().add_refusal();
                 }
             }
             for (subject, tally) in tallies {

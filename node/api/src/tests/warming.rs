@@ -140,6 +140,35 @@ async fn a_rollout_whose_layer_is_refused_has_stopped() {
     assert_eq!(lanes, [(RolloutState::Stopped, 40_002), (RolloutState::Stopped, 40_000)]);
 }
 
+#[tokio::test]
+async fn a_rollout_has_stopped_while_the_upstream_withholds_the_manifest_of_a_platform() {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let world = World::new(false).await;
+    let images = ["amd", "arm"].map(|name| world.upstream.put_image("app", name, name.as_bytes()));
+    let children = images.each_ref().map(|(digest, bytes)| {
+        json!({"mediaType": super::push::MANIFEST, "digest": digest.to_string(), "size": bytes.len()})
+    });
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": children}).to_string();
+    for reference in ["v1".to_owned(), digest_of(index.as_bytes()).to_string()] {
+        world.upstream.put(format!("/v2/app/manifests/{reference}"), INDEX, index.as_bytes());
+    }
+    let path = format!("/v2/app/manifests/{}", images[1].0);
+    let send_arm = |bytes: &[u8]| world.upstream.put(path.clone(), super::push::MANIFEST, bytes);
+    send_arm(&images[0].1);
+    let pull = async |path: String| world.pull(&format!("/v2/quay/app/{path}"), &[]).await.status;
+    assert_eq!([pull("manifests/v1".into()).await, pull(format!("manifests/{}", images[0].0)).await], [200; 2]);
+    for blob in [&b"amd"[..], br#"{"tag":"amd"}"#] {
+        assert_eq!(pull(format!("blobs/{}", digest_of(blob))).await, 200);
+        world.wait_for_fill(blob).await;
+    }
+    let state = async || world.call::<ListRollouts>(&ListRolloutsInput::default()).await.unwrap().rollouts[0].state;
+    assert_eq!(pull(format!("manifests/{}", images[1].0)).await, 502);
+    assert_eq!(state().await, RolloutState::Stopped);
+    send_arm(&images[1].1);
+    assert_eq!(pull(format!("manifests/{}", images[1].0)).await, 200);
+    assert_ne!(state().await, RolloutState::Stopped);
+}
+
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).
 #[tokio::test]
 async fn a_warming_job_uses_its_requesters_current_permissions() {

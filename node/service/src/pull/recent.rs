@@ -30,19 +30,22 @@ pub(crate) struct RecentImage {
     pub idle_ms: u64,
 }
 
-/// The last request for a manifest that a gate, a block, a policy or a rate limit has refused.
+/// The last request for a manifest that was refused or has failed.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RecentRefusal {
     repository: Name,
     reference: String,
-    pub idle_ms: u64,
+    idle_ms: u64,
 }
 
 impl RecentRefusal {
-    pub(crate) fn concerns(&self, image: &RecentImage) -> bool {
+    /// Returns whether this was the latest request for an image, or one for a child that is still `missing`.
+    pub(crate) fn stops(&self, image: &RecentImage, missing: &[Digest]) -> bool {
+        let digest = self.reference.parse::<Digest>().ok();
+        let is_named =
+            digest == Some(image.digest) || image.tag.as_ref().is_some_and(|it| it.as_str() == self.reference);
         self.repository == image.repository
-            && (image.tag.as_ref().is_some_and(|tag| tag.as_str() == self.reference)
-                || image.digest.to_string() == self.reference)
+            && (is_named && self.idle_ms <= image.idle_ms || digest.is_some_and(|child| missing.contains(&child)))
     }
 }
 

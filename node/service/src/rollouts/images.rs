@@ -41,10 +41,13 @@ pub(super) struct Image {
     /// The blobs of the image and its children that any machine has asked for. Each has its length, except for a
     /// layer with `urls`, which the repository need not have.
     pub blobs: BTreeMap<Digest, u64>,
+    /// The children that are not stored.
+    #[serde(skip)]
+    pub missing: Vec<Digest>,
 }
 
 impl Image {
-    fn subject(&self) -> Subject {
+    pub(super) fn subject(&self) -> Subject {
         Subject::image(&self.requested.repository, self.requested.digest)
     }
 }
@@ -74,11 +77,14 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
     let (tables, mut images, mut children) = (view.tables(), Vec::new(), BTreeSet::new());
     let (mut lookups, mut room) = (0..MAX_LOOKUPS, MAX_BLOBS);
     for requested in requested {
-        let (mut waiting, mut blobs) = (vec![requested.digest], BTreeMap::new());
+        let (mut waiting, mut blobs, mut missing) = (vec![requested.digest], BTreeMap::new(), Vec::new());
         while let Some(digest) = waiting.pop()
             && lookups.next().is_some()
         {
-            let Some(record) = tables.image(&requested.repository, &digest)? else { continue };
+            let Some(record) = tables.image(&requested.repository, &digest)? else {
+                missing.push(digest);
+                continue;
+            };
             let Some(manifest) = tables.parsed_manifest(&record)? else { continue };
             children.extend((digest != requested.digest).then(|| Subject::image(&requested.repository, digest)));
             waiting.extend(manifest.child_digests());
@@ -88,7 +94,7 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
         }
         if blobs.len() <= room && (!blobs.is_empty() || active.contains(&requested.digest)) {
             room -= blobs.len();
-            images.push(Image { requested, blobs });
+            images.push(Image { requested, blobs, missing });
         }
     }
     images.retain(|image| image.requested.tag.is_some() || !children.contains(&image.subject()));

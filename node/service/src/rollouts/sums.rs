@@ -69,7 +69,7 @@ impl Tally {
     /// Records that the node refuses the image. The machines that it turns away download nothing, and so do not count.
     pub(super) fn add_refusal(&mut self) {
         self.state = self.state.min(RolloutState::Stopped);
-        self.failure = Some("a gate, block, policy or limit refused the last pull".to_owned());
+        self.failure = Some("the last pull of a manifest failed or was refused".to_owned());
     }
 
     pub(super) fn of_machine(self, name: &str, group: &str) -> RolloutMachines {
