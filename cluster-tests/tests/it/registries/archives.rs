@@ -1,7 +1,9 @@
 //! Exports, imports and warms images that share parts or have several platforms.
 
+use std::fs;
+
 use cluster_tests::{Content, Image};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::sending::fixture::{FIRST, Site};
 
@@ -32,4 +34,43 @@ fn a_platform_is_found_in_nested_indexes_and_in_its_plainest_variant() {
     assert!(said.contains(index.children[1].digest()), "{said}");
     site.push("app", "nested", &Image::index(vec![index, Image::index(vec![Image::oci_for("arm64", 3, &[9])])]));
     site.run("cache warm app:nested --platform linux/arm64");
+}
+
+#[test]
+fn two_images_of_an_archive_never_get_one_name() {
+    let site = Site::start(FIRST, 1, &[]);
+    let folder = site.cluster.node(0).folder().join("layout");
+    fs::create_dir(&folder).unwrap();
+    let entries = [("staging.example", 1), ("prod.example", 2)].map(|(host, seed)| {
+        let annotations = json!({"org.opencontainers.image.ref.name": format!("{host}/shop/app:v1")});
+        json!({"digest": Image::oci(seed, &[9]).digest(), "size": 1, "annotations": annotations})
+    });
+    fs::write(folder.join("index.json"), json!({"schemaVersion": 2, "manifests": entries}).to_string()).unwrap();
+    fs::write(folder.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
+    let clash = site.command(&format!("image import {}", folder.display())).output().unwrap();
+    assert!(String::from_utf8_lossy(&clash.stderr).contains("would be shop/app:v1"), "{clash:?}");
+}
+
+#[test]
+fn an_export_and_a_deletion_warn_of_what_their_user_would_not_expect() {
+    let (site, image) = (Site::start(FIRST, 1, &[]), Image::oci(1, &[9]));
+    let (report, file) = (Image::referrer(2, &image), site.cluster.node(0).folder().join("app.tar"));
+    site.push("app", "one", &image);
+    site.push("app", "index", &Image::index(vec![Image::oci(3, &[9])]));
+    site.push("app", report.digest(), &report);
+    let notes = |line: &str| {
+        let output = site.command(&line.replace("FILE", file.to_str().unwrap())).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    for (line, note, is_expected) in [
+        ("image export app:one --platform linux/amd64 -o FILE", "linux/amd64", false),
+        ("image export app:one --platform linux/arm64 -o FILE", "app:one is for linux/amd64", true),
+        ("image export app:index -o FILE", "podman", false),
+        ("image export app:index app:one -o FILE", "app.tar:app:index", true),
+        ("image delete app:one", report.digest(), true),
+    ] {
+        let said = notes(line);
+        assert_eq!(said.contains(note), is_expected, "{line}: {said}");
+    }
 }

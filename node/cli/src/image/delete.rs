@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_aws::ecr::{BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, ImageIdentifier};
 use serde::Serialize;
 
-use super::leftovers::Relations;
+use super::leftovers::{Relations, referrers_warning};
 use crate::{
     error::CliError,
     in_use,
@@ -84,8 +84,9 @@ async fn delete(
                 None => done.repositories.push(Deletion { repository_name: name.clone(), output }),
             }
         }
-        done.warnings
-            .extend(done.repositories.last().and_then(|last| relations.warning(&name, &last.output.image_ids)));
+        let deleted = done.repositories.last().map_or(&[][..], |last| &last.output.image_ids);
+        done.warnings.extend(relations.warning(&name, deleted));
+        done.warnings.extend(referrers_warning(&name, deleted, session).await);
     }
     Ok(())
 }
@@ -128,6 +129,7 @@ mod tests {
 
     const NO_USES: (u16, &str) = (200, "{}");
     const NO_IMAGES: (u16, &str) = (200, r#"{"imageDetails": []}"#);
+    const NO_REFERRERS: (u16, &str) = (200, r#"{"referrers": []}"#);
     const DELETED: &str = r#"{"imageIds": [{"imageDigest": "sha256:ab", "imageTag": "v1"}]}"#;
 
     #[tokio::test]
@@ -136,7 +138,9 @@ mod tests {
         let missing = r#"{"failures": [{"imageId": {"imageTag": "v2"}, "failureCode": "ImageNotFound",
             "failureReason": "Requested image not found"}]}"#;
         let older_node = (400, r#"{"__type": "UnknownOperationException"}"#);
-        let node = FakeNode::start(&[older_node, NO_IMAGES, (200, DELETED), NO_USES, NO_IMAGES, (200, missing)]).await;
+        let node =
+            FakeNode::start(&[older_node, NO_IMAGES, (200, DELETED), NO_REFERRERS, NO_USES, NO_IMAGES, (200, missing)])
+                .await;
         let line = ["image", "delete", "ab:v1", "cd:v2", &format!("ab@{digest}"), "ab:v1"];
         let report = execute_line(&node, &line).await.unwrap();
         assert_eq!(report.text, "deleted ab:v1@sha256:ab\n");
@@ -158,9 +162,18 @@ mod tests {
     #[tokio::test]
     async fn batches_are_merged_and_reported_even_if_a_later_call_fails() {
         let unknown = (400, r#"{"__type": "RepositoryNotFoundException", "message": "no cd"}"#);
-        let node =
-            FakeNode::start(&[NO_USES, NO_IMAGES, (200, DELETED), (200, DELETED), unknown, unknown, unknown, unknown])
-                .await;
+        let node = FakeNode::start(&[
+            NO_USES,
+            NO_IMAGES,
+            (200, DELETED),
+            (200, DELETED),
+            NO_REFERRERS,
+            unknown,
+            unknown,
+            unknown,
+            unknown,
+        ])
+        .await;
         let images: Vec<String> = (0..101).map(|tag| format!("ab:{tag}")).collect();
         let line = ["image", "delete", "--json", "cd:v1"].into_iter().chain(images.iter().map(String::as_str));
         let report = execute_line(&node, &line.collect::<Vec<_>>()).await.unwrap();

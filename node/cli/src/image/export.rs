@@ -40,6 +40,8 @@ use crate::{
 
 /// A blob download is given up after this many retries in a row without progress.
 const MAX_RETRIES: u32 = 5;
+/// Maximum size of a config whose platform is checked.
+const MAX_CONFIG: ByteLen = ByteLen::mib(4);
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
@@ -48,7 +50,8 @@ const MAX_RETRIES: u32 = 5;
     skopeo copy oci-archive:images.tar:team/app:v3 docker://registry.example/team/app:v3\n\n\
     Images that are not stored yet are fetched through their cache rules. The file contains all platforms, and \
     their attachments, such as signatures, attestations and SBOMs.\n\n\
-    docker reads an archive of one platform. --platform leaves out the index, and warns if that has signatures. \
+    docker reads an archive of one platform, and `podman load` an index only if it is alone and has no referrers. \
+    --platform leaves out the index, and warns if that has signatures. \
     The command also warns of each attachment that the node does not serve. A regular file is replaced atomically; \
     in a pipe or a device, a failed export leaves partial output.")]
 pub struct ExportOptions {
@@ -158,6 +161,8 @@ impl<'a> Export<'a> {
         if let Some(wanted) = wanted.filter(|_| top.manifest.media_type.is_index()) {
             let (child, found) = self.find_platform(name, top.digest, wanted).await?;
             (top, platform) = (self.registry.manifest(&name.repository, &child.to_string()).await?, Some(found));
+        } else if let Some(wanted) = wanted {
+            self.note_other_platform(name, &top, wanted).await?;
         }
         let (full, place) = (name.full(), self.index_entries.len());
         let tagged = self.write_manifests(&name.repository, top.clone()).await.map_err(|error| match error {
@@ -175,6 +180,31 @@ impl<'a> Export<'a> {
         annotations.extend(signature.map(|it| (TAGGED_SIGNATURE.to_owned(), json!(it).to_string())));
         annotations.extend((!tagged.is_empty()).then(|| (TAGGED_ATTACHMENTS.to_owned(), json!(tagged).to_string())));
         self.index_entries.insert(place, Descriptor { annotations: Some(annotations), platform, ..describe(&top) });
+        Ok(())
+    }
+
+    /// Warns if an image without an index is for another platform than `wanted`.
+    async fn note_other_platform(
+        &mut self,
+        name: &ImageName,
+        image: &FetchedManifest,
+        wanted: &str,
+    ) -> Result<(), CliError> {
+        let config = image.manifest.blobs.first();
+        let Some(config) = config.filter(|it| it.media_type.is_image_config() && it.size <= MAX_CONFIG) else {
+            return Ok(());
+        };
+        let mut bytes = Vec::new();
+        let read = self.registry.blob(&name.repository, &config.digest, 0, |more| {
+            bytes.extend(more.iter().take(config.size.0 as usize - bytes.len()));
+            Ok(())
+        });
+        read.await?;
+        if let Ok(found) = serde_json::from_slice::<Platform>(&bytes)
+            && !wanted.parse::<Platform>().is_ok_and(|wanted| wanted.is_met_by(&found))
+        {
+            self.notes.push(format!("{} is for {} alone, and is exported so", name.full(), plain(&found.to_string())));
+        }
         Ok(())
     }
 
@@ -354,6 +384,14 @@ impl<'a> Export<'a> {
             self.archive.json(DOCKER_FILE, &self.docker)?;
         }
         let file = self.archive.end()?;
+        // With several entries, `podman load` reads docker's list, which cannot have an index.
+        let indexes = self.index_entries.iter().filter(|it| MediaType(it.media_type.clone()).is_index());
+        if let Some(name) = indexes.filter_map(|it| it.annotation(REF_NAME)).find(|_| self.index_entries.len() > 1) {
+            self.notes.push(format!(
+                "`podman load` misses this archive's multi-platform images: use `podman pull oci-archive:{}:{name}`",
+                file.display()
+            ));
+        }
         Ok((Exported { file, images: self.index_entries, blobs: self.blobs.len(), size_in_bytes }, self.notes))
     }
 }

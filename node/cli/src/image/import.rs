@@ -133,25 +133,24 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
             named.len()
         ))),
         _ if named.is_empty() => {
-            let what =
-                if others.is_empty() { "has no images" } else { "does not contain image names: give one with --to" };
+            let what = match others.len() {
+                0 => "has no images",
+                1 => "does not contain image names: give one with --to",
+                _ => "has several entries and no image names: load it with the tool that wrote it",
+            };
             Err(layout.error(what).into())
         }
         _ => check_distinct(&named).map(|()| (named, others)),
     }
 }
 
-/// Fails if `--to` gives the images of two repositories one name.
+/// Fails if two images would get one name.
 fn check_distinct(named: &Named) -> Result<(), CliError> {
     let mut seen = BTreeMap::new();
     for (name, image) in named {
-        let source = name_of(image).map(|own| own.repository);
-        if seen
-            .insert(name.full(), (source.clone(), &image.digest))
-            .is_some_and(|it| it.0 != source && *it.1 != image.digest)
-        {
+        if seen.insert(name.full(), &image.digest).is_some_and(|other| *other != image.digest) {
             return Err(CliError::Usage(format!(
-                "two images of the archive would be {}: import it without --to",
+                "two images of the archive would be {}: keep the names apart, or save each in its own archive",
                 name.full()
             )));
         }

@@ -1,15 +1,20 @@
-//! Names the images that stay when their index is deleted, as they do in ECR. A workload may run one by its digest.
+//! Names the images that stay when their index or their subject is deleted, as they do in ECR. A workload may run one
+//! by its digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_aws::{
-    ecr::{DescribeImages, DescribeImagesInput, ImageIdentifier},
+    ecr::{
+        DescribeImages, DescribeImagesInput, ImageIdentifier, ListImageReferrers, ListImageReferrersInput,
+        SubjectIdentifier,
+    },
     flotilla::{CheckImages, CheckImagesInput, MAX_CHECKED_IMAGES},
 };
 use flotilla_oci::{Digest, MediaType, Walk};
 
 use crate::{
     error::CliError,
+    output::plain,
     session::{Session, WARNING},
 };
 
@@ -67,4 +72,26 @@ impl Relations {
         let text = "the images of a deleted index stay, and still count towards quotas. To free their bytes, run";
         (!left.is_empty()).then(|| format!("{WARNING}{text}: flotilla image delete{names}"))
     }
+}
+
+/// Returns a warning about the referrers that have outlived the `deleted` images.
+pub(super) async fn referrers_warning(
+    repository: &str,
+    deleted: &[ImageIdentifier],
+    session: &Session,
+) -> Option<String> {
+    let mut names = String::new();
+    for digest in BTreeSet::from_iter(deleted.iter().filter_map(|id| id.image_digest.clone())) {
+        let (repository_name, subject_id) = (repository.to_owned(), SubjectIdentifier { image_digest: digest.clone() });
+        let input = ListImageReferrersInput { repository_name, subject_id, ..Default::default() };
+        let referrers = session.call::<ListImageReferrers>(&input).await.ok()?.referrers;
+        let image_ids = Some(vec![ImageIdentifier { image_digest: Some(digest), image_tag: None }]);
+        let subject = DescribeImagesInput { repository_name: input.repository_name, image_ids, ..Default::default() };
+        // An image stays if just one of its tags was deleted.
+        if !referrers.is_empty() && session.call::<DescribeImages>(&subject).await.is_err_and(|it| it.is_not_found()) {
+            names.extend(referrers.iter().map(|it| format!(" {repository}@{}", plain(&it.digest))));
+        }
+    }
+    let text = "the attachments of a deleted image stay, and still count towards quotas. To free their bytes, run";
+    (!names.is_empty()).then(|| format!("{WARNING}{text}: flotilla image delete{names}"))
 }
