@@ -131,11 +131,14 @@ groups:
           summary: "{{ $labels.instance }} keeps serving tags that it could not check upstream."
           runbook_url: docs/troubleshooting.md#flotillaservingstale
 
-      # This gauge and the next change only with a request, so they say nothing about an unused upstream.
+      # This gauge and the next change only with a request, so they say nothing about an unused upstream. Some errors
+      # pause no requests, so their share counts too.
       - alert: FlotillaUpstreamFailing
         expr: |
           flotilla_upstream_circuit_open == 1
             and sum without (code) (increase(flotilla_upstream_requests_total[15m])) > 0
+          or sum without (code) (increase(flotilla_upstream_requests_total{code=~"5.."}[4m]))
+            / sum without (code) (increase(flotilla_upstream_requests_total[4m])) > 0.5
         for: 5m
         labels:
           severity: warning
@@ -288,6 +291,15 @@ groups:
         annotations:
           summary: "The periodic job {{ $labels.task }} on {{ $labels.instance }} has not succeeded in time."
           runbook_url: docs/troubleshooting.md#flotillajoboverdue
+
+      - alert: FlotillaConfigNotApplied
+        expr: flotilla_config_warnings > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The configuration of {{ $labels.instance }} is not in effect as written."
+          runbook_url: docs/troubleshooting.md#flotillaconfignotapplied
 
       - alert: FlotillaPanicked
         expr: increase(flotilla_panics_total[1h]) > 0

@@ -65,6 +65,7 @@ impl Admin {
             integrity: OnceLock::new(),
             conversion: OnceLock::new(),
             unapplied_config: Default::default(),
+            config_warning_count: Default::default(),
             foreign_seeds: Default::default(),
         });
         let caches = Arc::new(Caches {
@@ -106,7 +107,7 @@ impl Admin {
             reports: reports.clone(),
         });
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
-        crate::cluster::register_state_gauges(registry, parts);
+        crate::cluster::register_gauges(registry, parts, &reports);
         let backups = Backups::new(parts, audit);
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }

@@ -43,7 +43,7 @@ use key_access::GetFailingKeys;
 pub use keys::{ChangeKeys, GetKeys, KeyChange};
 pub use levels::{ClusterLevels, SupportedLevel};
 pub use local::LocalNode;
-pub(crate) use metrics::register_state_gauges;
+pub(crate) use metrics::register_gauges;
 pub use nodes::{NodeRole, NodeView, Nodes};
 pub use overview::Overview;
 pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};

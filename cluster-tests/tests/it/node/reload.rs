@@ -53,6 +53,10 @@ fn a_file_applies_wholly_or_not_at_all_and_every_node_reports_what_is_left() {
         assert!(status.contains("node 'n2' cannot use its new configuration") && status.contains(reason), "{status}");
         assert!(!status.contains("pa55word") && !adds_rule("added"), "{status}");
     }
+    let warnings = || node.metrics().sum("flotilla_config_warnings", &[]);
+    assert_eq!(warnings(), Some(1.0));
+    change(&allowed);
+    assert_eq!(warnings(), Some(0.0));
 
     change(&format!("{allowed}[pull]\nnegative_seconds = 6"));
     reload(cluster.node(1));

@@ -30,11 +30,18 @@ impl Reports {
     /// Replaces this node's warnings. Each continues a sentence that begins with the node's name.
     pub fn set_config_warnings(&self, warnings: Vec<String>) {
         *self.unapplied_config.lock() = warnings;
+        self.count_config_warnings();
     }
 
     /// Like [`Reports::set_config_warnings`], for the warnings about `cluster.seeds`.
     pub fn set_seed_warnings(&self, warnings: Vec<String>) {
         *self.foreign_seeds.lock() = warnings;
+        self.count_config_warnings();
+    }
+
+    fn count_config_warnings(&self) {
+        let (unapplied, seeds) = (self.unapplied_config.lock(), self.foreign_seeds.lock());
+        self.config_warning_count.set(u32::try_from(unapplied.len() + seeds.len()).map_or(i64::MAX, i64::from));
     }
 
     fn own_config_warnings(&self) -> Vec<String> {

@@ -10,7 +10,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::BackupStatus;
+use super::{BackupStatus, Reports};
 
 /// The gauges about lost nodes, the size and backups. They are read from the replicated state at each scrape, so that
 /// every node reports them.
@@ -19,7 +19,12 @@ struct StateGauges {
     view: Published<View>,
 }
 
-pub(crate) fn register_state_gauges(registry: &mut Registry, parts: &Parts) {
+pub(crate) fn register_gauges(registry: &mut Registry, parts: &Parts, reports: &Reports) {
+    registry.register(
+        "flotilla_config_warnings",
+        "Warnings of `flotilla status` about this node's configuration, such as a refused reload",
+        reports.config_warning_count.clone(),
+    );
     registry.register_collector(Box::new(StateGauges { clock: parts.host.clock.clone(), view: parts.view.clone() }));
 }
 

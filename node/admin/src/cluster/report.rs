@@ -43,6 +43,7 @@ pub struct Reports {
     pub(crate) integrity: OnceLock<Arc<dyn Integrity>>,
     pub(crate) conversion: OnceLock<ConversionSource>,
     pub(crate) unapplied_config: parking_lot::Mutex<Vec<String>>,
+    pub(crate) config_warning_count: prometheus_client::metrics::gauge::Gauge,
     pub(crate) foreign_seeds: parking_lot::Mutex<Vec<String>>,
 }
 

@@ -235,6 +235,18 @@ tests:
               summary: Requests from bad to quay.io keep failing.
               runbook_url: docs/troubleshooting.md#flotillaupstreamfailing
 
+  - name: an upstream keeps answering with errors that pause no requests
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_upstream_requests_total{instance="bad", upstream="quay.io", code="500"}', values: '0+9x10'}
+      - {series: 'flotilla_upstream_requests_total{instance="bad", upstream="quay.io", code="401"}', values: '0+1x10'}
+      - {series: 'flotilla_upstream_requests_total{instance="once", upstream="quay.io", code="500"}', values: '0 9x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="FlotillaUpstreamFailing", instance="bad"}', value: 1}
+
   - name: a recent answer reports few remaining requests
     interval: 1m
     input_series:
@@ -531,6 +543,17 @@ tests:
           - {labels: '{alertname="FlotillaJobOverdue", instance="failing"}', value: 1}
           - {labels: '{alertname="FlotillaJobOverdue", instance="restarting"}', value: 1}
           - {labels: '{alertname="FlotillaJobOverdue", instance="flapping"}', value: 1}
+
+  - name: a configuration stays unapplied
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_config_warnings{instance="bad"}', values: '1x20'}
+      - {series: 'flotilla_config_warnings{instance="brief"}', values: '1x10 0x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FlotillaConfigNotApplied", instance="bad"}', value: 1}
 
   - name: a panic is reported for an hour
     interval: 1m

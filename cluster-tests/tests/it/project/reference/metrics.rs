@@ -25,7 +25,7 @@ const SECTIONS: [(&str, &str); 9] = [
     ("Backups and the bucket", "backup bucket"),
     ("Replication, events and audit", "replication migration remote event audit"),
     ("Scanning and signing", "scan gate signing"),
-    ("Raft and peers", "node raft enrolments visibility clock dr_ peer"),
+    ("Raft and peers", "node config raft enrolments visibility clock dr_ peer"),
     ("Agents", "agent"),
 ];
 
