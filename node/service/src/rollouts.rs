@@ -151,7 +151,7 @@ impl Rollouts {
                 }
             }
             for refusal in activity.iter().flat_map(|it| &it.refusals) {
-                for image in images.iter().filter(|it| refusal.stops(&it.requested, &it.missing)) {
+                for image in images.iter().filter(|it| refusal.stops(&it.requested, &it.children)) {
                     tallies.entry(image.subject()).or_default().add_refusal();
                 }
             }

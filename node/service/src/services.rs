@@ -74,7 +74,10 @@ impl Services {
     /// Records a failed pull. The rollouts learn here of what [`Pull`] cannot tell them: a denial by a policy, and a
     /// manifest that a client, unlike a prefetch, has asked for in vain.
     pub fn record_failed_pull(&self, pull: FailedPull, failure: PullFailure) {
-        if let Some(reference) = pull.manifest.as_ref().filter(|it| failure.reason == "denied" || it.tag().is_none()) {
+        if let Some(reference) = &pull.manifest
+            && (failure.reason == "denied"
+                || reference.tag().is_none() && !matches!(failure.reason, "sign-in" | "request"))
+        {
             self.pull.recent.note_refusal(&pull.repository, reference);
         }
         self.pull_log.record_failure(pull, failure);

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{
     policies::{policy_set, user},
     upstream::digest_of,
-    world::{ACCOUNT, World},
+    world::{ACCOUNT, KEY_ID, World, basic},
 };
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -166,7 +166,15 @@ async fn a_rollout_has_stopped_while_the_upstream_withholds_the_manifest_of_a_pl
     assert_eq!(state().await, RolloutState::Stopped);
     send_arm(&images[1].1);
     assert_eq!(pull(format!("manifests/{}", images[1].0)).await, 200);
-    assert_ne!(state().await, RolloutState::Stopped);
+    let (path, login) = (format!("/v2/quay/app/manifests/{}", images[0].0), basic(KEY_ID, "wrong"));
+    assert_eq!(world.get(&path, &[&login]).await.status, 401);
+    // The times of requests are compared in milliseconds, so the next pull may still tie with the failure.
+    let moves_on = async {
+        while state().await == RolloutState::Stopped {
+            assert_eq!(pull(format!("manifests/{}", images[1].0)).await, 200);
+        }
+    };
+    tokio::time::timeout(DEADLINE, moves_on).await.expect("the rollout must go on");
 }
 
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).

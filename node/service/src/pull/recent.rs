@@ -39,13 +39,15 @@ pub(crate) struct RecentRefusal {
 }
 
 impl RecentRefusal {
-    /// Returns whether this was the latest request for an image, or one for a child that is still `missing`.
-    pub(crate) fn stops(&self, image: &RecentImage, missing: &[Digest]) -> bool {
-        let digest = self.reference.parse::<Digest>().ok();
-        let is_named =
-            digest == Some(image.digest) || image.tag.as_ref().is_some_and(|it| it.as_str() == self.reference);
-        self.repository == image.repository
-            && (is_named && self.idle_ms <= image.idle_ms || digest.is_some_and(|child| missing.contains(&child)))
+    /// Returns whether this was the latest request for an image, or for one of its `children`. Each of those has the time
+    /// since it was last found.
+    pub(crate) fn stops(&self, image: &RecentImage, children: &HashMap<Digest, u64>) -> bool {
+        let idle_ms = match self.reference.parse::<Digest>() {
+            Ok(digest) if digest != image.digest => children.get(&digest).copied(),
+            Ok(_) => Some(image.idle_ms),
+            Err(_) => image.tag.as_ref().filter(|tag| tag.as_str() == self.reference).map(|_| image.idle_ms),
+        };
+        self.repository == image.repository && Some(self.idle_ms) <= idle_ms
     }
 }
 

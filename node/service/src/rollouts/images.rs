@@ -41,9 +41,9 @@ pub(super) struct Image {
     /// The blobs of the image and its children that any machine has asked for. Each has its length, except for a
     /// layer with `urls`, which the repository need not have.
     pub blobs: BTreeMap<Digest, u64>,
-    /// The children that are not stored.
+    /// The children at any depth, each with the milliseconds since any node last found it for a request.
     #[serde(skip)]
-    pub missing: Vec<Digest>,
+    pub children: HashMap<Digest, u64>,
 }
 
 impl Image {
@@ -69,6 +69,7 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
             known.tag = known.tag.take().or_else(|| image.tag.clone());
         }
     }
+    let idle_ms: HashMap<_, _> = requested.iter().map(|(key, image)| (*key, image.idle_ms)).collect();
     let is_named = |image: &RecentImage| repositories.contains(&Some(image.repository.clone()));
     let mut requested =
         Vec::from_iter(requested.into_values().filter(|it| is_named(it) || repositories.contains(&None)));
@@ -77,14 +78,12 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
     let (tables, mut images, mut children) = (view.tables(), Vec::new(), BTreeSet::new());
     let (mut lookups, mut room) = (0..MAX_LOOKUPS, MAX_BLOBS);
     for requested in requested {
-        let (mut waiting, mut blobs, mut missing) = (vec![requested.digest], BTreeMap::new(), Vec::new());
+        let (mut waiting, mut blobs, mut parts) = (vec![requested.digest], BTreeMap::new(), HashMap::new());
         while let Some(digest) = waiting.pop()
             && lookups.next().is_some()
         {
-            let Some(record) = tables.image(&requested.repository, &digest)? else {
-                missing.push(digest);
-                continue;
-            };
+            parts.insert(digest, idle_ms.get(&(&requested.repository, digest)).copied().unwrap_or(u64::MAX));
+            let Some(record) = tables.image(&requested.repository, &digest)? else { continue };
             let Some(manifest) = tables.parsed_manifest(&record)? else { continue };
             children.extend((digest != requested.digest).then(|| Subject::image(&requested.repository, digest)));
             waiting.extend(manifest.child_digests());
@@ -94,7 +93,7 @@ pub(super) fn find<'a>(view: &View, nodes: impl Iterator<Item = &'a Activity>) -
         }
         if blobs.len() <= room && (!blobs.is_empty() || active.contains(&requested.digest)) {
             room -= blobs.len();
-            images.push(Image { requested, blobs, missing });
+            images.push(Image { requested, blobs, children: parts });
         }
     }
     images.retain(|image| image.requested.tag.is_some() || !children.contains(&image.subject()));

@@ -67,7 +67,7 @@ fn the_sum_of_ten_thousand_agents_is_small_and_names_the_stalled_one() {
 fn a_shared_layer_counts_for_the_image_that_the_machine_pulls() {
     let [app, other]: [Name; 2] = ["app", "other"].map(|name| name.parse().unwrap());
     let image = |own: u8, age_ms| Image {
-        missing: Vec::new(),
+        children: Default::default(),
         requested: RecentImage { repository: app.clone(), digest: digest(own), tag: None, age_ms, idle_ms: age_ms },
         blobs: [(digest(0), 100), (digest(own), 100)].into(),
     };
