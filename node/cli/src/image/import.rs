@@ -144,11 +144,12 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
     }
 }
 
-/// Fails if two images would get one name.
+/// Fails if two images with different names would get the same one. Of two entries with one name, the later is newer.
 fn check_distinct(named: &Named) -> Result<(), CliError> {
     let mut seen = BTreeMap::new();
     for (name, image) in named {
-        if seen.insert(name.full(), &image.digest).is_some_and(|other| *other != image.digest) {
+        let source = image.annotation(IMAGE_NAME).or(image.annotation(REF_NAME));
+        if seen.insert(name.full(), (source, &image.digest)).is_some_and(|it| it.0 != source && *it.1 != image.digest) {
             return Err(CliError::Usage(format!(
                 "two images of the archive would be {}: keep the names apart, or save each in its own archive",
                 name.full()
