@@ -369,6 +369,7 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
             Op::PushImage(push)
             | Op::ReceiveImage { push, .. }
             | Op::ReceiveImageWithHistory { push, .. }
+            | Op::ReceiveImageWithSource { push, .. }
             | Op::PushImageToSign { push, .. } => {
                 add_change(subject_of(&command.op), Some(&push.digest), Some(PushedImage::of(push)));
             }

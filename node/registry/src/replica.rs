@@ -28,6 +28,22 @@ pub struct History {
     pub tag_returns: bool,
 }
 
+/// Everything that a sender says about a manifest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestNote {
+    #[serde(flatten)]
+    pub history: History,
+    /// The host from which the tag's value was first migrated, if no client has set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag_source: Option<String>,
+}
+
+impl From<History> for ManifestNote {
+    fn from(history: History) -> Self {
+        Self { history, tag_source: None }
+    }
+}
+
 /// The circumstances of a deletion that follows to another cluster. The Raft log stores them, so they cannot change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {

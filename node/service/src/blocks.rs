@@ -83,9 +83,17 @@ impl Blocks {
                 return Err(blocked_error(block));
             }
         }
-        let Some(digest) = digest else { return Ok(()) };
+        digest.map_or(Ok(()), |digest| self.check_digest(repository, digest, tag.is_some()))
+    }
+
+    /// Checks the blocks that cover a digest. `is_used` says that it has a tag or an index, or is about to get one.
+    pub(crate) fn check_digest(&self, repository: &Name, digest: &Digest, is_used: bool) -> Result<(), ServiceError> {
+        let view = &self.view.load();
+        if is_empty(view) {
+            return Ok(());
+        }
         let blocked_set = self.blocked_set(view)?;
-        let block = blocked_set.block_of(view, repository, digest, tag.is_some())?;
+        let block = blocked_set.block_of(view, repository, digest, is_used)?;
         block.map_or(Ok(()), |block| Err(blocked_error(block)))
     }
 
@@ -158,21 +166,21 @@ impl BlockedSet {
     ///
     /// A block on an index also covers the manifests that the index lists. Such a manifest can still be pulled in two
     /// cases:
-    /// - It has a tag of its own. Set `is_tagged` if it has one or is about to get one.
+    /// - It has a tag of its own, or the caller says that it `is_used`.
     /// - Another index lists it too, and that index is not blocked.
     fn block_of(
         &self,
         view: &View,
         repository: &Name,
         digest: &Digest,
-        is_tagged: bool,
+        is_used: bool,
     ) -> Result<Option<&Block>, StoreError> {
         let Some(BlockedManifest { block, via_index }) = self.manifests.get(digest) else { return Ok(None) };
         if !via_index {
             return Ok(Some(block));
         }
         let tables = view.tables();
-        let is_referenced = is_tagged
+        let is_referenced = is_used
             || !tables.tags_of(repository, digest)?.is_empty()
             || tables.parent_lists(repository, digest)?.iter().any(|list| !self.manifests.contains_key(list));
         Ok(if is_referenced { None } else { Some(block) })

@@ -78,6 +78,18 @@ impl Servable {
         self.blocks.check(repository, tag, digest)
     }
 
+    /// Checks that a manifest may be pushed. A platform of a blocked index may be, because a repaired index that keeps it
+    /// can only follow it.
+    pub(crate) async fn check_push(
+        &self,
+        repository: &Name,
+        tag: Option<&Tag>,
+        digest: &Digest,
+    ) -> Result<(), ServiceError> {
+        self.check_manifest(repository, tag, None).await?;
+        self.blocks.check_digest(repository, digest, true)
+    }
+
     /// Returns the first blocked manifest that an image lists at any depth, with its refusal.
     pub(crate) fn blocked_part(
         &self,

@@ -285,8 +285,13 @@ impl Applier<'_, '_> {
             Op::PushImageToSign { push, request } => self.push_and_sign(*push, Some(&request)),
             Op::FinishSigning(finish) => self.finish_signing(*finish),
             Op::KeepSignatures(keep) => self.keep_signatures(*keep),
-            Op::ReceiveImage { push, arrival } => self.receive_image(*push, &arrival, &arrival.history()),
-            Op::ReceiveImageWithHistory { push, arrival, history } => self.receive_image(*push, &arrival, &history),
+            Op::ReceiveImage { push, arrival } => self.receive_image(*push, &arrival, &arrival.history(), None),
+            Op::ReceiveImageWithHistory { push, arrival, history } => {
+                self.receive_image(*push, &arrival, &history, None)
+            }
+            Op::ReceiveImageWithSource { push, arrival, history, tag_source } => {
+                self.receive_image(*push, &arrival, &history, Some(tag_source))
+            }
             Op::CompareRemote { destination, step } => self.compare_remote(&destination, step),
             Op::RecordEvents(events) => self.record_events(events),
             Op::DeliverEvents { rule, below } => self.deliver_events(rule, below),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Tables,
-    format::{ARRIVALS, MIGRATED, RETURNED_TAGS, TAG_ARRIVALS, digest_key, repository_prefix, tag_key},
+    format::{ARRIVALS, MIGRATED, TAG_ARRIVALS, TAG_SOURCES, digest_key, repository_prefix, tag_key},
 };
 
 /// The way in which an image came from another registry. Add new variants only at the end, because it is stored.
@@ -39,22 +39,30 @@ impl Arrival {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TagOrigin {
     pub arrival: Option<Arrival>,
-    /// Whether a remote has returned the value. This cluster had sent it, but may itself have migrated it.
-    pub is_returned: bool,
+    /// The host from which another cluster had migrated the value.
+    pub remote_source: Option<String>,
 }
 
 impl TagOrigin {
     pub(crate) const OWN: Self = Self::of(None);
 
     pub(crate) const fn of(arrival: Option<Arrival>) -> Self {
-        Self { arrival, is_returned: false }
+        Self { arrival, remote_source: None }
+    }
+
+    /// Returns the host from which this cluster or another one has migrated the value.
+    pub(crate) fn source(&self) -> Option<&str> {
+        match &self.arrival {
+            Some(Arrival::Migrated { host, .. }) => Some(host),
+            _ => self.remote_source.as_deref(),
+        }
     }
 }
 
 impl Tables<'_> {
     pub(crate) fn tag_origin(&self, name: &Name, tag: &Tag, current: &Digest) -> Result<TagOrigin, StoreError> {
-        let is_returned = self.row::<()>(RETURNED_TAGS, &tag_key(name, tag))?.is_some();
-        Ok(TagOrigin { arrival: self.tag_arrival(name, tag, current)?, is_returned })
+        let remote_source = self.row(TAG_SOURCES, &tag_key(name, tag))?;
+        Ok(TagOrigin { arrival: self.tag_arrival(name, tag, current)?, remote_source })
     }
 
     /// Returns how a tag came to name the image `current`, or `None` if it was set here.

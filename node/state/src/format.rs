@@ -214,8 +214,8 @@ pub(crate) const SUPPLIERS: Table = Table(87);
 pub(crate) const BLOCKED_MANIFESTS: Table = Table(88);
 /// name, digest of a restorable image → the `TagOrigin` of each tag that it had. Without a row, they have the image's.
 pub(crate) const DELETED_TAG_ORIGINS: Table = Table(89);
-/// name, tag whose value a remote has returned → nothing
-pub(crate) const RETURNED_TAGS: Table = Table(90);
+/// name, tag that another cluster has set → the host from which its value was first migrated
+pub(crate) const TAG_SOURCES: Table = Table(90);
 /// key of `REPLICATIONS` → the settled `ReplicationRecord` that the waiting one has replaced
 pub(crate) const FORMER_REPLICATIONS: Table = Table(91);
 
@@ -311,7 +311,7 @@ pub const TABLES: [Table; 92] = [
     SUPPLIERS,
     BLOCKED_MANIFESTS,
     DELETED_TAG_ORIGINS,
-    RETURNED_TAGS,
+    TAG_SOURCES,
     FORMER_REPLICATIONS,
 ];
 

@@ -242,7 +242,7 @@ impl Meta {
     }
 
     /// Whether a tag's origin outlasts its deletion and its return, and a delivery outlasts a cancelled repetition.
-    pub(crate) fn remembers_origins(&self) -> bool {
+    pub fn remembers_origins(&self) -> bool {
         self.level >= 31
     }
 

@@ -514,4 +514,13 @@ pub enum Op {
         account: String,
         removal: Removal,
     },
+
+    // The following operation needs level 31.
+    /// Like [`Op::ReceiveImageWithHistory`], for a tag whose value was first migrated from the host `tag_source`.
+    ReceiveImageWithSource {
+        push: Box<PushImage>,
+        arrival: Box<crate::Arrival>,
+        history: Box<flotilla_registry::replica::History>,
+        tag_source: String,
+    },
 }

@@ -55,6 +55,7 @@ pub fn of(op: &Op) -> String {
         Op::PushImage(push)
         | Op::ReceiveImage { push, .. }
         | Op::ReceiveImageWithHistory { push, .. }
+        | Op::ReceiveImageWithSource { push, .. }
         | Op::PushImageToSign { push, .. } => tagged(&push.repository, push.tag.as_ref()),
         Op::FinishSigning(finish) => format!("repository/{}@{}", finish.repository, finish.digest),
         Op::ImportImage(import) | Op::ImportNewTag { import, .. } => {

@@ -123,6 +123,9 @@ async fn a_blocked_digest_covers_its_parts_after_its_deletion() {
         world.json(Flotilla, "BlockImage", other).await;
         assert_eq!(world.pull(&part, &[]).await.status, 403, "{part}");
     }
+    // A repaired index may keep the platform, which clients push first.
+    assert_eq!(world.push_manifest("own/app", &sha256(&image), &image).await.status, 201);
+    assert_eq!(world.pull(&path("manifests", &image), &[]).await.status, 403);
     world.json(Flotilla, "UnblockImage", json!({"repositoryName": "own/other", "imageDigest": sha256(&index)})).await;
     assert_eq!(world.pull(&path("blobs", b"layer"), &[]).await.status, 200);
 }

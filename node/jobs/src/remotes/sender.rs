@@ -11,7 +11,11 @@ use std::{
 
 use flotilla_aws::ecr::{CreateRepository, CreateRepositoryInput};
 use flotilla_oci::{Digest, Name, Reference, Tag, Walk};
-use flotilla_registry::{ReplicationFailure, document::Remote, replica::History};
+use flotilla_registry::{
+    ReplicationFailure,
+    document::Remote,
+    replica::{History, ManifestNote},
+};
 use flotilla_runtime::{BoxFuture, Flight, Lead, SingleFlight, TtlCache};
 use flotilla_service::{OutboundBlob, OutboundImage};
 use flotilla_state::{
@@ -285,7 +289,8 @@ impl Attempt<'_> {
             image_returns: image.returns,
             tag_returns: tag.is_some_and(|tag| tag.returns),
         };
-        self.writer.with_note(json!(history).to_string())
+        let tag_source = tag.and_then(|tag| tag.source.clone());
+        self.writer.with_note(json!(ManifestNote { history, tag_source }).to_string())
     }
 
     /// Queues the attachments that the remote has lost. Harbor, for one, deletes them with their image.

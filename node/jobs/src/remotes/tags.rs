@@ -48,7 +48,7 @@ impl Attempt<'_> {
         tagged: &mut Tagged,
     ) -> Result<(), Fault> {
         let job = &self.sender.job;
-        for value @ WantedTag { tag, is_unsent, may_be_outdated, is_relayed, set_at, .. } in &wanted.tags {
+        for value @ WantedTag { tag, is_unsent, source, is_relayed, set_at, .. } in &wanted.tags {
             if *is_relayed && !wanted.is_in_backfill {
                 continue;
             }
@@ -60,7 +60,8 @@ impl Attempt<'_> {
                 false => tagged.differing = Some(tag.clone()),
             };
             // An image's only tag is most likely new, so that a look would only cost a round trip.
-            let may_undo = *may_be_outdated && !self.sender.is_cluster().await?;
+            // The remote may be the source under another name, and may have moved on since the migration.
+            let may_undo = source.is_some() && wanted.is_in_backfill && !self.sender.is_cluster().await?;
             let is_likely_new = *is_unsent && wanted.tags.len() == 1 && !may_undo;
             let found = if is_likely_new { Ok(None) } else { self.digest_there(&reference).await };
             let found = match found {

@@ -35,6 +35,7 @@ impl ManifestParts {
             Op::PushImage(push)
             | Op::ReceiveImage { push, .. }
             | Op::ReceiveImageWithHistory { push, .. }
+            | Op::ReceiveImageWithSource { push, .. }
             | Op::PushImageToSign { push, .. } => push,
             Op::PutManifestPart { digest, index, bytes } => {
                 self.0.entry(*digest).or_default().insert(*index, bytes.clone());

@@ -365,7 +365,7 @@ impl Visit<'_> {
             };
             let (times, host) = (self.listing.image(&digest).times, self.run.settings.host.clone());
             let arrival = Arrival::Migrated { host, pushed_at: times.pushed_at, last_pulled_at: times.pulled_at };
-            let arrival = (arrival, History { times, ..History::default() });
+            let arrival = (arrival, History { times, ..History::default() }.into());
             let push = &self.run.migrations.services.push;
             push.receive_manifest(permit, self.here, new, arrival).boxed().await.map_err(Trouble::from)
         };

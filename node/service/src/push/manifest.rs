@@ -6,13 +6,15 @@ use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest, ImageTooLarge, Manifest, MediaType, Name, Reference, Tag, Walk};
-use flotilla_registry::{Refusal, access::Action, image::Provenance, replica::History};
+use flotilla_registry::{Refusal, access::Action, image::Provenance, replica::ManifestNote};
 use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
 
 use super::{Push, PushError};
 use crate::{Permit, RequestedContent, ServiceError, served::wait_until_stored};
 
+/// Maximum length of a host name with its port.
+const MAX_HOST_BYTES: usize = 259;
 /// Maximum attempts to store a manifest.
 ///
 /// A large manifest is sent to the replicated state in parts, and a final command joins them. The parts can expire
@@ -76,7 +78,7 @@ impl Push {
     ) -> Result<Pushed, ServiceError> {
         let account = permit.caller().principal.other_account(&self.view.load().settings.account_id);
         let arrival = account.map(|id| Arrival::Replica { account_id: id.to_owned(), region: String::new() });
-        self.store_manifest(permit, repository, new, arrival.map(|it| (it, History::default()))).await
+        self.store_manifest(permit, repository, new, arrival.map(|it| (it, ManifestNote::default()))).await
     }
 
     /// Stores a manifest that comes from another registry. It arrives without a tag that is immutable and taken. A
@@ -89,7 +91,7 @@ impl Push {
         permit: Permit<'_>,
         repository: &Name,
         new: NewManifest,
-        arrival: (Arrival, History),
+        arrival: (Arrival, ManifestNote),
     ) -> Result<Pushed, ServiceError> {
         if !self.view.load().meta.knows_remotes() {
             return Err(ServiceError::NotNow(NEEDS_LEVEL.into()));
@@ -103,7 +105,7 @@ impl Push {
         permit: Permit<'_>,
         repository: &Name,
         new: NewManifest,
-        arrival: Option<(Arrival, History)>,
+        arrival: Option<(Arrival, ManifestNote)>,
     ) -> Result<Pushed, ServiceError> {
         let manifest = new.parse()?;
         if !manifest.children.is_empty() {
@@ -152,7 +154,7 @@ impl Push {
         repository: &Name,
         manifest: Manifest,
         new: NewManifest,
-        arrival: Option<(Arrival, History)>,
+        arrival: Option<(Arrival, ManifestNote)>,
     ) -> Result<Pushed, ServiceError> {
         let NewManifest { reference, mut tags, bytes, .. } = new;
         let digest = match reference {
@@ -170,7 +172,7 @@ impl Push {
         };
         let names = if tags.is_empty() { vec![None] } else { tags.iter().map(Some).collect() };
         for tag in names {
-            self.servable.check_manifest(repository, tag, Some(&digest)).await?;
+            self.servable.check_push(repository, tag, &digest).await?;
         }
         let incarnation = self.ensure_repository(permit, repository).await?;
         Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;
@@ -210,7 +212,7 @@ impl Push {
         permit: Permit<'_>,
         push: &mut PushImage,
         bytes: &Bytes,
-        arrival: Option<&(Arrival, History)>,
+        arrival: Option<&(Arrival, ManifestNote)>,
     ) -> Result<(bool, bool), ServiceError> {
         let fits = bytes.len() as u64 <= PART_LIMIT.0;
         let mut staged = fits || self.view.load().tables().manifest(&push.digest)?.is_some();
@@ -220,11 +222,14 @@ impl Push {
                 self.stage(&push.digest, bytes).await?;
             }
             let op = match (arrival, Box::new(push.clone())) {
-                (Some((arrival, history)), push) if self.view.load().meta.compares_remotes() => {
-                    Op::ReceiveImageWithHistory {
-                        push,
-                        arrival: Box::new(arrival.clone()),
-                        history: Box::new(*history),
+                (Some((arrival, note)), push) if self.view.load().meta.compares_remotes() => {
+                    let (arrival, history) = (Box::new(arrival.clone()), Box::new(note.history));
+                    let source = note.tag_source.as_deref().filter(|host| host.len() <= MAX_HOST_BYTES);
+                    match source.filter(|_| push.tag.is_some() && self.view.load().meta.remembers_origins()) {
+                        Some(host) => {
+                            Op::ReceiveImageWithSource { push, arrival, history, tag_source: host.to_owned() }
+                        }
+                        None => Op::ReceiveImageWithHistory { push, arrival, history },
                     }
                 }
                 (Some((arrival, _)), push) => Op::ReceiveImage { push, arrival: Box::new(arrival.clone()) },

@@ -19,8 +19,8 @@ use crate::{
     ArchiveRecord, Arrival, Outcome, PushImage, TagRecord,
     arrivals::{TAG_MARK, TagOrigin, migrated_key},
     format::{
-        ARCHIVED_IMAGES, ARRIVALS, IMAGES, MIGRATED, RETURNED_TAGS, TAG_ARRIVALS, TAGS, decode_row, digest_key,
-        read_tag, repository_prefix, tag_key,
+        ARCHIVED_IMAGES, ARRIVALS, IMAGES, MIGRATED, TAG_ARRIVALS, TAG_SOURCES, TAGS, decode_row, digest_key, read_tag,
+        repository_prefix, tag_key,
     },
 };
 
@@ -40,6 +40,7 @@ impl Applier<'_, '_> {
         mut push: PushImage,
         arrival: &Arrival,
         history: &History,
+        tag_source: Option<String>,
     ) -> Result<Outcome, OpError> {
         let (name, digest) = (push.repository.clone(), push.digest);
         let mutability = self.check_incarnation(&name, push.incarnation)?.settings.mutability;
@@ -68,12 +69,14 @@ impl Applier<'_, '_> {
             && let Some(record) = self.tables().tag(&name, tag)?
         {
             let unmoved = stored.filter(|stored| stored.digest == digest);
+            let later_time = tagged_at.filter(|at| unmoved.as_ref().is_none_or(|stored| stored.moved_at < *at));
             if unmoved.is_none() {
-                let is_returned = history.tag_returns;
-                let origin = TagOrigin { arrival: (!is_returned).then(|| arrival.clone()), is_returned };
-                self.put_tag_origin(&name, tag, &digest, &origin)?;
+                self.set_received_origin(&name, (tag, &digest), arrival, history.tag_returns, tag_source)?;
+            } else if later_time.is_some() && tag_source.is_none() {
+                // A client of the sender has pushed the tag again.
+                self.remove(TAG_SOURCES, tag_key(&name, tag))?;
             }
-            if let Some(moved_at) = tagged_at.filter(|at| unmoved.is_none_or(|stored| stored.moved_at < *at)) {
+            if let Some(moved_at) = later_time {
                 self.put(TAGS, tag_key(&name, tag), &TagRecord { moved_at, ..record })?;
             }
         }
@@ -92,6 +95,26 @@ impl Applier<'_, '_> {
         Ok(outcome)
     }
 
+    /// Records the origin of a received tag. One that `returns` gets back the origin that it had when it was sent.
+    fn set_received_origin(
+        &mut self,
+        name: &Name,
+        (tag, digest): (&Tag, &Digest),
+        arrival: &Arrival,
+        returns: bool,
+        source: Option<String>,
+    ) -> Result<(), StoreError> {
+        let origin = match (returns, source) {
+            (false, remote_source) => TagOrigin { arrival: Some(arrival.clone()), remote_source },
+            (true, None) => TagOrigin::OWN,
+            (true, Some(host)) => {
+                self.remember_migrated(name, &Reference::Tag(tag.clone()), digest)?;
+                TagOrigin::of(Some(Arrival::Migrated { host, pushed_at: None, last_pulled_at: None }))
+            }
+        };
+        self.put_tag_origin(name, tag, digest, &origin)
+    }
+
     /// Records the origin of an image that a push has just stored. An image that was here already keeps its origin,
     /// unless a client pushes it here. Returns whether the image lost its arrival in that way.
     pub(super) fn record_arrival(
@@ -107,7 +130,9 @@ impl Applier<'_, '_> {
             // The image's other tags still belong to the registry that set them.
             for tag in self.tables().tags_of(name, digest)? {
                 if self.tables().row::<Option<Arrival>>(TAG_ARRIVALS, &tag_key(name, &tag))?.is_none() {
-                    self.put_tag_origin(name, &tag, digest, &TagOrigin::of(Some(former.clone())))?;
+                    let origin =
+                        TagOrigin { arrival: Some(former.clone()), ..self.tables().tag_origin(name, &tag, digest)? };
+                    self.put_tag_origin(name, &tag, digest, &origin)?;
                 }
             }
             return Ok(true);
@@ -133,15 +158,15 @@ impl Applier<'_, '_> {
         if self.tables().arrival(name, digest)? != origin.arrival {
             self.put(TAG_ARRIVALS, tag_key(name, tag), &origin.arrival)?;
         }
-        if origin.is_returned && self.meta.remembers_origins() {
-            self.put(RETURNED_TAGS, tag_key(name, tag), &())?;
+        if let Some(host) = &origin.remote_source {
+            self.put(TAG_SOURCES, tag_key(name, tag), host)?;
         }
         Ok(())
     }
 
     pub(super) fn forget_tag_origin(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
         self.remove(TAG_ARRIVALS, tag_key(name, tag))?;
-        self.remove(RETURNED_TAGS, tag_key(name, tag))
+        self.remove(TAG_SOURCES, tag_key(name, tag))
     }
 
     /// Takes over the source's times, so that lifecycle rules select the same images on both sides.

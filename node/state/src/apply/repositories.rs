@@ -17,7 +17,7 @@ use crate::{
     Outcome, Tables,
     format::{
         DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES,
-        REPOSITORY_USAGE, RETURNED_TAGS, SUPPLIERS, TAG_ARRIVALS, TAGS, TAGS_BY_DIGEST, digest_key, empty_row,
+        REPOSITORY_USAGE, SUPPLIERS, TAG_ARRIVALS, TAG_SOURCES, TAGS, TAGS_BY_DIGEST, digest_key, empty_row,
         read_digest, read_tag, repository_prefix,
     },
     policy_hash,
@@ -115,7 +115,7 @@ impl Applier<'_, '_> {
             applier.remove(TAGS, key)
         })?;
         self.each_row(TAG_ARRIVALS, &name, |applier, key, _| applier.remove(TAG_ARRIVALS, key))?;
-        self.each_row(RETURNED_TAGS, &name, |applier, key, _| applier.remove(RETURNED_TAGS, key))?;
+        self.each_row(TAG_SOURCES, &name, |applier, key, _| applier.remove(TAG_SOURCES, key))?;
         self.each_row(TAGS_BY_DIGEST, &name, |applier, key, _| applier.remove(TAGS_BY_DIGEST, key))?;
         self.each_row(IMAGES, &name, |applier, _, rest| {
             let digest = read_digest(IMAGES, rest)?;

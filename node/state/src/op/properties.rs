@@ -209,6 +209,7 @@ impl Op {
             Self::DeleteIncarnation { .. } => (23, AllNodes, Disaster),
             Self::PutReplication { .. } => (23, AllNodes, Disaster),
             Self::FollowImageDeletion { .. } | Self::FollowTagDeletion { .. } => (24, AllNodes, Disaster),
+            Self::ReceiveImageWithSource { .. } => (31, AllNodes, Disaster),
         };
         OpProperties { level, waits_for, survives }
     }

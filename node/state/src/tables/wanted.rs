@@ -9,7 +9,6 @@ use flotilla_registry::{image::ImageRecord, replica::ImageTimes};
 use super::{Tables, remotes::Route};
 use crate::{
     ReplicationRecord,
-    arrivals::TagOrigin,
     format::{UNSENT_TAGS, replication_key},
 };
 
@@ -34,8 +33,8 @@ pub struct WantedTag {
     pub set_at: Timestamp,
     /// Whether this value has yet to be delivered. Only then may it replace one whose age is unknown.
     pub is_unsent: bool,
-    /// Whether the value came from another registry, and may have been there for long.
-    pub may_be_outdated: bool,
+    /// The host from which the value was first migrated.
+    pub source: Option<String>,
     pub is_relayed: bool,
     pub returns: bool,
 }
@@ -49,14 +48,17 @@ impl Tables<'_> {
         let (unsent, mut tags) = (self.unsent_tags(name, digest, &route.queue)?, Vec::new());
         for tag in self.tags_of(name, digest)?.into_iter().filter(|tag| route.lets_through(tag, &meta)) {
             let Some(stored) = self.tag(name, &tag)? else { continue };
-            let TagOrigin { arrival, is_returned } = self.tag_origin(name, &tag, digest)?;
+            let origin = self.tag_origin(name, &tag, digest)?;
+            let (source, arrival) = (origin.source().map(str::to_owned), origin.arrival);
+            if source.as_ref() == Some(&route.remote.host) {
+                continue;
+            }
             let (is_own, returns) = (route.passes_on(arrival.as_ref()), route.returns(arrival.as_ref()));
             // A signature from a third registry would be lost without its tag.
             let travels = is_own || tag.subject().is_some() && !route.is_origin_of(arrival.as_ref());
             if travels || route.relays(arrival.as_ref()) {
                 let is_unsent = !returns && unsent.as_ref().is_none_or(|unsent| is_own && unsent.contains(&tag));
-                let (set_at, may_be_outdated) = (stored.moved_at, is_returned || arrival.is_some() && unsent.is_none());
-                tags.push(WantedTag { tag, set_at, is_unsent, may_be_outdated, is_relayed: !travels, returns });
+                tags.push(WantedTag { tag, set_at: stored.moved_at, is_unsent, source, is_relayed: !travels, returns });
             }
         }
         let returns = route.returns(arrival.as_ref());

@@ -315,7 +315,9 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record("last-tag", &crate::DeletionCause::LastTag);
     fixtures
         .record("supplier", &crate::refetch::Supplier::of(&crate::tests::support::rule("a"), &name("a/b/c")).unwrap());
-    fixtures.record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, is_returned: true }]);
+    fixtures
+        .record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, remote_source: Some("a".into()) }]);
+    fixtures.operation(&receive_with_source());
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -337,6 +339,11 @@ fn level_24_ops() -> Vec<Op> {
         Op::FollowImageDeletion { repository: name("a"), digest: blob(7), account: "1".into(), removal },
         Op::FollowTagDeletion { repository: name("a"), tag: tag("v"), account: "1".into(), removal },
     ]
+}
+
+fn receive_with_source() -> Op {
+    let Op::ReceiveImageWithHistory { push, arrival, history } = comparison_ops().remove(0) else { unreachable!() };
+    Op::ReceiveImageWithSource { push, arrival, history, tag_source: "a".into() }
 }
 
 fn swap_lifecycle() -> Op {
@@ -398,7 +405,7 @@ fn operations_keep_their_numbers() {
     let ops = [ops, migration_ops()].concat();
     let ops = [ops, vec![finish_remote_deletions()]].concat();
     let ops = [ops, signing_ops(), vec![keep_signatures()], comparison_ops(), vec![shrink_repository()]].concat();
-    let ops = [ops, vec![swap_lifecycle()], level_23_ops(), level_24_ops()].concat();
+    let ops = [ops, vec![swap_lifecycle()], level_23_ops(), level_24_ops(), vec![receive_with_source()]].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -416,7 +423,8 @@ fn operations_keep_their_numbers() {
             99 => 21,
             100 => 22,
             101..104 => 23,
-            _ => 24,
+            104..106 => 24,
+            _ => 31,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }

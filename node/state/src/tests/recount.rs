@@ -75,7 +75,7 @@ pub(crate) fn check(replica: &Replica) {
     }
     let keys = |table| BTreeSet::from_iter(replica.rows(table).into_iter().map(|(key, _)| key.to_vec()));
     for (part, whole) in
-        [(RETURNED_TAGS, TAGS), (DELETED_TAG_ORIGINS, DELETED_IMAGES), (FORMER_REPLICATIONS, UNSENT_TAGS)]
+        [(TAG_SOURCES, TAGS), (DELETED_TAG_ORIGINS, DELETED_IMAGES), (FORMER_REPLICATIONS, UNSENT_TAGS)]
     {
         assert!(keys(part).is_subset(&keys(whole)), "{part:?}");
     }

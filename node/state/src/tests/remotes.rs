@@ -300,20 +300,23 @@ fn a_returned_image_is_known_to_be_at_its_sender() {
 }
 
 #[test]
-fn a_returned_tag_may_be_outdated_until_a_client_sets_it() {
-    let (mut world, app) = (World::with_remote(vec![rule_for_remote(&[], true)]), image(&[1], None));
-    let history = Box::new(History { image_returns: true, tag_returns: true, ..History::default() });
-    let push = Box::new(world.push_image(APP, Some("v1"), &app));
-    world.ok(Op::ReceiveImageWithHistory { push, arrival: Box::new(replica()), history });
-    let may_be_outdated = |world: &World| {
-        recount::check(&world.replica);
-        let (tables, name) = (world.tables(), name(APP));
-        let (route, image) = (tables.route(&to(), &name).unwrap(), tables.image(&name, &app.digest).unwrap());
-        tables.wanted(&route.unwrap(), &name, &image.unwrap()).unwrap().tags[0].may_be_outdated
-    };
-    assert!(may_be_outdated(&world));
-    world.push_app(Some("v1"), &app);
-    assert!(!may_be_outdated(&world));
+fn a_tag_that_was_migrated_from_a_remote_does_not_go_there_until_a_client_sets_it() {
+    for tag_returns in [true, false] {
+        let (mut world, app) = (World::with_remote(vec![rule_for_remote(&[], true)]), image(&[1], None));
+        let (history, arrival) = (Box::new(History { tag_returns, ..History::default() }), Box::new(replica()));
+        let push = Box::new(world.push_image(APP, Some("v1"), &app));
+        world.ok(Op::ReceiveImageWithSource { push, arrival, history, tag_source: HOST.into() });
+        world.push_app(Some("v2"), &app);
+        let wanted_tags = |world: &World| {
+            recount::check(&world.replica);
+            let (tables, name) = (world.tables(), name(APP));
+            let (route, image) = (tables.route(&to(), &name).unwrap(), tables.image(&name, &app.digest).unwrap());
+            tables.wanted(&route.unwrap(), &name, &image.unwrap()).unwrap().tags.len()
+        };
+        assert_eq!(wanted_tags(&world), 1);
+        world.push_app(Some("v1"), &app);
+        assert_eq!(wanted_tags(&world), 2);
+    }
 }
 
 /// An older node would not write such rows, and its state hash would differ.

@@ -3,14 +3,13 @@
 use std::{fs, process::Stdio};
 
 use cluster_tests::{Image, wait_for};
-use serde_json::json;
 
 use super::{
     images,
     sites::{APP, Sites, has},
 };
 use crate::{
-    registries::sending::fixture::{FIRST, rule},
+    registries::sending::fixture::{FIRST, is_empty, rule},
     support::common::WAIT_TIMEOUT,
 };
 
@@ -81,22 +80,27 @@ fn a_restored_image_does_not_roll_back_the_tag_of_its_source() {
 }
 
 #[test]
-fn a_backfill_does_not_roll_back_the_source_with_a_tag_that_the_standby_has_returned() {
+fn a_tag_that_the_standby_returns_still_belongs_to_the_side_that_had_set_it() {
     let Some(mut sites) = Sites::start() else { return };
     let [old, new] = images();
     let restore = sites.back_up();
-    sites.plain.push(APP, "latest", &old);
+    ["theirs", "ours", "failover"].iter().for_each(|tag| sites.plain.push(APP, tag, &old));
     sites.main.run("migrate plain.example.com");
-    sites.settle();
+    sites.links[2].close();
+    sites.main.push(APP, "ours", &new);
+    sites.main.wait_for_lag_of("standby", is_empty);
     restore(&mut sites);
     let Sites { main, standby, plain, .. } = &sites;
-    plain.push(APP, "latest", &new);
+    plain.push(APP, "theirs", &new);
+    standby.push(APP, "failover", &new);
     standby.set_rules(&[rule(FIRST, false)]);
     standby.backfill("main");
-    main.run("migrate plain.example.com");
     main.backfill("plain");
-    assert!(has(&sites.clients()[2], APP, "latest", &new));
-    assert_eq!(main.compare("plain")["TAG"], json!(["app:latest"]));
+    main.run("migrate plain.example.com");
+    let [here, _, there] = sites.clients();
+    for tag in ["theirs", "ours", "failover"] {
+        assert_eq!([&here, &there].map(|client| has(client, APP, tag, &new)), [true, true], "{tag}");
+    }
 }
 
 #[test]

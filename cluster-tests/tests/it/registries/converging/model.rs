@@ -54,6 +54,8 @@ struct World {
     pushed: BTreeMap<(&'static str, String), (usize, Image)>,
     /// The images that a side has tagged, listed or run although another one made them. They may outlive a deletion.
     borrowed: BTreeSet<String>,
+    /// The tags that the main cluster has moved, each with the digest that it had.
+    moved: BTreeSet<(String, String)>,
     running: Vec<Image>,
     archived: Vec<(usize, String)>,
     needs_backfill: bool,
@@ -68,9 +70,9 @@ fn run(seed: u64, rounds: usize) {
     };
     sites.standby.set_rules(&[rule(FIRST, true)]);
     sites.main.aws().sign_pushes(&sites.main.aws().create_signing_profile("release"), &["fixed/*"]);
-    let (made, pushed, borrowed, running, archived) = Default::default();
+    let (made, pushed, borrowed, moved, running, archived) = Default::default();
     let mut world =
-        World { sites, rng: Rng::new(seed), made, pushed, borrowed, running, archived, needs_backfill: false };
+        World { sites, rng: Rng::new(seed), made, pushed, borrowed, moved, running, archived, needs_backfill: false };
     [MAIN, STANDBY, PLAIN].into_iter().for_each(|side| world.push_new(side));
     world.replace_release();
     for round in 1..=rounds {
@@ -162,7 +164,9 @@ impl World {
         } else if push::manifest(&self.site(side).client(), repository, &tag, &image).status != 201 {
             self.site(side).push(repository, &tag, &image);
         }
-        self.pushed.insert((repository, tag), (side, image));
+        if let Some((MAIN, former)) = self.pushed.insert((repository, tag.clone()), (side, image)) {
+            self.moved.insert((tag, former.digest().to_owned()));
+        }
     }
 
     fn push_new(&mut self, side: usize) {

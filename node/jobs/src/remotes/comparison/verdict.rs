@@ -90,7 +90,7 @@ mod tests {
                     tag: tag.clone(),
                     set_at: Timestamp(5),
                     is_unsent: false,
-                    may_be_outdated: false,
+                    source: None,
                     is_relayed: returns,
                     returns,
                 };

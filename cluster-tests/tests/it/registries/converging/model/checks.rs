@@ -111,7 +111,13 @@ impl World {
         let is_needed =
             |digest: &str| self.made.iter().any(|(_, it)| it.digest() == digest && self.is_related_to_borrowed(it));
         for (_, image) in self.made.iter().filter(|(by, it)| *by == side && !ours.contains_key(it.digest())) {
-            for remote in remotes_of(side).iter().filter(|_| !is_needed(image.digest())) {
+            // A tag stays on its former image there if it was deleted here before its next image had arrived.
+            let mut moved = self.moved.iter().filter(|(_, digest)| digest == image.digest());
+            let is_held = moved.any(|(tag, _)| {
+                !self.pushed.contains_key(&(APP, tag.clone())) && has(&clients[PLAIN], APP, tag, image)
+            });
+            for remote in remotes_of(side).iter().filter(|it| !(is_needed(image.digest()) || **it == PLAIN && is_held))
+            {
                 ensure(
                     !has(&clients[*remote], APP, image.digest(), image),
                     format!("{remote} keeps {}", image.digest()),
