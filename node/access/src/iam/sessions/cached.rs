@@ -2,84 +2,150 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_runtime::{Flight, SingleFlight};
+use flotilla_runtime::Tasks;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 /// How long a document is cached. A key that the issuer has withdrawn is still accepted for up to this long.
 const TTL: Duration = Duration::from_secs(3600);
 /// Minimum time between two loads. Any client can trigger a load by naming an unknown key.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a request that the expired document satisfies waits for the next one.
+const REFRESH_WAIT: Duration = Duration::from_secs(3);
 
-pub(super) struct Cached<T> {
-    /// The document, and when it was last requested. Without a time, it serves only if the next load fails.
-    last: Mutex<Option<(Arc<T>, Option<Instant>)>>,
-    loads: SingleFlight<(), Result<Arc<T>, String>>,
+pub(super) struct Cached<T>(Arc<Mutex<State<T>>>);
+
+struct State<T> {
+    /// The last document that was loaded. It outlasts failures, because an unreachable issuer has not withdrawn it.
+    document: Option<Arc<T>>,
+    loaded_at: Option<Instant>,
+    /// The end of the last load, whether or not it succeeded.
+    tried_at: Option<Instant>,
+    failure: Option<String>,
+    /// The channel of the last load, which closes when that ends.
+    load: Option<watch::Receiver<()>>,
+}
+
+impl<T> Clone for Cached<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
 }
 
 impl<T: Send + Sync + 'static> Cached<T> {
     pub(super) fn new() -> Self {
-        Self { last: Mutex::new(None), loads: SingleFlight::default() }
+        Self::with(None)
     }
 
     /// Returns a cache that loads the document again at its first use, and falls back on this one's.
     pub(super) fn expired(&self) -> Self {
-        Self { last: Mutex::new(self.last.lock().clone().map(|(value, _)| (value, None))), ..Self::new() }
+        Self::with(self.0.lock().document.clone())
     }
 
-    /// Returns the document. Runs `load` if it has expired or does not satisfy `is_enough`.
+    fn with(document: Option<Arc<T>>) -> Self {
+        Self(Arc::new(Mutex::new(State { document, loaded_at: None, tried_at: None, failure: None, load: None })))
+    }
+
+    /// Returns the document. Runs `load` if it has expired or does not satisfy `is_enough`. Cancel safe.
     ///
     /// Once a load has succeeded, reloads are at least [`MIN_RELOAD_INTERVAL`] apart. Until then, every call tries to
     /// load the document.
-    pub(super) async fn get(
+    pub(super) async fn get<F: Future<Output = Result<T, String>> + Send + 'static>(
         &self,
+        tasks: &Tasks,
         is_enough: impl Fn(&T) -> bool,
-        load: impl Future<Output = Result<T, String>>,
+        load: impl FnOnce() -> F,
     ) -> Result<Arc<T>, String> {
-        let last = self.last.lock().clone();
-        if let Some((value, Some(at))) = &last
-            && (at.elapsed() < MIN_RELOAD_INTERVAL || (is_enough(value) && at.elapsed() < TTL))
-        {
-            return Ok(value.clone());
+        let wait = {
+            let mut state = self.0.lock();
+            let is_usable = state.document.as_deref().is_some_and(&is_enough);
+            let is_within = |at: Option<Instant>, limit| at.is_some_and(|at| at.elapsed() < limit);
+            let needs_no_load = is_usable && is_within(state.loaded_at, TTL)
+                || state.document.is_some() && is_within(state.tried_at, MIN_RELOAD_INTERVAL);
+            let patience = match (is_usable, &state.failure) {
+                (false, _) => Duration::MAX,
+                (true, None) => REFRESH_WAIT,
+                (true, Some(_)) => Duration::ZERO,
+            };
+            (!needs_no_load).then(|| (self.join_or_start(&mut state, tasks, load), patience))
+        };
+        if let Some((mut running, patience)) = wait {
+            let _ended = timeout(patience, running.changed()).await;
         }
-        match self.loads.claim(()) {
-            Flight::Lead(lead) => {
-                // If the load fails, keep the old document: an unreachable issuer has not withdrawn it.
-                let value = load.await.map(Arc::new).or_else(|error| last.map(|(value, _)| value).ok_or(error));
-                *self.last.lock() = value.clone().ok().map(|value| (value, Some(Instant::now())));
-                lead.publish(value.clone());
-                value
-            }
-            Flight::Follow(mut loading) => {
-                let loaded = loading.wait_for(Option::is_some).await.ok().and_then(|loaded| loaded.clone());
-                loaded.unwrap_or_else(|| Err("the request was interrupted".to_owned()))
-            }
+        let state = self.0.lock();
+        match (&state.document, &state.failure) {
+            (Some(document), failure) if failure.is_none() || is_enough(document) => Ok(document.clone()),
+            (_, failure) => Err(failure.clone().unwrap_or_else(|| "the node is stopping".to_owned())),
         }
+    }
+
+    /// Runs a load as a task of its own, so that an impatient client cannot cancel it.
+    fn join_or_start<F: Future<Output = Result<T, String>> + Send + 'static>(
+        &self,
+        state: &mut State<T>,
+        tasks: &Tasks,
+        load: impl FnOnce() -> F,
+    ) -> watch::Receiver<()> {
+        if let Some(running) = state.load.as_ref().filter(|it| it.has_changed().is_ok()) {
+            return running.clone();
+        }
+        let ((open, running), shared, load) = (watch::channel(()), self.0.clone(), load());
+        tasks.spawn_for_request("OIDC document", async move {
+            let loaded = load.await;
+            let (mut state, now) = (shared.lock(), Some(Instant::now()));
+            (state.tried_at, state.failure) = (now, loaded.as_ref().err().cloned());
+            if let Ok(document) = loaded {
+                (state.document, state.loaded_at) = (Some(Arc::new(document)), now);
+            }
+            drop(open);
+        });
+        state.load.insert(running).clone()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::{advance, sleep};
+
     use super::*;
+
+    /// Asks for the document while the issuer gives `answer` after `delay`.
+    async fn get(cached: &Cached<u8>, is_enough: bool, answer: Option<u8>, delay: Duration) -> Option<u8> {
+        let load = || async move {
+            sleep(delay).await;
+            answer.ok_or("down".to_owned())
+        };
+        cached.get(&Tasks::default(), |_| is_enough, load).await.ok().map(|value| *value)
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_document_is_reloaded_rarely_and_survives_an_outage() {
         let cached = Cached::new();
-        let get = async |is_enough: bool, loaded: Option<u8>| {
-            cached.get(|_| is_enough, async { loaded.ok_or("down".to_owned()) }).await.ok().map(|value| *value)
-        };
+        let get = async |is_enough, answer| get(&cached, is_enough, answer, Duration::ZERO).await;
         assert_eq!(get(true, None).await, None);
         assert_eq!(get(true, Some(1)).await, Some(1));
         assert_eq!(get(false, Some(2)).await, Some(1));
-        tokio::time::advance(MIN_RELOAD_INTERVAL).await;
+        advance(MIN_RELOAD_INTERVAL).await;
         assert_eq!(get(true, Some(2)).await, Some(1));
         assert_eq!(get(false, Some(2)).await, Some(2));
-        tokio::time::advance(TTL).await;
-        assert_eq!(get(true, None).await, Some(2));
-        tokio::time::advance(TTL).await;
-        assert_eq!(get(true, Some(3)).await, Some(3));
-        for (loaded, expected) in [(Ok(4), 4), (Err("down".to_owned()), 3)] {
-            assert_eq!(cached.expired().get(|_| true, async { loaded }).await, Ok(Arc::new(expected)));
-        }
+        advance(TTL).await;
+        assert_eq!([get(true, None).await, get(false, Some(3)).await], [Some(2), None]);
+        advance(MIN_RELOAD_INTERVAL).await;
+        get(true, Some(3)).await;
+        sleep(REFRESH_WAIT).await;
+        assert_eq!(get(true, Some(4)).await, Some(3), "a failure must not make the old document fresh");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_issuer_delays_no_request_for_long_and_is_heard_in_the_end() {
+        let (first, slow) = (Cached::new(), 5 * REFRESH_WAIT);
+        assert_eq!(get(&first, true, Some(1), slow).await, Some(1));
+        assert_eq!(get(&first.expired(), true, Some(2), Duration::ZERO).await, Some(2));
+        let (cached, began) = (first.expired(), Instant::now());
+        assert_eq!((get(&cached, true, Some(2), slow).await, began.elapsed()), (Some(1), REFRESH_WAIT));
+        assert_eq!((get(&cached, false, Some(3), slow).await, began.elapsed()), (Some(2), slow));
     }
 }

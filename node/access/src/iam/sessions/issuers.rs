@@ -29,6 +29,7 @@ pub(super) struct Issuers {
     entries: RwLock<Vec<Arc<Issuer>>>,
 }
 
+#[derive(Clone)]
 pub(super) struct Issuer {
     pub(super) config: Arc<OidcIssuer>,
     pub(super) host: Host,
@@ -95,7 +96,8 @@ impl Issuers {
         })?;
         claims.check_time(now)?;
         token.header.check_algorithm()?;
-        let keys = issuer.keys.get(|keys| keys.has(token.header.kid.as_deref()), Box::pin(issuer.load_keys())).await;
+        let load = || Box::pin(Issuer::clone(issuer).load_keys());
+        let keys = issuer.keys.get(&self.host.tasks, |keys| keys.has(token.header.kid.as_deref()), load).await;
         keys.map_err(|_| WebIdentityError::Keys)?.verify(&token)?;
         let (config, mut claims) = (&issuer.config, token.claims);
         let is_thin = config.client_id.is_some() && config.claims().iter().any(|name| claims.other(name).is_none());
@@ -126,13 +128,14 @@ impl Issuer {
     /// # Errors
     /// The reason why the document cannot be used.
     pub(super) async fn endpoints(&self) -> Result<Arc<Endpoints>, String> {
+        self.endpoints.get(&self.host.tasks, |_| true, || Box::pin(self.clone().discover())).await
+    }
+
+    async fn discover(self) -> Result<Endpoints, String> {
         let issuer = &self.config.issuer;
-        let load = async {
-            let document = self.get(&Endpoints::location(issuer), None, DISCOVERY_LIMIT).await;
-            let endpoints = document.and_then(|document| Endpoints::parse(issuer, &document));
-            endpoints.inspect_err(|error| tracing::warn!(issuer, error, "failed to discover an OIDC issuer"))
-        };
-        self.endpoints.get(|_| true, Box::pin(load)).await
+        let document = self.get(&Endpoints::location(issuer), None, DISCOVERY_LIMIT).await;
+        let endpoints = document.and_then(|document| Endpoints::parse(issuer, &document));
+        endpoints.inspect_err(|error| tracing::warn!(issuer, error, "failed to discover an OIDC issuer"))
     }
 
     pub(super) fn url(&self) -> Result<Url, String> {
@@ -159,7 +162,7 @@ impl Issuer {
         }
     }
 
-    async fn load_keys(&self) -> Result<KeySet, String> {
+    async fn load_keys(self) -> Result<KeySet, String> {
         let issuer = &self.config.issuer;
         // A faulty issuer may publish no keys for a while. The earlier ones then stay in use.
         let usable =
