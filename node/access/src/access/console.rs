@@ -22,6 +22,8 @@ use crate::{
 
 const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 const LINK_TTL: Duration = Duration::from_secs(15 * 60);
+/// Maximum number of wrong keys from one address in five minutes.
+const MAX_FAILED_SIGN_INS: u32 = 10;
 /// Maximum length of a link's token. The session's token is no longer, and browsers drop a cookie above 4,096 bytes.
 const MAX_TOKEN_BYTES: usize = 4_000;
 /// Number of access keys that are read at a time in the search for one of root.
@@ -60,7 +62,7 @@ struct ValidToken {
 
 impl ConsoleSessions {
     pub fn new(parts: &AccessParts, access: Arc<Access>, audit: Arc<Audit>) -> Self {
-        Self { access, audit, entropy: parts.host.entropy.clone(), attempts: AttemptLimiter::new() }
+        Self { access, audit, entropy: parts.host.entropy.clone(), attempts: AttemptLimiter::new(MAX_FAILED_SIGN_INS) }
     }
 
     /// Starts a session with an access key, and returns its token.

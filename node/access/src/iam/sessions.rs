@@ -50,6 +50,9 @@ const DEFAULT_USER_DURATION: Duration = Duration::from_secs(12 * 3600);
 /// Maximum duration of two kinds of sessions: those of the root user, and those in which one session assumes a role
 /// (role chaining).
 const RESTRICTED_MAX_DURATION: Duration = Duration::from_secs(3600);
+/// Maximum number of codes and refresh tokens from one address that an issuer refuses in five minutes. They cannot be
+/// guessed, and an office's logins share an address and may lapse together.
+const MAX_FAILED_GRANTS: u32 = 200;
 
 pub struct Sessions {
     access: Arc<Access>,
@@ -106,7 +109,7 @@ impl Sessions {
             keyring: parts.keyring.clone(),
             audit,
             uses,
-            attempts: AttemptLimiter::new(),
+            attempts: AttemptLimiter::new(MAX_FAILED_GRANTS),
         }
     }
 

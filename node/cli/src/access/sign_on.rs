@@ -14,7 +14,7 @@ mod roles;
 #[cfg(test)]
 mod tests;
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use clap::Args;
 use flotilla_aws::{
@@ -78,6 +78,8 @@ pub(crate) async fn login(
     let assumed = roles.assume(role, &node).await?;
     let _lock = Login::lock(environment).await?;
     let former = Login::of_host(endpoint.authority(), environment).ok().flatten();
+    let refresh_lifetime = answer.refresh_expires_in.as_u64().filter(|seconds| *seconds > 0).map(Duration::from_secs);
+    let cannot_renew = refresh_lifetime.is_some_and(|it| node.now.plus(it) < assumed.credentials.expiration.0);
     let mut login = Login {
         endpoint,
         refresh: answer.refresh_token.map(|token| Refresh {
@@ -113,6 +115,11 @@ pub(crate) async fn login(
             .iter()
             .filter_map(|(tool, error)| Some(format!("{WARNING}{tool} is not set up: {}", (*error)?.chain()))),
     );
+    report.notes.extend(cannot_renew.then(|| {
+        format!(
+            "{WARNING}the login will outlast its refresh token and not renew: the node's `scopes` lack offline_access"
+        )
+    }));
     report.notes.extend(overrides(&login.endpoint, environment).map(|text| format!("{WARNING}{text}")));
     Ok(report)
 }

@@ -84,7 +84,7 @@ class Provider(ThreadingHTTPServer):
                 return 400, {"error": "invalid_scope"}
             code = {"device_code": "code", "user_code": "CODE", "verification_uri": self.base, "expires_in": 600}
             return 200, {**code, "interval": 1, **self.profile["device"]}
-        if form.get("client_secret") != ("secret" if self.profile["secret"] else None):
+        if form.get("client_secret") != ("secret" if self.profile["secret"] is True else None):
             return 401, {"error": "invalid_client"}
         if endpoint == "revocation" and form["token"] == self.refresh_token:
             self.refresh_token = None
@@ -95,7 +95,8 @@ class Provider(ThreadingHTTPServer):
         if form.get("refresh_token") != self.refresh_token:
             return 400, {"error": "invalid_grant"}
         self.refresh_token = secrets.token_hex() if self.profile["refresh"] in ["always", *self.scopes] else None
-        return 200, {"id_token": self.token(), "access_token": "access", "refresh_token": self.refresh_token}
+        tokens = {"id_token": self.token(), "access_token": "access", "refresh_token": self.refresh_token}
+        return 200, {**tokens, "refresh_expires_in": self.profile.get("refresh_expires_in")}
 
 
 def flotilla(environment, *arguments, fails=False):
@@ -119,7 +120,7 @@ def check_workload(provider, root):
     assert "warning" not in flotilla(root, "role", "create", name, "--issuer", provider.issuer, "--subject", subject)
     call = {"Action": "AssumeRoleWithWebIdentity", "Version": "2011-06-15", "RoleSessionName": "job"}
     call["RoleArn"] = f"arn:aws:iam::000000000000:role/{name}"
-    for token, status in (provider.token(), 200), (provider.token(sub=f"{subject}2"), 403):
+    for token, status in (provider.token() + "\n", 200), (provider.token(sub=f"{subject}2"), 403):
         form = urlencode({**call, "WebIdentityToken": token}).encode()
         assert status_of(Request(root["AWS_ENDPOINT_URL"], form)) == status, name
 
@@ -131,7 +132,9 @@ def check_person(provider, root):
         root, "role", "create", name, "--policy=ReadOnly", *trust, provider.profile["group"]
     )
     person = {"HOME": str(FOLDER / name)}
-    assert f"assumed-role/{name}/" in flotilla(person, "login", "--endpoint", endpoint, "--issuer", provider.issuer)
+    said = flotilla(person, "login", "--endpoint", endpoint, "--issuer", provider.issuer)
+    assert f"assumed-role/{name}/" in said
+    assert ("not renew" in said) == ("refresh_expires_in" in provider.profile), said
 
     [file] = (FOLDER / name).glob(".local/state/flotilla/logins/*.json")
     login = json.loads(file.read_text())

@@ -8,15 +8,17 @@ use tokio::time::Instant;
 
 use crate::audit::client_network;
 
-/// Maximum number of failed attempts of one client in a window. The window starts with the first of them.
-const MAX_FAILURES: u32 = 10;
+/// The time in which failures are counted. It starts with the first of them.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of clients that are tracked. Beyond it the oldest window ends early, so that a crowd of addresses
 /// cannot lock others out.
 const MAX_CLIENTS: usize = 16_384;
 
-/// The end of each client's window, and the attempts in it. The lock makes reading and updating an entry one step.
-pub(crate) struct AttemptLimiter(Mutex<TtlCache<Option<IpAddr>, (Instant, u32)>>);
+pub(crate) struct AttemptLimiter {
+    /// The end of each client's window, and the attempts in it. The lock makes reading and updating an entry one step.
+    windows: Mutex<TtlCache<Option<IpAddr>, (Instant, u32)>>,
+    max_failures: u32,
+}
 
 /// An attempt that counts as failed unless it is given back.
 pub(crate) struct Attempt {
@@ -25,17 +27,17 @@ pub(crate) struct Attempt {
 }
 
 impl AttemptLimiter {
-    pub fn new() -> Self {
-        Self(Mutex::new(TtlCache::new(MAX_CLIENTS)))
+    pub fn new(max_failures: u32) -> Self {
+        Self { windows: Mutex::new(TtlCache::new(MAX_CLIENTS)), max_failures }
     }
 
     /// Counts an attempt before it is checked, so that parallel attempts count too. Returns how long to wait if the
     /// client has none left.
     pub fn begin(&self, source: Option<IpAddr>) -> Result<Attempt, Duration> {
         let (client, now) = (source.map(client_network), Instant::now());
-        let windows = self.0.lock();
+        let windows = self.windows.lock();
         let (window_end, attempts) = windows.get(&client).unwrap_or((now + WINDOW, 0));
-        if attempts >= MAX_FAILURES {
+        if attempts >= self.max_failures {
             return Err(window_end - now);
         }
         windows.put(client, (window_end, attempts + 1), window_end - now);
@@ -43,7 +45,7 @@ impl AttemptLimiter {
     }
 
     pub(crate) fn give_back(&self, Attempt { client, window_end }: Attempt) {
-        let windows = self.0.lock();
+        let windows = self.windows.lock();
         match windows.get(&client).filter(|(end, _)| *end == window_end) {
             Some((_, 0 | 1)) => windows.remove(&client),
             Some((_, attempts)) => windows.put(client, (window_end, attempts - 1), window_end - Instant::now()),
@@ -58,7 +60,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_network_has_ten_failures_in_five_minutes_and_a_success_erases_none() {
-        let limiter = AttemptLimiter::new();
+        let limiter = AttemptLimiter::new(10);
         let begin = |address: &str| limiter.begin(Some(address.parse().unwrap()));
         let mut open: Vec<_> = (1..=10).map(|n| begin(&format!("2001:db8::{n}")).unwrap()).collect();
         tokio::time::advance(Duration::from_secs(60)).await;

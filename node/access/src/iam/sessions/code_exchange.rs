@@ -37,9 +37,11 @@ impl Issuer {
         };
         // Dex shows the client secret of a device request to whoever enters the code. So the node sends
         // the secret only after the provider has refused a request without it.
-        if member == "device_authorization_endpoint" {
-            let reply = send(form(pairs, &[("client_id", client_id)]), None).await?;
-            if reply.0 != 401 && !String::from_utf8_lossy(&reply.1).contains("_client\"") {
+        let (send_as_public, begins_flow) =
+            (|| send(form(pairs, &[("client_id", client_id)]), None), member == "device_authorization_endpoint");
+        if begins_flow {
+            let reply = send_as_public().await?;
+            if !refuses_client(&reply) {
                 return Ok(reply);
             }
         }
@@ -56,7 +58,12 @@ impl Issuer {
             }
             Some(secret) => (form(pairs, &[client]), basic(client_id, secret).parse().ok()),
         };
-        send(form, authorization).await
+        let reply = send(form, authorization).await?;
+        // Entra ID treats the client of a device flow as public, and refuses the secret that its other flows need.
+        if refuses_client(&reply) && secret.is_some() && !is_code && !begins_flow {
+            return Ok(send_as_public().await.ok().filter(|second| !refuses_client(second)).unwrap_or(reply));
+        }
+        Ok(reply)
     }
 
     /// Posts `grant`. Returns the ID token, which is not verified yet, and the access token.
@@ -83,6 +90,15 @@ impl Issuer {
             tracing::warn!(issuer = self.config.issuer, error, "failed to read the client secret of an OIDC issuer");
             SignOnError::Provider("this node cannot read its client_secret_file, and its log says why".into())
         })
+    }
+}
+
+/// Returns whether a reply objects to the client. Dex answers a flow that is still pending with 401 too.
+fn refuses_client((status, body): &(u16, Bytes)) -> bool {
+    let error = serde_json::from_slice::<Reply>(body).unwrap_or_default().error;
+    match error.as_deref() {
+        Some("authorization_pending" | "slow_down") => false,
+        error => *status == 401 || error.is_some_and(|code| code.ends_with("_client")),
     }
 }
 

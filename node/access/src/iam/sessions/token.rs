@@ -95,7 +95,8 @@ impl Audience {
 
 impl<'a> Unverified<'a> {
     pub(super) fn parse(token: &'a str) -> Result<Self, WebIdentityError> {
-        let (signed, signature) = token.rsplit_once('.').ok_or(WebIdentityError::Malformed)?;
+        // The AWS CLI sends a token's file as it is, with the line end that `echo` has added.
+        let (signed, signature) = token.trim().rsplit_once('.').ok_or(WebIdentityError::Malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(WebIdentityError::Malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| WebIdentityError::Malformed)?;
         Ok(Self { header: part(header)?, claims: part(claims)?, signed: signed.as_bytes(), signature })

@@ -156,8 +156,8 @@ impl Polls {
     }
 }
 
-/// Returns whether a renewal needs [`OFFLINE_ACCESS`]. Keycloak renews without it, and refuses it only after the person
-/// has signed in.
+/// Returns whether a renewal needs [`OFFLINE_ACCESS`]. Keycloak refuses it only after the person has signed in, so
+/// there the operator decides.
 fn wants_offline_access(discovery: &Value) -> bool {
     let is_keycloak = discovery["token_endpoint"].as_str().is_some_and(|url| url.contains("/protocol/openid-connect/"));
     !is_keycloak

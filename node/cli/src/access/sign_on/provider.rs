@@ -31,6 +31,9 @@ pub(super) struct Answer {
     pub(super) id_token: Option<Sensitive>,
     pub(super) access_token: Option<Sensitive>,
     pub(super) refresh_token: Option<Sensitive>,
+    /// The seconds that Keycloak's refresh token lasts, or 0 for an offline one.
+    #[serde(default)]
+    pub(super) refresh_expires_in: Value,
     pub(super) error: Option<String>,
     error_description: Option<String>,
 }
