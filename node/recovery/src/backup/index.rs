@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupError, arguments::BlobChoice, location::Location};
+use super::{BackupError, arguments::BlobChoice, location::Location, order::EntryName};
 
 pub(super) const INDEX: &str = "backup.json";
 /// The folder of a bucket that has a subfolder for each [`Run`].
@@ -38,6 +38,9 @@ pub(super) struct Index {
     /// Whether the index was lost, so that it is unknown which backups share a passphrase.
     #[serde(skip)]
     pub(super) is_rebuilt: bool,
+    /// The backups that the rebuilding has left out, because their states are damaged.
+    #[serde(skip)]
+    pub(super) unreadable: Vec<EntryName>,
     /// The backups, oldest first.
     pub(super) backups: Vec<BackupEntry>,
 }
@@ -118,6 +121,7 @@ impl Index {
             is_passphrase_confirmed: false,
             first_run: None,
             is_rebuilt: false,
+            unreadable: Vec::new(),
             backups: Vec::new(),
         }
     }

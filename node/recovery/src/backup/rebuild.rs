@@ -30,11 +30,16 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
     }
     let (mut set, mut backups) = (BackupSet { storage: storage.clone(), index: Index::new("", "") }, Vec::new());
     let copies = Copies::list(&set, |_| true).await?;
+    let mut unreadable = Vec::new();
     for name in names {
         let entry = BackupEntry { log_index: name.log_index, number: name.number, ..BackupEntry::default() };
         let holdings = Holdings { copies: &copies, objects: None };
         let summary = match set.state(&entry).await.and_then(|state| state.summarize(holdings)) {
-            Err(BackupError::Missing(_) | BackupError::State { .. }) => continue,
+            Err(BackupError::Missing(_)) => continue,
+            Err(BackupError::State { .. }) => {
+                unreadable.push(name);
+                continue;
+            }
             summary => summary?,
         };
         set.index = Index::new(&summary.meta.cluster.unwrap_or_default().to_string(), &summary.settings.account_id);
@@ -48,7 +53,7 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
         });
     }
     backups.sort_by_key(BackupEntry::number);
-    (set.index.backups, set.index.is_rebuilt) = (backups, true);
+    (set.index.backups, set.index.is_rebuilt, set.index.unreadable) = (backups, true, unreadable);
     set.index.backups = order::in_order(&set).await;
     Ok(Some(set).filter(|set| !set.backups().is_empty()))
 }

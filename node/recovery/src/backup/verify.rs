@@ -38,6 +38,8 @@ pub(super) struct VerifyReport {
     /// The paths of the blob files that do not match their digest. Once they are deleted, the next backup copies those
     /// blobs again.
     damaged_blobs: Vec<String>,
+    /// The backups that have a damaged state, and no entry in the index.
+    unlisted_entries: Vec<String>,
     /// The paths of the blob files that the bucket does not deliver. They may be intact, as archived ones are.
     unreadable_blobs: Vec<String>,
     /// Set while the backups have different passphrases.
@@ -66,6 +68,8 @@ struct VerifiedBackup {
     /// Number of blobs that are encrypted with keys that the backup lacks.
     blobs_without_keys: u64,
     blobs: BlobCounts,
+    /// Whether the backup had all its blobs when it was made, and now lacks some.
+    has_lost_blobs: bool,
 }
 
 impl Report for VerifyReport {
@@ -88,18 +92,25 @@ impl Report for VerifyReport {
         for backup in &self.backups {
             text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
+        text.extend(self.unlisted_entries.iter().map(|entry| format!("damaged  entry {entry}: its state\n")));
         text.extend(self.damaged_blobs.iter().map(|path| format!("damaged  {path}: remove it and make a backup\n")));
         text.extend(self.unreadable_blobs.iter().map(|path| format!("unreadable  {path}\n")));
         text.extend(self.warning.iter().map(|warning| format!("warning: {warning}\n")));
-        text + &self.backups.last().map(|newest| newest.blobs.missing_text()).unwrap_or_default()
+        let lacking = self.backups.last().filter(|newest| newest.blobs.missing > 0);
+        let lacking = lacking.or_else(|| self.backups.iter().rfind(|backup| backup.has_lost_blobs));
+        text + &lacking.map(|backup| backup.blobs.missing_text()).unwrap_or_default()
     }
 
     fn problem(&self) -> Option<String> {
-        let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count();
+        let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count() + self.unlisted_entries.len();
         let newest = self.backups.iter().rfind(|backup| backup.has_blobs);
         match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
             (0, _) if !self.unreadable_blobs.is_empty() => {
                 Some(format!("the bucket does not deliver {}", count(self.unreadable_blobs.len() as u64, "file")))
+            }
+            (0, 0) if self.backups.iter().any(|backup| backup.has_lost_blobs) => {
+                let entries = self.backups.iter().filter(|it| it.has_lost_blobs).map(|it| it.entry.as_str());
+                Some(format!("blobs are gone that these entries had: {}", Vec::from_iter(entries).join(", ")))
             }
             (0, 0) => newest.map(|newest| newest.blobs_without_keys).filter(|locked| *locked > 0).map(|locked| {
                 format!("{} encrypted with keys that the newest backup lacks", count_with(locked, "blob", "is", "are"))
@@ -120,6 +131,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         blobs: 0,
         blobs_in_bytes: 0,
         damaged_blobs: Vec::new(),
+        unlisted_entries: set.index.unreadable.iter().map(ToString::to_string).collect(),
         unreadable_blobs: Vec::new(),
         warning: passphrases::warning(set),
         now: set.storage.machine.host.clock.now(),
@@ -205,6 +217,7 @@ async fn survey<'a>(set: &'a BackupSet, progress: &mut Progress) -> Result<Surve
             images,
             damage,
             has_blobs: entry.has_blobs(),
+            has_lost_blobs: entry.is_good() && blobs.missing > 0,
             blobs_without_keys: if entry.has_keys { 0 } else { encrypted },
             blobs,
         });
