@@ -17,7 +17,7 @@ use flotilla_registry::{
     NodeRecord, Settings,
     access::AccessKey,
     document::{BackupHistory, BucketUse, Document, DocumentId, DocumentRecord, Family, HttpAuthority, ProfileStatus},
-    kms::{KeyManager, KeyState, KmsKey},
+    kms::{KeyState, KmsKey},
     secret::Secret,
 };
 
@@ -31,13 +31,15 @@ pub struct Refounding {
     pub node: NodeRecord,
     /// An access key to add for root.
     pub root_key: Option<AccessKey>,
-    /// A new blob key, for restoring without the old cluster's encryption keys. If this is set, all values that those
-    /// keys encrypted are dropped, because they can no longer be read.
-    pub cluster_key: Option<KmsKey>,
+    /// New versions for all built-in keys, for restoring without the old cluster's keyring. If this is set, all values
+    /// that the keyring encrypted are dropped, because they can no longer be read.
+    pub new_keys: Option<Vec<KmsKey>>,
     /// The URL of the bucket whose objects the new cluster goes on using. With `None`, it forgets them.
     pub bucket: Option<String>,
     /// The nonces of the objects that the bucket no longer has.
     pub missing_objects: BTreeSet<u64>,
+    /// The nonces of the objects that no key of the new cluster opens.
+    pub locked_objects: BTreeSet<u64>,
     /// The time of the backup's state, or zero if the restore leaves blobs or keys behind.
     pub taken_at: Timestamp,
 }
@@ -57,7 +59,7 @@ impl Refounding {
     /// # Errors
     /// Fails if the row cannot be decoded, for example because a newer program wrote it.
     pub fn row(&self, table: Table, key: &[u8], row: Bytes) -> Result<Option<Bytes>, StoreError> {
-        let keys_are_lost = self.cluster_key.is_some();
+        let keys_are_lost = self.new_keys.is_some();
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS | SCANNERS | UNSENT_TAGS
@@ -99,26 +101,10 @@ impl Refounding {
                 let bucket = |url| BucketUse { url, nodes: [self.node.id].into(), cutoff: Timestamp(0) };
                 self.bucket.clone().map(|url| encode_row(&DocumentRecord { document: bucket(url).into(), ..record }))
             }
-            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KeyAlias as u8)) => None,
-            // The built-in keys count as deleted. The keys of an external service still work.
-            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KmsKey as u8)) => {
-                let record: DocumentRecord = decode_row(table, &row)?;
-                match &record.document {
-                    Document::KmsKey(KmsKey { manager: KeyManager::External, .. }) => Some(row),
-                    Document::KmsKey(KmsKey { manager: KeyManager::Cluster, .. }) => self
-                        .cluster_key
-                        .clone()
-                        .map(|key| encode_row(&DocumentRecord { document: key.into(), ..record })),
-                    _ => None,
-                }
-            }
-            // The waiting period may have ended since the backup, and nobody could cancel the deletion in time.
             DOCUMENTS if key.first() == Some(&(Family::KmsKey as u8)) => {
                 let mut record: DocumentRecord = decode_row(table, &row)?;
-                if let Document::KmsKey(KmsKey { state: state @ KeyState::PendingDeletion { .. }, .. }) =
-                    &mut record.document
-                {
-                    *state = KeyState::Disabled;
+                if let Document::KmsKey(key) = &mut record.document {
+                    self.restore_key(key);
                 }
                 Some(encode_row(&record))
             }
@@ -143,13 +129,26 @@ impl Refounding {
         })
     }
 
+    /// Keeps a key under its id even if its versions are lost, because its repositories would otherwise close for good.
+    fn restore_key(&self, key: &mut KmsKey) {
+        if let Some(new) = self.new_keys.iter().flatten().find(|new| new.id == key.id) {
+            (key.versions, key.private_keys) = (new.versions.clone(), new.private_keys.clone());
+        }
+        // The waiting period may have ended since the backup, and nobody could cancel the deletion in time.
+        if matches!(key.state, KeyState::PendingDeletion { .. }) {
+            key.state = KeyState::Disabled;
+        }
+    }
+
     /// Rewrites a blob's record for the new cluster, which has only one node. Any list of regions in the record is
     /// replaced by that node's region, and any list of nodes by that node.
     fn blob(&self, record: BlobRecord) -> BlobRecord {
         let homes = if record.homes.is_empty() { Vec::new() } else { vec![self.node.region.clone()] };
         let placement = match record.placement {
             Placement::Copies(_) => Placement::Copies(vec![self.node.id]),
-            Placement::Bucket(_) if self.bucket.is_none() => Placement::Placed,
+            Placement::Bucket(object) if self.bucket.is_none() || self.locked_objects.contains(&object.id.nonce) => {
+                Placement::Placed
+            }
             Placement::Bucket(object) if self.missing_objects.contains(&object.id.nonce) => {
                 Placement::Bucket(BucketObject { is_damaged: true, ..object })
             }

@@ -81,13 +81,14 @@ impl DataFolder {
         }
     }
 
-    /// Locks a folder for a restore. No node can use it until [`DataFolder::finish_restore`] is called. Does blocking
-    /// I/O.
+    /// Locks a folder for a restore. No node can use it until [`DataFolder::finish_restore`] is called. The blobs of an
+    /// earlier attempt stay if it had the same `source`, because another backup may need them under other keys. Does
+    /// blocking I/O.
     ///
     /// # Errors
     /// [`FolderError::NotEmpty`] unless the folder is empty or holds an unfinished restore. Also fails if another
     /// process uses the folder, or if it cannot be read or written.
-    pub fn acquire_for_restore(host: &Host, path: &Path) -> Result<Self, FolderError> {
+    pub fn acquire_for_restore(host: &Host, path: &Path, source: &str) -> Result<Self, FolderError> {
         let failed = |operation| move |source| FolderError::Io { operation, path: path.to_owned(), source };
         host.disk.create_private_dir(path).map_err(failed("create"))?;
         let mark = path.join(RESTORING);
@@ -101,12 +102,14 @@ impl DataFolder {
             write_file(&*host.disk, &mark, &[]).map_err(failed("write into"))?;
         }
         let folder = Self::acquire_unchecked(host, path)?;
-        for name in CLEARED_BEFORE_RESTORE {
+        let is_repeated = fs::read(&mark).map_err(failed("read"))? == source.as_bytes();
+        for name in CLEARED_BEFORE_RESTORE.into_iter().chain((!is_repeated).then_some("blobs")) {
             match fs::remove_dir_all(path.join(name)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("clear")(error)),
                 _ => {}
             }
         }
+        write_file(&*host.disk, &mark, source.as_bytes()).map_err(failed("write into"))?;
         Ok(folder)
     }
 
@@ -235,20 +238,23 @@ mod tests {
     fn a_restore_needs_an_empty_folder_and_must_finish_before_a_node_starts() {
         let (host, dir) = (Host::system(), tempfile::tempdir().unwrap());
         let path = dir.path().join("n1");
-        let restoring = DataFolder::acquire_for_restore(&host, &path).unwrap();
+        let restoring = DataFolder::acquire_for_restore(&host, &path, "a").unwrap();
         fs::create_dir_all(path.join("state/1")).unwrap();
         fs::create_dir_all(path.join("blobs/sealed")).unwrap();
         drop(restoring);
         let unfinished = DataFolder::acquire(&host, &path).map(drop).unwrap_err();
         assert!(matches!(unfinished, FolderError::UnfinishedRestore(_)), "{unfinished}");
 
-        let again = DataFolder::acquire_for_restore(&host, &path).unwrap();
+        let again = DataFolder::acquire_for_restore(&host, &path, "a").unwrap();
         assert!(!path.join("state").exists() && path.join("blobs/sealed").exists());
+        drop(again);
+        let again = DataFolder::acquire_for_restore(&host, &path, "b").unwrap();
+        assert!(!path.join("blobs").exists());
         again.finish_restore(&host).unwrap();
         let record = again.record;
         drop(again);
         assert_eq!(DataFolder::acquire(&host, &path).unwrap().record, record);
-        let full = DataFolder::acquire_for_restore(&host, &path).map(drop).unwrap_err();
+        let full = DataFolder::acquire_for_restore(&host, &path, "a").map(drop).unwrap_err();
         assert!(matches!(full, FolderError::NotEmpty(_)), "{full}");
     }
 }

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use crate::{
     encryption::fixture::{MARKER, create_repository, files_with, marked_image},
     support::{
-        common::{MIB, WAIT_TIMEOUT, client, pull},
+        common::{MIB, WAIT_TIMEOUT, blob_path, client, pull},
         damage::{blob_file, start_accepting_pushes},
         push,
     },
@@ -233,6 +233,28 @@ fn a_sweep_spares_what_a_kept_backup_or_a_restored_cluster_needs() {
     pull(&root(&beside, &aws), APP, "shared", &shared);
     site.restore(&server.url("saved"), "later");
     pull(&root(&site.serve("later", &tables), &aws), APP, "kept", &kept);
+}
+
+#[test]
+fn a_push_repairs_the_encrypted_images_of_a_restore_without_the_passphrase() {
+    let Some(site) = required(ObjectServer::minio(), "minio").map(Site::new) else { return };
+    let (url, tables) = (site.server.url("saved"), format!("[bucket]\n{}", site.server.section("registry")));
+    let old = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).config(&tables));
+    let (aws, image) = (old.aws(0), marked_image(4415, 5000));
+    create_repository(&old, SECRET, &aws.create_key());
+    push::image(&push::root(&old, 0), SECRET, "v1", &image);
+    wait_until_stored(old.node(0), 2);
+    assert_eq!(site.back_up(old.node(0), &url)["blobsInBucket"], 2);
+    let line = format!("restore --from {url} --data new --credentials {}", old.node(0).credentials().display());
+    assert_eq!(site.run(&line, 1)["blobs"]["missing"], 2);
+    let new = site.serve("new", &tables);
+    let client = root(&new, &aws);
+    // A client uploads only what a lookup does not find.
+    let lookup = || client.request("HEAD", &blob_path(SECRET, &image.layers()[0]), &[], b"").status;
+    wait_for("the lookup to miss the layer", WAIT_TIMEOUT, || lookup() == 404);
+    push::image(&client, SECRET, "v1", &image);
+    pull(&client, SECRET, "v1", &image);
+    assert_eq!(files_with(MARKER, site.folder.path()), [""; 0]);
 }
 
 #[test]

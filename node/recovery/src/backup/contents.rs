@@ -7,6 +7,7 @@ use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Settings,
     document::{BucketUse, DocumentType},
+    kms::{KeyManager, KmsKey},
 };
 use flotilla_state::{BackupRow, BlobRecord, Meta};
 use flotilla_storage::Checksum;
@@ -148,6 +149,10 @@ impl BackupState {
 
     pub(super) fn blob(&self, digest: Digest, record: BlobRecord) -> Option<StateBlob> {
         Some(StateBlob { form: self.keys.form(&digest, &record)?, digest, record })
+    }
+
+    pub(super) fn built_in_keys(&self) -> impl Iterator<Item = &KmsKey> {
+        self.keys.documents.all::<KmsKey>().map(|(_, key)| key).filter(|key| key.manager != KeyManager::External)
     }
 
     pub(super) fn is_last_copy(&self, blob: &StateBlob) -> bool {

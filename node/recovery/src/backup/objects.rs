@@ -10,7 +10,7 @@ use std::{
 use flotilla_base::{ClusterId, Epoch};
 use flotilla_cli::{ByteProgress, Progress, ProgressUpdate};
 use flotilla_oci::Digest;
-use flotilla_state::{BackupRow, ObjectId};
+use flotilla_state::{BackupRow, BucketObject, ObjectId};
 use flotilla_storage::BlobStore;
 use flotilla_transfer::keep_lists;
 use futures_util::stream;
@@ -85,6 +85,20 @@ pub(super) fn missing(backup: &OpenBackup<'_>) -> Result<BTreeSet<u64>, BackupEr
         }
     }
     Ok(missing)
+}
+
+/// Returns the nonces of the encrypted objects, except those that an external key is known to open.
+pub(super) fn under_built_in_keys(backup: &OpenBackup<'_>) -> Result<BTreeSet<u64>, BackupError> {
+    let mut found = BTreeSet::new();
+    for blob in backup.state.blobs()? {
+        let StateBlob { record, form, .. } = blob?;
+        if let Some(BucketObject { id, keys: Some(keys), .. }) = record.object()
+            && (form.needs_cluster_keys || format!("{keys:016x}") != form.tag)
+        {
+            found.insert(id.nonce);
+        }
+    }
+    Ok(found)
 }
 
 /// Reads every object that the backup names, decrypts it with the keys of `store`, and checks its digest. `total` is

@@ -2,22 +2,19 @@
 //!
 //! The steps are:
 //! 1. Verify the backup's state, so that nothing is written if it is damaged.
-//! 2. Copy the blobs. This takes longest, and a second attempt reuses them. Objects that the backup names stay in their
+//! 2. Copy the blobs. This takes longest, and a second attempt at the backup reuses them. Objects that the backup names stay in their
 //!    bucket, and get the new cluster's keep list if the bucket allows writes.
 //! 3. Write the keys, then the state.
 //! 4. Start the node without listeners or network, to prove that it starts.
 //! 5. Build the outboards of the encrypted blobs, which needs the keys in the state.
 //! 6. Remove the `restoring` marker (see `data_folder`). Until then, only another restore can use the folder.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ClusterId, NodeId, Timestamp, count, count_with};
 use flotilla_cli::{Progress, ProgressUpdate, facts};
 use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts, RefoundError, SnapshotError, refound};
-use flotilla_registry::{
-    NodeRecord, NodeState,
-    kms::{KeyId, KeyManager, KmsKey},
-};
+use flotilla_registry::{NodeRecord, NodeState, kms::KmsKey};
 use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
 use flotilla_service::{DataKeys, new_local_key};
 use flotilla_state::Refounding;
@@ -139,7 +136,7 @@ impl Report for RestoreReport {
     fn text(&self) -> String {
         let blobs = &self.blobs;
         let from_upstream = format!("{} will be fetched from their upstreams again", blobs.upstream);
-        let lost = "access keys, tokens, KMS keys and the values of secrets: \
+        let lost = "access keys, tokens, the versions of KMS keys and the values of secrets: \
             the backup has no keys, or no passphrase was given";
         let in_bucket =
             |url| format!("{} of the blobs stay in it, so the nodes need bucket.url = \"{url}\"", blobs.in_bucket);
@@ -203,7 +200,8 @@ pub(super) async fn restore(
         return Err(RefoundError::State(SnapshotError::Newer { state: level, program: target.max_level }).into());
     }
     let keys = decrypt_keys(backup.set, entry, passphrase).await?;
-    let data = DataFolder::acquire_for_restore(&host, target.data)?;
+    let source = format!("{} {} {}", backup.set.index.cluster_id, entry.folder(), keys.is_some());
+    let data = DataFolder::acquire_for_restore(&host, target.data, &source)?;
     // Without the old keyring, no restored access key can be decrypted, so root needs a new one.
     let root_file = target.credentials.map(Path::to_owned).or_else(|| keys.is_none().then(|| data.join("credentials")));
     let root = root_file.as_ref().map(|file| root_keys::load_or_generate(&host, file)).transpose()?;
@@ -211,16 +209,19 @@ pub(super) async fn restore(
     let cluster = cluster_id(data.record.node);
     let keep_list_error = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
     let warning = objects::check_keep_list(backup).await?.or(objects::check_access(backup).await?);
+    let skipped = backup.set.index.unreadable.iter().find(|name| name.log_index > entry.log_index);
+    let warning = warning.or(skipped.map(|name| format!("the state of the later entry {name} is damaged")));
     let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
-    let (keyring, cluster_key) = make_keyring(&host, &data, keys)?;
+    let (keyring, new_keys) = make_keyring(&host, &data, keys, state)?;
     let root_key = root.map(|root| root.into_record(&contents.settings.account_id, &keyring, host.clock.now()));
     drop(keyring);
     let region = target.region.unwrap_or(&contents.settings.home_region).to_owned();
     let refounding = Refounding {
         bucket: backup.objects.as_ref().map(|objects| objects.storage.location.to_string()),
         missing_objects: objects::missing(backup)?,
+        locked_objects: if new_keys.is_some() { objects::under_built_in_keys(backup)? } else { BTreeSet::new() },
         taken_at: lineage::covered_time(backup, passphrase.is_some(), &blobs),
         cluster,
         node: NodeRecord {
@@ -233,7 +234,7 @@ pub(super) async fn restore(
             joined_at: host.clock.now(),
         },
         root_key,
-        cluster_key,
+        new_keys,
     };
     refound(&host, data.path(), &state.file, &refounding)?;
     let consensus = start(&host, &data, target.max_level).await?;
@@ -336,17 +337,18 @@ pub(super) async fn decrypt_keys(
 }
 
 /// Creates the keyring of the restored cluster from the backup's `keys`. Without them it generates one, and also
-/// returns a new key for blobs.
+/// returns a replacement for each built-in key of `state`.
 fn make_keyring(
     host: &Host,
     data: &DataFolder,
     keys: Option<ExportedKeys>,
-) -> Result<(Keyring, Option<KmsKey>), BackupError> {
+    state: &BackupState,
+) -> Result<(Keyring, Option<Vec<KmsKey>>), BackupError> {
     let dir = data.join("keyring");
     if let Some(keys) = keys {
         return Ok((Keyring::open_or_import(host, &dir, None, &keys)?, None));
     }
     let keyring = Keyring::open_or_create(host, &dir)?;
-    let cluster_key = new_local_key(host, &keyring, KeyId::CLUSTER, KeyManager::Cluster);
-    Ok((keyring, Some(cluster_key)))
+    let new_keys = state.built_in_keys().map(|key| new_local_key(host, &keyring, key.id, key.manager)).collect();
+    Ok((keyring, Some(new_keys)))
 }

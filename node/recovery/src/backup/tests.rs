@@ -362,6 +362,27 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
 }
 
 #[tokio::test]
+async fn verify_fails_for_a_loss_in_any_backup_even_without_the_index() {
+    let fixture = Fixture::new().await;
+    let first = fixture.back_up(false).await;
+    fixture.propose(Op::DeleteRepository { name: "own/app".parse().unwrap(), force: true }).await;
+    let second = fixture.back_up(false).await;
+    let layer = fixture.blob(&BLOBS[1].0.parse().unwrap());
+    let bytes = fs::read(&layer).unwrap();
+    fs::remove_file(&layer).unwrap();
+    let found = fixture.verify().await;
+    assert!(found.problem().is_some_and(|it| it.ends_with(&format!(": {}", first.log_index))), "{}", found.text());
+    assert!(found.text().contains(BLOBS[1].0), "{}", found.text());
+    fs::write(&layer, bytes).unwrap();
+
+    fs::remove_file(fixture.backups().join("backup.json")).unwrap();
+    assert_eq!(fixture.verify().await.problem(), None);
+    damage(&fixture.backups().join(second.state()));
+    assert!(fixture.verify().await.problem().is_some());
+    assert!(fixture.restore("older", None).await.unwrap().problem().is_some_and(|it| it.contains("is damaged")));
+}
+
+#[tokio::test]
 async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     let fixture = Fixture::new().await;
     let first = fixture.back_up(false).await;

@@ -44,12 +44,13 @@ fn cluster() -> World {
 fn refounding(root_key: Option<AccessKey>) -> Refounding {
     let mut node = node(9);
     node.region = "eu-west-1".into();
-    let cluster_key = root_key.as_ref().map(|_| key(0, KeyManager::Cluster));
+    let new_keys = root_key.as_ref().map(|_| Vec::new());
     Refounding {
         cluster: ClusterId(8),
         node,
         root_key,
-        cluster_key,
+        new_keys,
+        locked_objects: [].into(),
         bucket: None,
         missing_objects: [].into(),
         taken_at: Default::default(),
@@ -73,7 +74,7 @@ fn refounded(from: &Replica, refounding: &Refounding) -> Replica {
 }
 
 #[test]
-fn a_restore_deletes_no_key_and_without_the_keyring_keeps_only_external_ones() {
+fn a_restore_deletes_no_key_and_without_the_keyring_renews_the_built_in_ones() {
     let mut world = cluster();
     let doomed = KmsKey { state: KeyState::PendingDeletion { at: START }, ..key(1, KeyManager::Customer) };
     for key in [key(0, KeyManager::Cluster), doomed, key(2, KeyManager::External)] {
@@ -84,10 +85,12 @@ fn a_restore_deletes_no_key_and_without_the_keyring_keeps_only_external_ones() {
         all.into_iter().map(|record| record.document).collect()
     };
     let disabled = KmsKey { state: KeyState::Disabled, ..key(1, KeyManager::Customer) };
-    assert_eq!(keys(refounding(None))[1], disabled.into());
-    let new = KmsKey { description: "new".into(), ..key(0, KeyManager::Cluster) };
-    let keyless = Refounding { cluster_key: Some(new.clone()), ..refounding(Some(access_key())) };
-    assert_eq!(keys(keyless), [new.into(), key(2, KeyManager::External).into()]);
+    assert_eq!(keys(refounding(None))[1], disabled.clone().into());
+    let mut new = key(1, KeyManager::Customer);
+    new.versions[0].public_key = [2; 32];
+    let renewed = KmsKey { versions: new.versions.clone(), ..disabled };
+    let keyless = Refounding { new_keys: Some(vec![new]), ..refounding(Some(access_key())) };
+    assert_eq!(keys(keyless)[1..], [renewed.into(), key(2, KeyManager::External).into()]);
 }
 
 #[test]
