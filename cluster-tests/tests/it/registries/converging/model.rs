@@ -289,6 +289,9 @@ impl World {
     }
 
     fn restore(&mut self) {
+        // A restore forgets the deletions that wait.
+        let held = Vec::from_iter(self.made.iter().map(|(_, it)| it.clone()).filter(|it| self.is_held_at_plain(it)));
+        held.iter().for_each(|image| self.borrow(image));
         let restore = self.sites.back_up();
         self.make_doomed_changes(|world| world.push_new(MAIN));
         println!("the main cluster is restored, and its operator starts a backfill too early");

@@ -111,11 +111,7 @@ impl World {
         let is_needed =
             |digest: &str| self.made.iter().any(|(_, it)| it.digest() == digest && self.is_related_to_borrowed(it));
         for (_, image) in self.made.iter().filter(|(by, it)| *by == side && !ours.contains_key(it.digest())) {
-            // A tag stays on its former image there if it was deleted here before its next image had arrived.
-            let mut moved = self.moved.iter().filter(|(_, digest)| digest == image.digest());
-            let is_held = moved.any(|(tag, _)| {
-                !self.pushed.contains_key(&(APP, tag.clone())) && has(&clients[PLAIN], APP, tag, image)
-            });
+            let is_held = self.is_held_at_plain(image);
             for remote in remotes_of(side).iter().filter(|it| !(is_needed(image.digest()) || **it == PLAIN && is_held))
             {
                 ensure(
@@ -130,6 +126,13 @@ impl World {
             ensure(ours.get(tag) == Some(digest), format!("{} keeps the tag {tag}", 1 - side))?;
         }
         Ok(())
+    }
+
+    /// Returns whether a tag has stayed on an image there, because it was deleted before its next image had arrived.
+    pub(super) fn is_held_at_plain(&self, image: &cluster_tests::Image) -> bool {
+        self.moved.iter().filter(|(_, digest)| digest == image.digest()).any(|(tag, _)| {
+            !self.pushed.contains_key(&(APP, tag.clone())) && has(&self.sites.clients()[PLAIN], APP, tag, image)
+        })
     }
 
     /// Returns whether an image is borrowed, or lists or signs one that is, directly or not.
