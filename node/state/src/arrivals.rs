@@ -28,6 +28,11 @@ impl Arrival {
         matches!(self, Self::Replica { account_id, .. } if account_id == account)
     }
 
+    /// Returns whether both are replicas from one account. Older senders did not name their region.
+    pub(crate) fn has_sender_of(&self, other: &Self) -> bool {
+        matches!(other, Self::Replica { account_id, .. } if self.is_replica_of(account_id))
+    }
+
     /// Returns the part of an image's history that needs no level 20.
     pub(crate) fn history(&self) -> History {
         let Self::Migrated { pushed_at, last_pulled_at: pulled_at, .. } = *self else { return History::default() };

@@ -61,7 +61,7 @@ impl Attempt<'_> {
             };
             // An image's only tag is most likely new, so that a look would only cost a round trip.
             // The remote may be the source under another name, and may have moved on since the migration.
-            let may_undo = source.is_some() && wanted.is_in_backfill && !self.sender.is_cluster().await?;
+            let may_undo = source.is_some() && !self.sender.is_cluster().await?;
             let is_likely_new = *is_unsent && wanted.tags.len() == 1 && !may_undo;
             let found = if is_likely_new { Ok(None) } else { self.digest_there(&reference).await };
             let found = match found {

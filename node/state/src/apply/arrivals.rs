@@ -69,14 +69,20 @@ impl Applier<'_, '_> {
             && let Some(record) = self.tables().tag(&name, tag)?
         {
             let unmoved = stored.filter(|stored| stored.digest == digest);
-            let later_time = tagged_at.filter(|at| unmoved.as_ref().is_none_or(|stored| stored.moved_at < *at));
-            if unmoved.is_none() {
-                self.set_received_origin(&name, (tag, &digest), arrival, history.tag_returns, tag_source)?;
-            } else if later_time.is_some() && tag_source.is_none() {
-                // A client of the sender has pushed the tag again.
-                self.remove(TAG_SOURCES, tag_key(&name, tag))?;
+            match unmoved {
+                None => self.set_received_origin(&name, (tag, &digest), arrival, history.tag_returns, tag_source)?,
+                // A client of the sender may have pushed the tag again, and an older sender has named no source.
+                Some(_)
+                    if self.tables().tag_arrival(&name, tag, &digest)?.is_some_and(|it| it.has_sender_of(arrival)) =>
+                {
+                    match tag_source {
+                        Some(host) => self.put(TAG_SOURCES, tag_key(&name, tag), &host)?,
+                        None => self.remove(TAG_SOURCES, tag_key(&name, tag))?,
+                    }
+                }
+                Some(_) => {}
             }
-            if let Some(moved_at) = later_time {
+            if let Some(moved_at) = tagged_at.filter(|at| unmoved.is_none_or(|stored| stored.moved_at < *at)) {
                 self.put(TAGS, tag_key(&name, tag), &TagRecord { moved_at, ..record })?;
             }
         }

@@ -50,7 +50,8 @@ impl Tables<'_> {
             let Some(stored) = self.tag(name, &tag)? else { continue };
             let origin = self.tag_origin(name, &tag, digest)?;
             let (source, arrival) = (origin.source().map(str::to_owned), origin.arrival);
-            if source.as_ref() == Some(&route.remote.host) {
+            // The cluster that has migrated the tag may have taken over the name of its source.
+            if source.as_ref() == Some(&route.remote.host) && !route.returns(arrival.as_ref()) {
                 continue;
             }
             let (is_own, returns) = (route.passes_on(arrival.as_ref()), route.returns(arrival.as_ref()));

@@ -300,22 +300,32 @@ fn a_returned_image_is_known_to_be_at_its_sender() {
 }
 
 #[test]
-fn a_tag_that_was_migrated_from_a_remote_does_not_go_there_until_a_client_sets_it() {
-    for tag_returns in [true, false] {
+fn a_tag_that_was_migrated_from_a_remotes_host_goes_there_only_to_return_or_once_a_client_sets_it() {
+    let [remote, third] = [OTHER_ACCOUNT, "444444444444"]
+        .map(|account| Arrival::Replica { account_id: account.into(), region: String::new() });
+    for (arrival, tag_returns, is_wanted) in
+        [(remote.clone(), true, false), (remote, false, true), (third, false, false)]
+    {
         let (mut world, app) = (World::with_remote(vec![rule_for_remote(&[], true)]), image(&[1], None));
-        let (history, arrival) = (Box::new(History { tag_returns, ..History::default() }), Box::new(replica()));
+        if !tag_returns {
+            // An older sender has delivered the tag without its source.
+            world.receive_app(Some("v1"), &app, arrival.clone());
+        }
+        let (history, arrival) = (Box::new(History { tag_returns, ..History::default() }), Box::new(arrival));
         let push = Box::new(world.push_image(APP, Some("v1"), &app));
         world.ok(Op::ReceiveImageWithSource { push, arrival, history, tag_source: HOST.into() });
         world.push_app(Some("v2"), &app);
-        let wanted_tags = |world: &World| {
+        let wanted_sources = |world: &World| {
             recount::check(&world.replica);
             let (tables, name) = (world.tables(), name(APP));
             let (route, image) = (tables.route(&to(), &name).unwrap(), tables.image(&name, &app.digest).unwrap());
-            tables.wanted(&route.unwrap(), &name, &image.unwrap()).unwrap().tags.len()
+            let wanted = tables.wanted(&route.unwrap(), &name, &image.unwrap()).unwrap();
+            Vec::from_iter(wanted.tags.into_iter().map(|it| it.source))
         };
-        assert_eq!(wanted_tags(&world), 1);
+        let expected = is_wanted.then(|| Some(HOST.to_owned())).into_iter().chain([None]);
+        assert_eq!(wanted_sources(&world), Vec::from_iter(expected));
         world.push_app(Some("v1"), &app);
-        assert_eq!(wanted_tags(&world), 2);
+        assert_eq!(wanted_sources(&world), [None, None]);
     }
 }
 
