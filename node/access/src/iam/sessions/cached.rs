@@ -4,17 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_runtime::Tasks;
 use parking_lot::Mutex;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::{sync::watch, time::Instant};
 
 /// How long a document is cached. A key that the issuer has withdrawn is still accepted for up to this long.
 const TTL: Duration = Duration::from_secs(3600);
 /// Minimum time between two loads. Any client can trigger a load by naming an unknown key.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a request that the expired document satisfies waits for the next one.
-const REFRESH_WAIT: Duration = Duration::from_secs(3);
+/// How long after a failed load the expired document serves without a wait for the next attempt.
+const OUTAGE_MEMORY: Duration = Duration::from_secs(120);
 
 pub(super) struct Cached<T>(Arc<Mutex<State<T>>>);
 
@@ -65,15 +62,12 @@ impl<T: Send + Sync + 'static> Cached<T> {
             let is_within = |at: Option<Instant>, limit| at.is_some_and(|at| at.elapsed() < limit);
             let needs_no_load = is_usable && is_within(state.loaded_at, TTL)
                 || state.document.is_some() && is_within(state.tried_at, MIN_RELOAD_INTERVAL);
-            let patience = match (is_usable, &state.failure) {
-                (false, _) => Duration::MAX,
-                (true, None) => REFRESH_WAIT,
-                (true, Some(_)) => Duration::ZERO,
-            };
-            (!needs_no_load).then(|| (self.join_or_start(&mut state, tasks, load), patience))
+            let is_outage = state.failure.is_some() && is_within(state.tried_at, OUTAGE_MEMORY);
+            let running = (!needs_no_load).then(|| self.join_or_start(&mut state, tasks, load));
+            running.filter(|_| !(is_usable && is_outage))
         };
-        if let Some((mut running, patience)) = wait {
-            let _ended = timeout(patience, running.changed()).await;
+        if let Some(mut running) = wait {
+            let _ended = running.changed().await;
         }
         let state = self.0.lock();
         match (&state.document, &state.failure) {
@@ -135,17 +129,21 @@ mod tests {
         assert_eq!([get(true, None).await, get(false, Some(3)).await], [Some(2), None]);
         advance(MIN_RELOAD_INTERVAL).await;
         get(true, Some(3)).await;
-        sleep(REFRESH_WAIT).await;
+        sleep(Duration::from_secs(1)).await;
         assert_eq!(get(true, Some(4)).await, Some(3), "a failure must not make the old document fresh");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_issuer_delays_no_request_for_long_and_is_heard_in_the_end() {
-        let (first, slow) = (Cached::new(), 5 * REFRESH_WAIT);
+    async fn an_expired_document_serves_at_once_only_during_a_known_outage() {
+        let (first, slow) = (Cached::new(), Duration::from_secs(20));
         assert_eq!(get(&first, true, Some(1), slow).await, Some(1));
-        assert_eq!(get(&first.expired(), true, Some(2), Duration::ZERO).await, Some(2));
-        let (cached, began) = (first.expired(), Instant::now());
-        assert_eq!((get(&cached, true, Some(2), slow).await, began.elapsed()), (Some(1), REFRESH_WAIT));
-        assert_eq!((get(&cached, false, Some(3), slow).await, began.elapsed()), (Some(2), slow));
+        assert_eq!(get(&first.expired(), true, Some(2), slow).await, Some(2));
+        let cached = first.expired();
+        assert_eq!(get(&cached, true, None, slow).await, Some(1));
+        advance(MIN_RELOAD_INTERVAL).await;
+        let began = Instant::now();
+        assert_eq!((get(&cached, true, None, slow).await, began.elapsed()), (Some(1), Duration::ZERO));
+        sleep(2 * slow + OUTAGE_MEMORY).await;
+        assert_eq!(get(&cached, true, Some(3), slow).await, Some(3));
     }
 }
