@@ -138,7 +138,11 @@ pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: 
         let machine = this_machine(scratch.to_owned());
         let started = machine.host.clock.now();
         let from = machine.open(Location::of_argument("--from", &arguments.from)?)?;
-        let set = choice::choose(&from, arguments.at).await?;
+        let mut set = choice::choose(&from, arguments.at).await?;
+        if arguments.at.is_some() {
+            // The operator has passed the later backups over.
+            set.index.unreadable.clear();
+        }
         let target = RestoreTarget {
             data: &arguments.data,
             name: &arguments.name,

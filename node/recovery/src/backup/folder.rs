@@ -4,6 +4,7 @@
 //! backup.json              the list of backups, in the order in which they were made; written last
 //! 000000012345/state       all rows at that log index, in checksummed frames
 //! 000000012345/keys        the cluster's keys, if a passphrase was given to encrypt them
+//! 000000012345/entry.json  a copy of the backup's entry in the list, from which a lost list is rebuilt
 //! 000000012345-2/          another backup at the same log index
 //! blobs/sha256/ab/ab12…    blobs by digest, shared by all backups
 //! blobs/sha256/ab/ab12….TAG.enc   encrypted blobs (see `encrypted`)
@@ -23,6 +24,7 @@ use std::{
 use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_runtime::{Blocking, Disk, Entropy, File as _, write_file, write_private_file};
 use flotilla_storage::EncryptedFile;
+use serde_json::json;
 
 use super::{
     BackupError,
@@ -39,6 +41,7 @@ use super::{
     writer::Writer,
 };
 
+pub(super) const OWN_ENTRY: &str = "entry.json";
 const UNFINISHED: &str = "unfinished";
 const UNFINISHED_STATE: &str = "unfinished-state";
 /// Number of bytes after which a new file starts another write-back.
@@ -70,7 +73,10 @@ pub(super) struct NewFile {
 pub(super) fn entry_of_folder(folder: &Path) -> Option<EntryName> {
     let name = folder.file_name().and_then(OsStr::to_str)?;
     let entry = name.parse().ok().filter(|_| name.bytes().take_while(u8::is_ascii_digit).count() >= 12)?;
-    let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
+    let is_known = |file: fs::DirEntry| {
+        let name = file.file_name();
+        matches!(name.to_str().map(|name| name.trim_end_matches(".tmp")), Some("state" | "keys" | OWN_ENTRY))
+    };
     fs::read_dir(folder).ok()?.all(|file| file.is_ok_and(is_known)).then_some(entry)
 }
 
@@ -170,7 +176,7 @@ impl FolderWriter {
         BackupState::open(File::open(&path).map_err(BackupError::io("read", &path))?, Location::Folder(path))
     }
 
-    /// Creates the backup's own folder, with its state and its encrypted `keys`.
+    /// Creates the backup's own folder, with its state, its encrypted `keys` and its entry.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -178,9 +184,12 @@ impl FolderWriter {
         if let Some(state) = self.state.take() {
             state.finish(&self.path.join(backup.state()))?;
         }
-        let Some(keys) = keys else { return Ok(()) };
-        let path = self.path.join(backup.keys());
-        write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
+        if let Some(keys) = keys {
+            let path = self.path.join(backup.keys());
+            write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))?;
+        }
+        let path = self.path.join(backup.folder()).join(OWN_ENTRY);
+        write_file(&*self.disk, &path, json!(backup).to_string().as_bytes()).map_err(BackupError::io("write", path))
     }
 
     /// Removes the folders left by interrupted backups or removals. Each holds a full copy of the state.

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use super::{
     BackupError,
-    folder::entry_of_folder,
+    folder::{OWN_ENTRY, entry_of_folder},
     holdings::{Copies, Holdings},
     index::{BackupEntry, Index},
     location::Location,
@@ -43,6 +43,14 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
             summary => summary?,
         };
         set.index = Index::new(&summary.meta.cluster.unwrap_or_default().to_string(), &summary.settings.account_id);
+        let own = fs::read(root.join(entry.folder()).join(OWN_ENTRY)).unwrap_or_default();
+        if let Ok(own) = serde_json::from_slice::<BackupEntry>(&own)
+            && (own.log_index, own.number) == (entry.log_index, entry.number)
+        {
+            backups.push(BackupEntry { passphrase_number: 0, ..own });
+            continue;
+        }
+        // Release 0.3.0 wrote no such file, so the folder's present contents must stand for what it had.
         let has_keys = root.join(entry.keys()).exists();
         backups.push(BackupEntry {
             taken_at_ms: summary.meta.time,

@@ -160,6 +160,7 @@ impl Fixture {
             state_in_bytes: state.len.0,
             blobs: BlobChoice::Pushed,
             has_keys,
+            was_whole: true,
             ..BackupEntry::default()
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];
@@ -172,6 +173,7 @@ impl Fixture {
             put(&writer, bytes, &self.blob(&digest.parse().unwrap()));
         }
         let keys = has_keys.then(|| self.keyring.export().wrap(&self.host, &passphrase()));
+        entry.keys_hash = keys.as_ref().map(|keys| blake3::hash(keys).to_string());
         writer.put_folder(&entry, keys.as_deref()).unwrap();
         writer.commit(entry.clone()).await.unwrap();
         writer.clean_up(None).await.unwrap();
@@ -264,7 +266,7 @@ async fn a_restored_node_starts_with_its_images_and_keys() {
 #[tokio::test]
 async fn a_backup_opens_if_its_passphrase_was_the_undecoded_file() {
     let fixture = Fixture::new().await;
-    let entry = fixture.back_up(true).await;
+    let entry = BackupEntry { keys_hash: None, ..fixture.back_up(true).await };
     let folder = fixture.set().await;
     let file = fixture.dir.path().join("passphrase");
     // Each case has the file's content and the passphrase that earlier versions derived from it.
@@ -364,9 +366,10 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
 #[tokio::test]
 async fn verify_fails_for_a_loss_in_any_backup_even_without_the_index() {
     let fixture = Fixture::new().await;
-    let first = fixture.back_up(false).await;
+    let first = fixture.back_up(true).await;
     fixture.propose(Op::DeleteRepository { name: "own/app".parse().unwrap(), force: true }).await;
-    let second = fixture.back_up(false).await;
+    let second = fixture.back_up(true).await;
+    fs::remove_file(fixture.backups().join("backup.json")).unwrap();
     let layer = fixture.blob(&BLOBS[1].0.parse().unwrap());
     let bytes = fs::read(&layer).unwrap();
     fs::remove_file(&layer).unwrap();
@@ -375,10 +378,11 @@ async fn verify_fails_for_a_loss_in_any_backup_even_without_the_index() {
     assert!(found.text().contains(BLOBS[1].0), "{}", found.text());
     fs::write(&layer, bytes).unwrap();
 
-    fs::remove_file(fixture.backups().join("backup.json")).unwrap();
     assert_eq!(fixture.verify().await.problem(), None);
-    damage(&fixture.backups().join(second.state()));
-    assert!(fixture.verify().await.problem().is_some());
+    for file in [second.keys(), second.state()] {
+        damage(&fixture.backups().join(file));
+        assert!(fixture.verify().await.problem().is_some());
+    }
     assert!(fixture.restore("older", None).await.unwrap().problem().is_some_and(|it| it.contains("is damaged")));
 }
 

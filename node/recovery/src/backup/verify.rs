@@ -217,7 +217,7 @@ async fn survey<'a>(set: &'a BackupSet, progress: &mut Progress) -> Result<Surve
             images,
             damage,
             has_blobs: entry.has_blobs(),
-            has_lost_blobs: entry.is_good() && blobs.missing > 0,
+            has_lost_blobs: entry.was_whole && blobs.missing > 0,
             blobs_without_keys: if entry.has_keys { 0 } else { encrypted },
             blobs,
         });
