@@ -37,18 +37,27 @@ fn a_platform_is_found_in_nested_indexes_and_in_its_plainest_variant() {
 }
 
 #[test]
-fn two_images_of_an_archive_never_get_one_name() {
-    let site = Site::start(FIRST, 1, &[]);
+fn two_images_of_an_archive_get_one_name_only_if_the_later_replaces_the_earlier() {
+    let (site, images) = (Site::start(FIRST, 1, &[]), [1, 2].map(|seed| Image::oci(seed, &[9])));
     let folder = site.cluster.node(0).folder().join("layout");
-    fs::create_dir(&folder).unwrap();
-    let entries = [("staging.example", 1), ("prod.example", 2)].map(|(host, seed)| {
-        let annotations = json!({"org.opencontainers.image.ref.name": format!("{host}/shop/app:v1")});
-        json!({"digest": Image::oci(seed, &[9]).digest(), "size": 1, "annotations": annotations})
-    });
-    fs::write(folder.join("index.json"), json!({"schemaVersion": 2, "manifests": entries}).to_string()).unwrap();
+    fs::create_dir_all(folder.join("blobs/sha256")).unwrap();
     fs::write(folder.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
-    let clash = site.command(&format!("image import {}", folder.display())).output().unwrap();
-    assert!(String::from_utf8_lossy(&clash.stderr).contains("would be shop/app:v1"), "{clash:?}");
+    for part in images.iter().flat_map(|image| image.blobs.iter().chain([&image.manifest])) {
+        fs::write(folder.join("blobs").join(part.digest().replace(':', "/")), part.bytes()).unwrap();
+    }
+    let first = ("prod.example", "amd64");
+    for (second, clashes) in [(("staging.example", "amd64"), true), (("prod.example", "arm64"), true), (first, false)] {
+        let entries = Vec::from_iter(images.iter().zip([first, second]).map(|(image, (host, architecture))| {
+            let annotations = json!({"org.opencontainers.image.ref.name": format!("{host}/shop/app:v1")});
+            let platform = json!({"os": "linux", "architecture": architecture});
+            json!({"digest": image.digest(), "size": 1, "annotations": annotations, "platform": platform})
+        }));
+        fs::write(folder.join("index.json"), json!({"schemaVersion": 2, "manifests": entries}).to_string()).unwrap();
+        let output = site.command(&format!("image import {}", folder.display())).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("would be shop/app:v1"), clashes, "{output:?}");
+    }
+    assert_eq!(site.digest_of("shop/app", "v1").as_deref(), Some(images[1].digest()));
+    assert!(site.digest_of("shop/app", images[0].digest()).is_some());
 }
 
 #[test]

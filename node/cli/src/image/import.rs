@@ -127,10 +127,10 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
             None => others.push(descriptor),
         }
     }
+    let images = named.len() - untag_superseded(&mut named);
     match to {
-        Some(ImageName { tag: Some(tag), .. }) if named.len() > 1 => Err(CliError::Usage(format!(
-            "the archive contains {} images, but the tag '{tag}' can name only one: use --to REPOSITORY",
-            named.len()
+        Some(ImageName { tag: Some(tag), .. }) if images > 1 => Err(CliError::Usage(format!(
+            "the archive contains {images} images, but the tag '{tag}' can name only one: use --to REPOSITORY"
         ))),
         _ if named.is_empty() => {
             let what = match others.len() {
@@ -144,12 +144,24 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
     }
 }
 
-/// Fails if two images with different names would get the same one. Of two entries with one name, the later is newer.
+/// Takes the tag from each entry after which the same name and platform come again, as when a tool appends a newer
+/// image. Returns their number.
+fn untag_superseded(named: &mut Named) -> usize {
+    let (mut later, mut superseded) = (BTreeSet::new(), 0);
+    for (name, image) in named.iter_mut().rev() {
+        let own_name = [IMAGE_NAME, REF_NAME].map(|key| image.annotation(key).map(str::to_owned));
+        if !later.insert((own_name, image.platform.as_ref().map(ToString::to_string))) {
+            (name.tag, name.digest, superseded) = (None, image.digest(), superseded + 1);
+        }
+    }
+    superseded
+}
+
+/// Fails if two images would get one name.
 fn check_distinct(named: &Named) -> Result<(), CliError> {
     let mut seen = BTreeMap::new();
     for (name, image) in named {
-        let source = image.annotation(IMAGE_NAME).or(image.annotation(REF_NAME));
-        if seen.insert(name.full(), (source, &image.digest)).is_some_and(|it| it.0 != source && *it.1 != image.digest) {
+        if seen.insert(name.full(), &image.digest).is_some_and(|other| *other != image.digest) {
             return Err(CliError::Usage(format!(
                 "two images of the archive would be {}: keep the names apart, or save each in its own archive",
                 name.full()
