@@ -55,7 +55,7 @@ pub(super) async fn get(
     let is_conditional = headers.contains_key(header::IF_NONE_MATCH) || headers.contains_key(header::IF_RANGE);
     let mut pull = Pull { endpoints: endpoints.clone(), request };
     if is_conditional || !wanted.as_ref().is_none_or(is_worth_asking) {
-        return Ok(counted(agent, endpoints.send_for_client(&pull.request).await?, pull));
+        return Ok(counted(agent, digest, endpoints.send_for_client(&pull.request).await?, pull));
     }
     let opening = agent.prepare(digest, wanted.clone()).await;
     let response = pull.send(&opening.ask, None, 0).await?;
@@ -65,7 +65,7 @@ pub(super) async fn get(
     }
     // A refusal, a small blob and an older node's reply all go to the client as they are.
     if !is_answer && (wanted.is_none() || !response.status().is_success()) {
-        return Ok(counted(agent, response, pull));
+        return Ok(counted(agent, digest, response, pull));
     }
     let (mut head, body) = response.into_parts();
     if let Some(mut token) = head.headers.remove(RESUME_HEADER) {
@@ -90,25 +90,42 @@ pub(super) async fn get(
         let download = Box::pin(agent.open(opening, answer, part, pull.clone())).await;
         let content =
             Content::new(download, delivery, Passed { agent: agent.clone(), pull, bytes: 0 }, part, is_growing);
-        let chunks = stream::try_unfold(Box::new(content), move |mut content| async move {
-            let chunk =
-                content.chunk().await.inspect_err(|error| tracing::warn!(%digest, %error, "a response ends early"));
-            Ok::<_, BodyError>(chunk?.map(|bytes| (Frame::data(bytes), content)))
-        });
-        let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
+        let mut response = Response::new(body_of(content, digest));
         (*response.status_mut(), *response.headers_mut()) = (status, blob_headers(head.headers, &digest, part, extra));
         return Ok(response);
     }
     drop(opening);
-    Ok(counted(agent, pull.send(&Ask::Pass {}, wanted.as_deref(), 0).await?, pull))
+    Ok(counted(agent, digest, pull.send(&Ask::Pass {}, wanted.as_deref(), 0).await?, pull))
 }
 
-/// Relays a node's response, and reports its bytes.
-fn counted(agent: &Arc<Agent>, response: Response<Incoming>, pull: Pull) -> Response<Body> {
+fn body_of(content: Content, digest: Digest) -> Body {
+    let chunks = stream::try_unfold(Box::new(content), move |mut content| async move {
+        let chunk = content.chunk().await.inspect_err(|error| tracing::warn!(%digest, %error, "a response ends early"));
+        Ok::<_, BodyError>(chunk?.map(|bytes| (Frame::data(bytes), content)))
+    });
+    StreamBody::new(chunks).boxed_unsync()
+}
+
+/// Returns the part of a blob that a response has, if that is one range of a known length.
+fn range_of(response: &Response<Incoming>) -> Option<ByteRange> {
+    let len = response.body().size_hint().exact()?;
+    let start: u64 = match response.headers().get(header::CONTENT_RANGE) {
+        Some(range) => range.to_str().ok()?.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok()?,
+        None => (response.status() == StatusCode::OK).then_some(0)?,
+    };
+    let is_encoded = response.headers().contains_key(header::CONTENT_ENCODING);
+    Some(ByteRange { start, end: start.checked_add(len)? }).filter(|_| !is_encoded)
+}
+
+/// Relays a node's response, resumes it after a network outage, and reports its bytes.
+fn counted(agent: &Arc<Agent>, digest: Digest, response: Response<Incoming>, pull: Pull) -> Response<Body> {
     if !response.status().is_success() {
         return relayed(response);
     }
     let mut passed = Passed { agent: agent.clone(), pull: Arc::new(pull), bytes: 0 };
+    if let Some(range) = range_of(&response) {
+        return response.map(|body| body_of(Content::relayed(body, passed, range), digest));
+    }
     let count = move |frame: Frame<bytes::Bytes>| {
         passed.add(frame.data_ref().map_or(0, |bytes| bytes.len()));
         frame

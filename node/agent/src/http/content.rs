@@ -1,7 +1,7 @@
 //! The body of a response with a blob. Whatever ends the shared download early, the rest comes from a node as any
 //! client would get it.
 
-use std::{sync::Arc, time::Duration};
+use std::{error::Error, io, iter::successors, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
 use flotilla_base::ByteRange;
@@ -77,6 +77,11 @@ impl Content {
         }
     }
 
+    /// Continues a node's own response, which has `range`. Nothing says whether its blob is still growing.
+    pub(super) fn relayed(body: Incoming, passed: Passed, range: ByteRange) -> Self {
+        Self { plain: Some((body, false)), ..Self::new(None, None, passed, range, true) }
+    }
+
     pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, AskError> {
         while self.next < self.range.end {
             let bytes = match &mut self.download {
@@ -89,7 +94,9 @@ impl Content {
                 None => match Box::pin(self.plain_chunk()).await {
                     Ok(bytes) => bytes,
                     // A direct download of a growing blob would have ended here too.
-                    Err(error) if self.plain.is_some() && self.unverified.is_some() => return Err(error),
+                    Err(error @ AskError::Failed(_)) if self.plain.is_some() && self.unverified.is_some() => {
+                        return Err(error);
+                    }
                     Err(error) => {
                         let was_useful = self.plain.take().is_some_and(|(_, was_useful)| was_useful);
                         self.retries.after(Err(error), was_useful).await?;
@@ -117,8 +124,13 @@ impl Content {
     async fn read(&mut self) -> Result<Bytes, AskError> {
         let Some((body, _)) = &mut self.plain else { return Ok(Bytes::new()) };
         let patience = if self.unverified.is_some() { MAX_SILENCE.1 } else { MAX_SILENCE.0 };
-        let Ok(Some(Ok(frame))) = timeout(patience, body.frame()).await else {
-            return Err(AskError::Failed("a node's response ended early".to_owned()));
+        let frame = match timeout(patience, body.frame()).await {
+            Ok(Some(Ok(frame))) => frame,
+            // The agent gives a silent connection up much sooner than a direct client does.
+            Ok(Some(Err(error))) if has_timed_out(&error) => {
+                return Err(AskError::Unanswered("a node's connection timed out".to_owned()));
+            }
+            _ => return Err(AskError::Failed("a node's response ended early".to_owned())),
         };
         let bytes = frame.into_data().unwrap_or_default();
         self.passed.add(bytes.len());
@@ -152,4 +164,9 @@ impl Content {
             _ => Ok(bytes),
         }
     }
+}
+
+fn has_timed_out(error: &hyper::Error) -> bool {
+    let mut causes = successors(error.source(), |&cause| cause.source());
+    causes.any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::TimedOut))
 }
