@@ -16,7 +16,7 @@ use crate::{
     Download, Network, Nodes,
     blob::{Blob, WholeFile, living},
     blobs::Blobs,
-    cache::{Cache, patiently},
+    cache::Cache,
     download::Cursor,
     fill::{Fill, MAX_WINDOW_BYTES, Stage},
     metrics::Metrics,
@@ -185,7 +185,7 @@ impl Agent {
         }
         if running.is_none()
             && is_whole
-            && let Ok(Some(file)) = patiently(self.cache.begin(digest, answer.len, blob.is_encrypted)).await
+            && let Ok(Some(file)) = self.cache.patiently(self.cache.begin(digest, answer.len, blob.is_encrypted)).await
         {
             cursor.follow(Some(Fill::start(self, &blob, wanted, answer.place, Some(file))?));
         } else {

@@ -142,7 +142,7 @@ impl Blob {
             }
         };
         let mut reader = reader.range(ByteRange { start: range.start - base, end: range.end - base });
-        crate::cache::patiently(stream::poll_fn(|cx| reader.poll_chunk(cx)).try_collect()).await.ok()
+        agent.cache.patiently(stream::poll_fn(|cx| reader.poll_chunk(cx)).try_collect()).await.ok()
     }
 
     /// Returns a block as a partner gets it, if it is here.

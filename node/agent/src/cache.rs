@@ -4,14 +4,17 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, Secret};
+use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_registry::kms::PublicKey;
-use flotilla_runtime::Host;
+use flotilla_runtime::{Host, write_file};
 use flotilla_storage::{
     AlwaysEvictable, Begun, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobStore, EvictionGoal, EvictionRequest,
     PartialWriter, StorageError, Watermarks, public_key_of,
@@ -43,6 +46,9 @@ pub(crate) struct Cache {
     store: BlobStore,
     keys: Arc<ProcessKey>,
     is_too_large: watch::Sender<bool>,
+    /// Whether an operation has timed out, and no probe has ended since. The cache then counts as absent, because each
+    /// further operation would delay a pull and block another thread.
+    hangs: Arc<AtomicBool>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -51,10 +57,6 @@ pub(crate) enum CacheError {
     Store(#[from] StorageError),
     #[error("the disk did not answer within {} s", DISK_TIMEOUT.as_secs())]
     Hangs,
-}
-
-pub(crate) async fn patiently<T>(work: impl Future<Output = Result<T, StorageError>>) -> Result<T, CacheError> {
-    Ok(timeout(DISK_TIMEOUT, work).await.map_err(|_| CacheError::Hangs)??)
 }
 
 struct ProcessKey {
@@ -110,17 +112,45 @@ impl Cache {
                 () = watched.watch_quarantine() => {}
             }
         });
-        let cache =
-            Self { host: host.clone(), folder: folder.to_owned(), store, keys, is_too_large: watch::Sender::default() };
+        let (is_too_large, hangs) = Default::default();
+        let cache = Self { host: host.clone(), folder: folder.to_owned(), store, keys, is_too_large, hangs };
         let (idle, drain) = (cache.clone(), host.tasks.drain());
         host.tasks.spawn("tidy cache", async move {
             while timeout(TIDY_INTERVAL, drain.begun()).await.is_err() {
+                idle.probe_if_hanging().await;
                 idle.store.close_idle();
                 Buffer::release_if_idle();
                 idle.is_too_large.send_replace(!idle.make_room(0).await);
             }
         });
         Ok(cache)
+    }
+
+    /// Awaits work on the disk for a few seconds. While the disk hangs, the work does not start.
+    pub(crate) async fn patiently<T>(
+        &self,
+        work: impl Future<Output = Result<T, StorageError>>,
+    ) -> Result<T, CacheError> {
+        if self.hangs.load(Ordering::Relaxed) {
+            return Err(CacheError::Hangs);
+        }
+        let Ok(outcome) = timeout(DISK_TIMEOUT, work).await else {
+            if !self.hangs.swap(true, Ordering::Relaxed) {
+                tracing::warn!("the cache's disk hangs, so pulls go on without it");
+            }
+            return Err(CacheError::Hangs);
+        };
+        Ok(outcome?)
+    }
+
+    /// Waits for the disk to finish a write, however long that takes.
+    async fn probe_if_hanging(&self) {
+        if self.hangs.load(Ordering::Relaxed) {
+            let (disk, path) = (self.host.disk.clone(), self.folder.join("probe"));
+            let _an_error_is_an_answer = self.host.blocking.run(move || write_file(&*disk, &path, b"\n")).await;
+            self.hangs.store(false, Ordering::Relaxed);
+            tracing::info!("the cache's disk answers again");
+        }
     }
 
     /// Waits until eviction alone frees too little of the disk. Cancel safe.
@@ -153,18 +183,18 @@ impl Cache {
         let (goal, time_limit) = (EvictionGoal::Freed(ByteLen(excess)), Duration::from_secs(1));
         let eviction =
             EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };
-        // The files of interrupted fills are of no use.
-        let _ = self.store.remove_stale_partials(self.host.clock.now()).await;
+        // The files of interrupted fills are of no use, whatever the clock has said of their age.
+        let _ = self.store.remove_stale_partials(Timestamp(u64::MAX)).await;
         self.store.evict(eviction).await.is_ok() && self.excess(more).await == 0
     }
 
     pub(crate) fn has(&self, digest: &Digest) -> bool {
-        self.store.indexed_len(digest).is_some()
+        !self.hangs.load(Ordering::Relaxed) && self.store.indexed_len(digest).is_some()
     }
 
     /// Returns a reader of the blob if it is complete. A disk error counts as a miss.
     pub(crate) async fn find(&self, digest: &Digest) -> Option<BlobReader> {
-        match patiently(self.store.find(digest)).await {
+        match self.patiently(self.store.find(digest)).await {
             Ok(BlobLookup::Complete(reader)) => Some(reader),
             _ => None,
         }
@@ -175,8 +205,10 @@ impl Cache {
     /// # Errors
     /// Fails while the copy is being read.
     pub(crate) async fn remove_if_plain(&self, digest: &Digest) -> Result<(), CacheError> {
-        patiently(async { if self.store.is_plain(digest).await { self.store.remove(digest).await } else { Ok(()) } })
-            .await
+        self.patiently(async {
+            if self.store.is_plain(digest).await { self.store.remove(digest).await } else { Ok(()) }
+        })
+        .await
     }
 
     /// Starts writing a blob from its first byte. Returns `None` if it is there or being written. Cancel safe.
@@ -220,5 +252,27 @@ impl Cache {
                 self.store.begin(digest, len).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_that_has_hung_costs_no_further_wait_and_is_used_again_once_it_answers() {
+        let (host, folder) = (Host::system(), tempfile::tempdir().unwrap());
+        let cache = Cache::open(&host, folder.path(), ByteLen::mib(8), &mut Registry::default()).await.unwrap();
+        let began = Instant::now();
+        for _ in 0..3 {
+            assert!(matches!(cache.patiently::<()>(pending()).await, Err(CacheError::Hangs)));
+        }
+        assert_eq!(began.elapsed(), DISK_TIMEOUT);
+        sleep(2 * TIDY_INTERVAL).await;
+        cache.patiently(ready(Ok(()))).await.unwrap();
     }
 }

@@ -12,7 +12,6 @@ use crate::{
     Agent,
     blob::{Blob, living},
     buffers::Buffer,
-    cache::patiently,
     fill::{Fill, Stage},
 };
 
@@ -53,7 +52,7 @@ impl Download {
         match &mut self.0 {
             Source::Cache(agent, digest, rest) => {
                 let mut reader = agent.cache.find(digest).await?.range(*rest);
-                let bytes = patiently(async { reader.chunk().await.transpose() }).await.ok()??;
+                let bytes = agent.cache.patiently(async { reader.chunk().await.transpose() }).await.ok()??;
                 rest.start += bytes.len() as u64;
                 Some(bytes)
             }

@@ -8,11 +8,7 @@ use flotilla_storage::{BlobChunk, PIECE_BYTES, PartialWriter, StorageError};
 use futures_util::{StreamExt, stream};
 
 use super::Fill;
-use crate::{
-    blob::WholeFile,
-    cache::{CacheError, patiently},
-    reports::Obstacle,
-};
+use crate::{blob::WholeFile, cache::CacheError, reports::Obstacle};
 
 /// Number of parts that are written at once. Most of their time is waiting for syncs.
 const PARALLEL_PARTS: usize = 4;
@@ -57,7 +53,7 @@ async fn write_file(fill: &Fill, mut file: PartialWriter) -> Result<bool, CacheE
             file.discard().await;
             return Ok(false);
         };
-        patiently(file.write_chunk(chunk)).await?;
+        fill.agent.cache.patiently(file.write_chunk(chunk)).await?;
         fill.change(|state, _| state.kept = number + 1);
     }
     file.verify_by_root(fill.blob.hashes.root().unwrap_or_default());
@@ -100,5 +96,5 @@ async fn write_part(fill: &Fill, part: Range<u32>) -> Option<(u32, Result<(), Ca
         }
         file.publish().await.map(drop)
     };
-    Some((part.end, patiently(Box::pin(write)).await))
+    Some((part.end, cache.patiently(Box::pin(write)).await))
 }
