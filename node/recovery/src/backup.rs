@@ -140,7 +140,7 @@ pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: 
         let from = machine.open(Location::of_argument("--from", &arguments.from)?)?;
         let mut set = choice::choose(&from, arguments.at).await?;
         if arguments.at.is_some() {
-            // The operator has passed the later backups over.
+            // The operator has chosen this entry, so damage to later ones is no failure.
             set.index.unreadable.clear();
         }
         let target = RestoreTarget {

@@ -281,8 +281,7 @@ async fn write(
     if new.lacks_majority {
         report.caveat = Some("the backup may lack the latest changes, because its node reached no majority");
     }
-    (entry.is_incomplete, entry.was_whole) = (!report.is_good(), report.is_good());
-    entry.lost_before = report.blobs_lost_before;
+    (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {
         report.warning = passphrases::compare_with_ancestor(writer.set(), ancestry, passphrase.as_ref()).await;

@@ -85,9 +85,6 @@ pub(super) struct BackupEntry {
     /// Whether the backup is not good. Up to release 0.3.0, a command that wrote to a folder did not record it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_incomplete: bool,
-    /// Whether the backup is known to have been good when it was made. Release 0.3.0 did not record it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) was_whole: bool,
     /// Set for a backup that was written to a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) run: Option<Run>,

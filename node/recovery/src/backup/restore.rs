@@ -2,8 +2,8 @@
 //!
 //! The steps are:
 //! 1. Verify the backup's state, so that nothing is written if it is damaged.
-//! 2. Copy the blobs. This takes longest, and a second attempt at the backup reuses them. Objects that the backup names stay in their
-//!    bucket, and get the new cluster's keep list if the bucket allows writes.
+//! 2. Copy the blobs. This takes longest, and a second attempt with the same backup reuses them. Objects that the
+//!    backup names stay in their bucket, and get the new cluster's keep list if the bucket allows writes.
 //! 3. Write the keys, then the state.
 //! 4. Start the node without listeners or network, to prove that it starts.
 //! 5. Build the outboards of the encrypted blobs, which needs the keys in the state.

@@ -160,7 +160,6 @@ impl Fixture {
             state_in_bytes: state.len.0,
             blobs: BlobChoice::Pushed,
             has_keys,
-            was_whole: true,
             ..BackupEntry::default()
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];

@@ -68,8 +68,8 @@ struct VerifiedBackup {
     /// Number of blobs that are encrypted with keys that the backup lacks.
     blobs_without_keys: u64,
     blobs: BlobCounts,
-    /// Whether the backup had all its blobs when it was made, and now lacks some.
-    has_lost_blobs: bool,
+    /// Whether the backup lacks blobs although it is listed as good. Release 0.3.0 may have made it without them.
+    lacks_promised_blobs: bool,
 }
 
 impl Report for VerifyReport {
@@ -97,7 +97,7 @@ impl Report for VerifyReport {
         text.extend(self.unreadable_blobs.iter().map(|path| format!("unreadable  {path}\n")));
         text.extend(self.warning.iter().map(|warning| format!("warning: {warning}\n")));
         let lacking = self.backups.last().filter(|newest| newest.blobs.missing > 0);
-        let lacking = lacking.or_else(|| self.backups.iter().rfind(|backup| backup.has_lost_blobs));
+        let lacking = lacking.or_else(|| self.backups.iter().rfind(|backup| backup.lacks_promised_blobs));
         text + &lacking.map(|backup| backup.blobs.missing_text()).unwrap_or_default()
     }
 
@@ -108,9 +108,9 @@ impl Report for VerifyReport {
             (0, _) if !self.unreadable_blobs.is_empty() => {
                 Some(format!("the bucket does not deliver {}", count(self.unreadable_blobs.len() as u64, "file")))
             }
-            (0, 0) if self.backups.iter().any(|backup| backup.has_lost_blobs) => {
-                let entries = self.backups.iter().filter(|it| it.has_lost_blobs).map(|it| it.entry.as_str());
-                Some(format!("blobs are gone that these entries had: {}", Vec::from_iter(entries).join(", ")))
+            (0, 0) if self.backups.iter().any(|backup| backup.lacks_promised_blobs) => {
+                let entries = self.backups.iter().filter(|it| it.lacks_promised_blobs).map(|it| it.entry.as_str());
+                Some(format!("these earlier entries lack blobs: {}", Vec::from_iter(entries).join(", ")))
             }
             (0, 0) => newest.map(|newest| newest.blobs_without_keys).filter(|locked| *locked > 0).map(|locked| {
                 format!("{} encrypted with keys that the newest backup lacks", count_with(locked, "blob", "is", "are"))
@@ -217,7 +217,7 @@ async fn survey<'a>(set: &'a BackupSet, progress: &mut Progress) -> Result<Surve
             images,
             damage,
             has_blobs: entry.has_blobs(),
-            has_lost_blobs: entry.was_whole && blobs.missing > 0,
+            lacks_promised_blobs: entry.is_good() && blobs.missing > 0,
             blobs_without_keys: if entry.has_keys { 0 } else { encrypted },
             blobs,
         });
