@@ -76,8 +76,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Fails if the image has a tag at another cluster that came from here, and that this cluster has neither deleted nor
-    /// moved. A restore or a promotion may have lost that tag, so its lifecycle rules did not see it.
+    /// Fails if this cluster has sent the image a tag that it has neither deleted nor moved. A restore or a promotion
+    /// may have lost that tag here, so that the lifecycle rules did not see it.
     pub(super) async fn check_tags_are_known(&self, image: &Digest) -> Result<(), Fault> {
         let received: Vec<ReceivedTag> = self.ask(InventoryQuery::TagsOf(image.to_string())).await?;
         for ReceivedTag { tag, tagged_at } in received {

@@ -3,6 +3,8 @@
 //! Invariant: a tag is written only under its lock, after a barrier, and while it has that value here. So an older
 //! attempt never overwrites a newer value.
 
+use std::time::Duration;
+
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Reference, Tag};
 use flotilla_service::OutboundImage;
@@ -16,6 +18,8 @@ use super::{
 
 /// Number of failed attempts after which a refused tag counts as immutable, although the registry does not say so.
 const ATTEMPTS_UNTIL_FINAL: u32 = 3;
+/// How long a migrated value counts as the source's present one.
+const PROMPT_DELIVERY: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
 pub(super) struct Tagged {
@@ -61,7 +65,10 @@ impl Attempt<'_> {
             };
             // An image's only tag is most likely new, so that a look would only cost a round trip.
             // The remote may be the source under another name, and may have moved on since the migration.
-            let may_undo = source.is_some() && !self.sender.is_cluster().await?;
+            let is_prompt = !wanted.is_in_backfill
+                && wanted.record.as_ref().is_some_and(|record| record.attempts == 0)
+                && job.host.clock.now().since(*set_at) < PROMPT_DELIVERY;
+            let may_undo = source.is_some() && !is_prompt && !self.sender.is_cluster().await?;
             let is_likely_new = *is_unsent && wanted.tags.len() == 1 && !may_undo;
             let found = if is_likely_new { Ok(None) } else { self.digest_there(&reference).await };
             let found = match found {

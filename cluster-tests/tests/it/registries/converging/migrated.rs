@@ -6,7 +6,7 @@ use cluster_tests::{Image, wait_for};
 
 use super::{
     images,
-    sites::{APP, Sites, has},
+    sites::{APP, Sites, THIRD, has},
 };
 use crate::{
     registries::sending::fixture::{FIRST, is_empty, rule},
@@ -125,5 +125,26 @@ fn a_command_fails_if_its_run_was_replaced_or_has_compared_nothing() {
     ] {
         let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(output.status.success() == succeeds && said.contains(expected), "{expected}: {said}");
+    }
+}
+
+#[test]
+fn a_migrated_tag_replaces_an_unknown_image_at_another_registry_unless_it_is_late() {
+    let Some(sites @ Sites { main, standby: source, plain, .. }) = &Sites::start() else { return };
+    let [unknown, migrated] = images();
+    let (keys, file) = (source.aws(), main.cluster.node(0).folder().join("secret"));
+    fs::write(&file, keys.secret).unwrap();
+    let login = format!("--aws-access-key-id {} --password-file {}", keys.access_key_id, file.display());
+    for (name, is_late) in [("prompt", false), ("late", true)] {
+        plain.push(name, "latest", &unknown);
+        source.push(name, "latest", &migrated);
+        main.set_rules(&Vec::from_iter((!is_late).then(|| rule(THIRD, false))));
+        main.run(&format!("migrate standby.example.com --include {name} {login}"));
+        if is_late {
+            main.set_rules(&[rule(THIRD, false)]);
+            main.backfill("plain");
+        }
+        sites.settle();
+        assert!(has(&sites.clients()[2], name, "latest", if is_late { &unknown } else { &migrated }), "{name}");
     }
 }
