@@ -78,8 +78,8 @@ impl Servable {
         self.blocks.check(repository, tag, digest)
     }
 
-    /// Checks that a manifest may be pushed. A platform of a blocked index may be, because a repaired index that keeps it
-    /// can only follow it.
+    /// Checks that a manifest may be pushed. The platforms of a blocked index pass, because clients push them before
+    /// the repaired index that keeps them.
     pub(crate) async fn check_push(
         &self,
         repository: &Name,

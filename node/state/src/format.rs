@@ -212,7 +212,7 @@ pub(crate) const SKIPPED_REPOSITORIES: Table = Table(86);
 pub(crate) const SUPPLIERS: Table = Table(87);
 /// digest of a manifest, name of a block that covers it → nothing
 pub(crate) const BLOCKED_MANIFESTS: Table = Table(88);
-/// name, digest of a restorable image → the `TagOrigin` of each tag that it had. Without a row, they have the image's.
+/// name, digest of a restorable image → the `TagOrigin` of each of its tags, unless all have the image's
 pub(crate) const DELETED_TAG_ORIGINS: Table = Table(89);
 /// name, tag that another cluster has set → the host from which its value was first migrated
 pub(crate) const TAG_SOURCES: Table = Table(90);

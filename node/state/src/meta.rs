@@ -241,7 +241,7 @@ impl Meta {
         self.level >= 31
     }
 
-    /// Whether a tag's origin outlasts its deletion and its return, and a delivery outlasts a cancelled repetition.
+    /// Whether a tag keeps its origin when it is restored or returned, and a cancelled backfill keeps earlier records.
     pub fn remembers_origins(&self) -> bool {
         self.level >= 31
     }

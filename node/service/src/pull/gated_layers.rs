@@ -110,8 +110,8 @@ fn blobs_of(view: &View, image: &Digest) -> Result<Vec<Digest>, StoreError> {
     Ok(manifest_of(view, image)?.iter().flat_map(Manifest::named_blobs).map(|blob| blob.digest).collect())
 }
 
-/// Finds the images that name a blob, newest first. Attachments come last, and count only if all others are inert:
-/// their readers get the same files, but no engine or chart must be completed from them.
+/// Finds the images that name a blob, newest first. Attachments come last, and count only if all other images with the
+/// blob are inert. An attachment passes with any files, so it could otherwise unlock a refused image or chart.
 struct Owners {
     view: Arc<View>,
     repository: Name,

@@ -39,8 +39,8 @@ pub(crate) struct RecentRefusal {
 }
 
 impl RecentRefusal {
-    /// Returns whether this was the latest request for an image, or for one of its `children`. Each of those has the time
-    /// since it was last found.
+    /// Returns whether this was the latest request for an image, or for one of its children. `children` gives the time
+    /// since each was last found.
     pub(crate) fn stops(&self, image: &RecentImage, children: &HashMap<Digest, u64>) -> bool {
         let idle_ms = match self.reference.parse::<Digest>() {
             Ok(digest) if digest != image.digest => children.get(&digest).copied(),

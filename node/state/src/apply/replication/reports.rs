@@ -136,7 +136,7 @@ impl Applier<'_, '_> {
             && Destination::from_queue_name(region).is_some()
             && self.is_archived(name, digest)?;
         let record = ReplicationRecord { state: ReplicationState::MISSING, backfill: None, ..*stored };
-        // For the same reason, cancelling a repetition must not erase the delivery before it.
+        // A delivered image needs its record too, even if sending it again has been cancelled.
         let former = self.tables().row(FORMER_REPLICATIONS, &replication_key(name, digest, region))?;
         self.put_replication(name, digest, region, stays.then_some(record).or(former).as_ref())?;
         self.leave_backfill(stored)
