@@ -213,7 +213,9 @@ fn assert_deletion_names_the_rest(site: &Site, image: &Awkward, repository: &str
     site.set_rules(&[json!({"destinations": [{"region": "eu-west-1", "registryId": SECOND}]})]);
     let advice = run(site, &format!("image delete {repository}:v1"));
     assert_eq!(site.client().request("DELETE", &layer, &[], b"").status, 409);
-    run(site, advice.split_once("run: flotilla ").expect(&advice).1);
+    let (images, attachments) = advice.split_once('\n').expect(&advice);
+    assert!(attachments.contains("the attachments of a deleted image stay"), "{advice}");
+    run(site, images.split_once("run: flotilla ").expect(&advice).1);
     assert_eq!(stored(site, repository).len(), image.manifests.len() - image.bare().manifests.len());
     // Other repositories share the layer.
     assert_eq!(["DELETE", "GET"].map(|method| site.client().request(method, &layer, &[], b"").status), [202, 404]);
