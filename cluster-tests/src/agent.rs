@@ -65,6 +65,11 @@ impl Builder {
         Self { process: self.process.data(folder), ..self }
     }
 
+    #[must_use]
+    pub fn with_launcher(self, launcher: &[String]) -> Self {
+        Self { process: self.process.with_launcher(launcher), ..self }
+    }
+
     /// Runs the agent on a machine of a [`Network`](crate::wire::Network). Other agents reach it through the machine's
     /// limited link, and its client bypasses that link.
     #[must_use]

@@ -1,8 +1,13 @@
 //! How an agent reaches the nodes, and what else it passes on to them.
 
-use std::{fs, time::Duration};
+use std::{fs, net::UdpSocket, time::Duration};
 
-use cluster_tests::{Agent, Client, Image, Upstream, image::ACCEPT_ALL, ports};
+use cluster_tests::{
+    Agent, Client, Image, Upstream, agent,
+    clients::{is_root, required},
+    image::ACCEPT_ALL,
+    ports,
+};
 use flotilla_fleet::ASK_HEADER;
 use tempfile::TempDir;
 
@@ -142,4 +147,28 @@ fn pulls_survive_a_killed_and_a_frozen_node() {
     // containerd waits this long for a response to begin.
     let engine = agent.client().with_timeout(Duration::from_secs(30));
     assert_complete(&engine.fetch(&blob_path(APP, &next), &[]), &next);
+}
+
+#[test]
+fn an_agent_shares_although_its_first_name_server_is_silent() {
+    let Some(()) = required(is_root().then_some(()), "a mount namespace, as root") else { return };
+    let (site, folder) = (Site::start(1), TempDir::new().unwrap());
+    let silent = (2..=254).find_map(|host| UdpSocket::bind(format!("127.53.0.{host}:53")).ok()).unwrap();
+    let (server, (address, port)) = (silent.local_addr().unwrap().ip(), site.node(0).host().rsplit_once(':').unwrap());
+    let mut script = String::new();
+    for (name, text) in [
+        ("hosts", format!("{address} localhost\n")),
+        ("nsswitch.conf", "hosts: dns files\n".to_owned()),
+        ("resolv.conf", format!("nameserver {server}\nsearch .\noptions timeout:3 attempts:1\n")),
+    ] {
+        fs::write(folder.path().join(name), text).unwrap();
+        script.push_str(&["mount --bind \"$0/", name, "\" /etc/", name, "; "].concat());
+    }
+    let launcher = ["unshare", "--mount", "sh", "-ec", &(script + "exec \"$@\""), folder.path().to_str().unwrap()];
+    let builder = agent::Builder::new(crate::FLOTILLA, &[format!("http://localhost:{port}")]);
+    let builder = builder.with_launcher(&launcher.map(str::to_owned)).args(&["--peer-listen", "0.0.0.0:0"]);
+    let (agent, [other], blob) = (builder.start(), site.agents(), site.cold_blob(4358, MIB));
+
+    assert_eq!(agent.client().get("/v2/").status, 401);
+    assert_eq!([&agent, &other].map(|it| source_of(it, APP, &blob)), [Source::Nodes, Source::Agents]);
 }

@@ -16,6 +16,7 @@ use flotilla_runtime::{Blocking, TtlCache};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, uri::PathAndQuery};
 use http_body_util::Full;
 use hyper::body::Incoming;
+use hyper_util::client::legacy::connect::HttpInfo;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::clients::{CONNECT_TIMEOUT, Clients};
@@ -46,7 +47,9 @@ pub(crate) struct Endpoints {
     current: AtomicUsize,
     clients: Arc<Clients>,
     has_sent_extra: TtlCache<(), ()>,
-    local_address: TtlCache<(), Option<IpAddr>>,
+    /// This machine's address on the route that a lookup found, and on the connection of the latest response.
+    looked_up: TtlCache<(), IpAddr>,
+    connected_from: TtlCache<(), IpAddr>,
 }
 
 impl Endpoints {
@@ -62,7 +65,8 @@ impl Endpoints {
             current: AtomicUsize::new(0),
             clients,
             has_sent_extra: TtlCache::new(1),
-            local_address: TtlCache::new(1),
+            looked_up: TtlCache::new(1),
+            connected_from: TtlCache::new(1),
         })
     }
 
@@ -130,7 +134,12 @@ impl Endpoints {
             () = self.wait_until_frozen(url), if self.urls.len() > 1 => return Err(format!("{url} answers nothing")),
         };
         match response {
-            Ok(Ok(response)) => Ok(response),
+            Ok(Ok(response)) => {
+                if let Some(connection) = response.extensions().get::<HttpInfo>() {
+                    self.connected_from.put((), connection.local_addr().ip(), REFRESH_PAUSE);
+                }
+                Ok(response)
+            }
             Ok(Err(error)) => {
                 if error.is_connect() {
                     self.clients.reload().await;
@@ -155,25 +164,28 @@ impl Endpoints {
         }
     }
 
-    /// Returns this machine's address on its route to the nodes.
+    /// Returns this machine's address on its route to the nodes. It prefers IPv4, which more machines have.
     pub(crate) async fn local_address(&self) -> Option<IpAddr> {
-        if let Some(known) = self.local_address.get(&()) {
-            return known;
+        let connected_from = self.connected_from.get(&());
+        if let Some(known) = connected_from.filter(IpAddr::is_ipv4).or_else(|| self.looked_up.get(&())) {
+            return Some(known);
         }
+        let found = self.look_up_route().await.or(connected_from);
+        found.inspect(|address| self.looked_up.put((), *address, REFRESH_PAUSE))
+    }
+
+    async fn look_up_route(&self) -> Option<IpAddr> {
         let url = &self.urls[self.current.load(Ordering::Relaxed)];
         let resolved =
             timeout(CONNECT_TIMEOUT, tokio::net::lookup_host((url.host()?.trim_matches(['[', ']']), 443))).await;
         let mut nodes: Vec<_> = resolved.into_iter().flatten().flatten().collect();
-        // More machines have IPv4 than IPv6.
         nodes.sort_by_key(|node| node.is_ipv6());
-        let found = nodes.into_iter().find_map(|node| {
+        nodes.into_iter().find_map(|node| {
             // Connecting a UDP socket sends nothing.
             let any: IpAddr = if node.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
             let socket = UdpSocket::bind((any, 0)).ok()?;
             socket.connect(node).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
-        });
-        found.inspect(|_| self.local_address.put((), found, REFRESH_PAUSE));
-        found
+        })
     }
 }
 
