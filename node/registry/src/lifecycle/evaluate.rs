@@ -17,6 +17,9 @@
 //! Any other attachment is *detached*: its image is gone, or the rule does not select that image. It expires like an
 //! image, but is counted only against other detached attachments, so that it never takes an image's place.
 //!
+//! In a repository with manifest lists, an untagged image outside any list is *loose*. It may be a platform whose list
+//! is yet to come or was deleted, so it takes only the place of another loose image.
+//!
 //! All of the repository's images are in memory meanwhile, at about 200 bytes each.
 
 use std::{cmp::Reverse, collections::BTreeMap};
@@ -78,7 +81,7 @@ impl LifecyclePolicy {
         let (mut decisions, mut kept_by) = (vec![None; images.len()], vec![None; images.len()]);
         let mut claimed = vec![false; images.len()];
         let inherited_recency = relations.parent_recency(images);
-        let is_attachment: Vec<bool> = (0..images.len()).map(|at| relations.is_attachment(images, at)).collect();
+        let kinds = relations.kinds(images);
         for rule in &self.rules {
             let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
@@ -91,21 +94,20 @@ impl LifecyclePolicy {
             // - A child or attachment of an image that this rule selects.
             // - An untagged child of an index, even if the rule does not select that index.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
-            let ranked = |are_attachments: bool| {
-                let whole = selected.iter().filter(|at| !is_part(**at) && is_attachment[**at] == are_attachments);
+            let ranked = [Kind::Release, Kind::Loose, Kind::Attachment].map(|kind| {
+                let whole = selected.iter().filter(|at| !is_part(**at) && kinds[**at] == kind);
                 let mut ranked: Vec<Recency> = whole.map(|at| images[*at].recency()).collect();
                 ranked.sort_unstable();
                 ranked
-            };
-            let (counted, detached) = (ranked(false), ranked(true));
+            });
             for at in selected {
                 if std::mem::replace(&mut claimed[at], true) {
                     continue;
                 }
                 let recency = if is_part(at) { inherited_recency[at] } else { images[at].recency() };
-                let newer = |among: &[Recency]| among.len() - among.partition_point(|other| *other <= recency);
-                let is_detached = detached.binary_search(&recency).is_ok();
-                let rank = newer(&counted) + if is_detached { newer(&detached) } else { 0 };
+                let newer = |among: &Vec<Recency>| among.len() - among.partition_point(|other| *other <= recency);
+                let own = ranked.iter().position(|among| among.binary_search(&recency).is_ok()).unwrap_or(0);
+                let rank = ranked[..=own].iter().map(newer).sum();
                 if rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
                     decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
                     kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at] || below_archived[at]);
@@ -118,6 +120,14 @@ impl LifecyclePolicy {
 
 /// Orders images from old to new. The digest breaks ties.
 type Recency = (Timestamp, Digest);
+
+/// An image is counted against the newer ones of its own kind, and of the kinds before it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Release,
+    Loose,
+    Attachment,
+}
 
 /// The dependencies between images, as indexes into the list of images.
 struct Relations {
@@ -153,6 +163,19 @@ impl Relations {
             }
         }
         Self { subject_of, lists_of, tagged_for, dependents }
+    }
+
+    fn kinds(&self, images: &[LifecycleImage]) -> Vec<Kind> {
+        let mut is_list = vec![false; images.len()];
+        self.lists_of.iter().flatten().for_each(|list| is_list[*list] = true);
+        let is_attachment = Vec::from_iter((0..images.len()).map(|at| self.is_attachment(images, at)));
+        let has_lists = (0..images.len()).any(|at| is_list[at] && !is_attachment[at]);
+        let kind = |at: usize| match is_attachment[at] {
+            true => Kind::Attachment,
+            false if has_lists && !is_list[at] && images[at].tags.is_empty() => Kind::Loose,
+            false => Kind::Release,
+        };
+        (0..images.len()).map(kind).collect()
     }
 
     fn is_untagged_child(&self, images: &[LifecycleImage], at: usize) -> bool {

@@ -160,6 +160,16 @@ fn children_of_a_tagged_index_do_not_displace_untagged_images() {
     assert_eq!(expired(&keep(r#""tagStatus":"untagged""#, 1), &images), [0]);
 }
 
+#[test]
+fn platforms_without_their_index_displace_no_release() {
+    let releases = [image(0, 9, &["v1"]), image(1, 8, &["v2"]), child(2, 8, &[], &[1]), image(3, 7, &["v3"])];
+    let images = [&releases[..], &[image(4, 3, &[]), image(5, 2, &[]), image(6, 1, &[])]].concat();
+    assert_eq!(expired(&keep(ANY, 3), &images), [0; 0]);
+    assert_eq!(expired(&keep(ANY, 2), &images), [0, 4]);
+    let later = [&images[..], &[image(7, 0, &["v4"])]].concat();
+    assert_eq!(expired(&keep(ANY, 2), &later), [0, 1, 2, 4, 5]);
+}
+
 fn tagged_for(number: usize, age_days: u32, subject: usize, suffix: &str) -> LifecycleImage {
     image(number, age_days, &[&format!("{}{suffix}", digest(subject).to_string().replace(':', "-"))])
 }
@@ -322,6 +332,10 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Lif
         let lists_referrers = !children.is_empty() && children.iter().all(|child| child.subject.is_some());
         image.subject.is_some() || image.tags.is_empty() && lists_referrers
     };
+    let is_list = |image: &LifecycleImage| images.iter().any(|other| other.lists.contains(&image.digest));
+    let has_lists = images.iter().any(|image| is_list(image) && !is_artifact(image));
+    let is_loose = |image: &LifecycleImage| has_lists && image.tags.is_empty() && !is_list(image);
+    let kind = |image: &LifecycleImage| if is_artifact(image) { 2 } else { u8::from(is_loose(image)) };
     let own = |image: &LifecycleImage| {
         let rule = policy.rules.iter().find(|rule| rule.selects(image))?;
         let is_selected = |image: &&LifecycleImage| is_free(image) && rule.selects(image);
@@ -329,8 +343,8 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Lif
         let top_level = ancestors(image).into_iter().chain([image]).filter(is_top_level).map(newness);
         let ranked_at = top_level.max().filter(|_| is_part(image)).unwrap_or(newness(image));
         let whole = || images.iter().filter(is_selected).filter(|other| !is_part(other));
-        let is_detached = whole().any(|other| is_artifact(other) && newness(other) == ranked_at);
-        let newer = whole().filter(|other| newness(other) > ranked_at && (is_detached || !is_artifact(other)));
+        let own_kind = whole().find(|other| newness(other) == ranked_at).map_or(0, kind);
+        let newer = whole().filter(|other| newness(other) > ranked_at && kind(other) <= own_kind);
         let age = |at: Timestamp| Duration::from_millis(NOW.0 - at.0);
         let exceeds = match rule.threshold {
             Threshold::CountMoreThan(count) => newer.count() >= count as usize,
