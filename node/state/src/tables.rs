@@ -33,10 +33,6 @@ use crate::{
     BlobRecord, LinkRecord, ManifestRecord, Meta, StateHash, TagRecord, format::*, meta::Counters, overlay::successor,
 };
 
-/// Maximum number of rows in one listing. It is one more than an API page, because the extra row shows whether another
-/// page follows.
-const MAX_LISTED_ROWS: usize = PAGE_ROWS + 1;
-
 /// Rows in the first read from the store for a listing. Later reads grow with the number of rows found.
 const FIRST_PAGE_ROWS: usize = 4;
 
@@ -315,7 +311,7 @@ impl<'a> Tables<'a> {
     /// Returns one page of the rows whose keys begin with `prefix`. If `after` is given, the page starts after that
     /// key. `after` and the returned keys do not include the prefix.
     ///
-    /// The page size is `limit`, but at most [`MAX_LISTED_ROWS`]. A page with fewer rows is the last one.
+    /// A page with fewer than `limit` rows is the last one.
     pub(crate) fn scan_prefix(
         &self,
         table: Table,
@@ -327,12 +323,12 @@ impl<'a> Tables<'a> {
             Some(after) => successor(&[prefix, after].concat()),
             None => prefix.to_vec(),
         };
-        let limit = limit.min(MAX_LISTED_ROWS);
         let mut rows = Vec::new();
         // The store reads a full page even past the end of the prefix, and most prefixes have only a few rows. So start
         // with a small page. The store also returns short pages when rows are large.
         while rows.len() < limit {
-            let page = self.0.page(table, &from, (limit - rows.len()).min(FIRST_PAGE_ROWS + 4 * rows.len()))?;
+            let wanted = (limit - rows.len()).min(FIRST_PAGE_ROWS + 4 * rows.len()).min(PAGE_ROWS);
+            let page = self.0.page(table, &from, wanted)?;
             let Some((last, _)) = page.last() else { break };
             from = successor(last);
             let ends = !last.starts_with(prefix);

@@ -37,14 +37,8 @@ impl Traffic {
 impl Tables<'_> {
     /// Returns the buckets from number `first` on that had traffic, oldest first. Their expiry bounds their number.
     pub fn traffic_since(&self, first: u64) -> Result<Vec<(u64, Traffic)>, StoreError> {
-        let (mut buckets, mut after) = (Vec::new(), first.checked_sub(1).map(number_key));
-        loop {
-            let page = self.scan_prefix(TRAFFIC, &[], after.as_deref(), usize::MAX)?;
-            let Some((last, _)) = page.last() else { return Ok(buckets) };
-            after = Some(last.to_vec());
-            for (key, row) in &page {
-                buckets.push((read_number(TRAFFIC, key)?, decode_row(TRAFFIC, row)?));
-            }
-        }
+        let after = first.checked_sub(1).map(number_key);
+        let rows = self.scan_prefix(TRAFFIC, &[], after.as_deref(), usize::MAX)?;
+        rows.iter().map(|(key, row)| Ok((read_number(TRAFFIC, key)?, decode_row(TRAFFIC, row)?))).collect()
     }
 }

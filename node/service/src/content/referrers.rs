@@ -1,5 +1,6 @@
 //! Lists an image's referrers for a caller.
 
+use flotilla_base::store::PAGE_ROWS;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::cache_rule::Target;
 
@@ -46,7 +47,7 @@ impl Images {
         let mut after = after.copied();
         let (mut entry_bytes, mut manifest_bytes) = (found.iter().map(Referrer::entry_bytes).sum::<u64>(), 0);
         loop {
-            let page = tables.referrers(repository, subject, after.as_ref(), limit)?;
+            let page = tables.referrers(repository, subject, after.as_ref(), limit.min(PAGE_ROWS))?;
             if page.is_empty() {
                 return Ok((found, None));
             }

@@ -388,15 +388,13 @@ fn a_usage_report_only_advances_timestamps_of_unchanged_records() {
     }
 }
 
-/// A listing can return one row more than the largest API page. That extra row is how the API knows that a next page
-/// exists.
 #[test]
-fn a_listing_returns_at_most_one_row_more_than_a_page() {
+fn a_listing_is_cut_only_by_its_callers_limit() {
     let mut world = World::new();
     let a = image(&[1], None);
     for n in 0..PAGE_ROWS + 5 {
         world.pull(REPO, Some(&format!("t{n}")), &a);
     }
     let count = |limit| world.tables().tags(&name(REPO), None, limit).unwrap().len();
-    assert_eq!((count(PAGE_ROWS), count(PAGE_ROWS + 1), count(usize::MAX)), (PAGE_ROWS, PAGE_ROWS + 1, PAGE_ROWS + 1));
+    assert_eq!((count(PAGE_ROWS), count(PAGE_ROWS + 1), count(usize::MAX)), (PAGE_ROWS, PAGE_ROWS + 1, PAGE_ROWS + 5));
 }
