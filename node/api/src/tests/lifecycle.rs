@@ -268,6 +268,35 @@ async fn all_pages_of_a_preview_come_from_one_evaluation() {
     }
 }
 
+async fn start_preview(world: &World, repository: &str, kept: u32) {
+    let (repository_name, lifecycle_policy_text) = (repository.to_owned(), Some(keep(kept)));
+    let start = StartLifecyclePolicyPreviewInput { repository_name, lifecycle_policy_text, ..Default::default() };
+    world.call::<StartLifecyclePolicyPreview>(&start).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_pages_of_a_replaced_preview_are_refused() {
+    let world = with_images().await;
+    start_preview(&world, REPOSITORY, 1).await;
+    let mut input = GetLifecyclePolicyPreviewInput { repository_name: REPOSITORY.into(), ..Default::default() };
+    input.max_results = Some(1);
+    input.next_token = world.call::<GetLifecyclePolicyPreview>(&input).await.unwrap().next_token;
+    start_preview(&world, REPOSITORY, 4).await;
+    assert!(failure::<GetLifecyclePolicyPreview>(&world, &input).await.message.contains("replaced"));
+}
+
+#[tokio::test]
+async fn the_oldest_preview_gives_way_to_a_new_one() {
+    let world = World::new(false).await;
+    for name in (0..=1000).map(|number| format!("app{number:04}")) {
+        world.json(Service::Ecr, "CreateRepository", json!({"repositoryName": name})).await;
+        start_preview(&world, &name, 1).await;
+    }
+    let of = |name: &str| GetLifecyclePolicyPreviewInput { repository_name: name.into(), ..Default::default() };
+    world.call::<GetLifecyclePolicyPreview>(&of("app0001")).await.unwrap();
+    world.call::<GetLifecyclePolicyPreview>(&of("app0000")).await.unwrap_err();
+}
+
 #[tokio::test]
 async fn a_large_repository_is_expired_and_deleted_in_steps() {
     let (world, named) = (World::for_pushes().await, json!({ "repositoryName": "own/app" }));

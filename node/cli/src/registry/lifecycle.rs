@@ -208,9 +208,14 @@ async fn run_on_repository(
                 lifecycle_policy_text,
                 ..Default::default()
             };
-            session.call::<StartLifecyclePolicyPreview>(&start).await?;
+            let started = session.call::<StartLifecyclePolicyPreview>(&start).await?;
             let input = GetLifecyclePolicyPreviewInput { repository_name: repository, ..Default::default() };
             let output = session.call_all::<GetLifecyclePolicyPreview>(input).await?;
+            if output.lifecycle_policy_text != started.lifecycle_policy_text {
+                return Err(CliError::Outcome(
+                    "another preview of the repository has replaced this one: try again".into(),
+                ));
+            }
             Ok(session.report(&output, || list(&output.preview_results, session.now)))
         }
         LifecycleCommand::Run { .. } => {

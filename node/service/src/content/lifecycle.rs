@@ -15,7 +15,7 @@ use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{AttachmentKind, Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal, Repository,
-    document::{DocumentId, LifecyclePreview},
+    document::{DocumentId, Family, LifecyclePreview},
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
     template::PrefixPolicy,
 };
@@ -175,8 +175,25 @@ impl Lifecycle {
         };
         let incarnation = repository.incarnation;
         let preview = LifecyclePreview { repository: repository.name, incarnation, text: text.clone() };
+        self.make_room_for_preview(name).await?;
         self.configuration.put(permit, preview).await?;
         Ok(text)
+    }
+
+    /// Deletes the oldest preview if the cluster can keep no further one. No caller can delete a preview.
+    async fn make_room_for_preview(&self, name: &Name) -> Result<(), ServiceError> {
+        let (family, id) = (Family::LifecyclePreview, DocumentId::of::<LifecyclePreview>(name.as_str()));
+        if self.view.load().tables().document(&id)?.is_some() {
+            return Ok(());
+        }
+        let stored = self.view.load().tables().documents(family, None, family.limit())?;
+        let is_full = stored.len() == family.limit();
+        let Some(oldest) = stored.into_iter().min_by_key(|it| it.revision).filter(|_| is_full) else { return Ok(()) };
+        let op = Op::DeleteDocument { id: oldest.document.id(), expect_revision: oldest.revision };
+        match self.proposer.propose_as_node(op).await {
+            Ok(_) | Err(ServiceError::Refused(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the policy that [`Lifecycle::preview`] stored, and the images that it would affect.

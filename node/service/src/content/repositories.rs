@@ -269,7 +269,7 @@ impl Repositories {
 fn batch(view: &View, name: &Name, after: Option<&Digest>) -> Result<Vec<ImageRecord>, StoreError> {
     let (mut batch, mut weight) = (Vec::new(), 0);
     for image in view.tables().images(name, after, DELETE_BATCH_SIZE)? {
-        weight += references(view, &image)?;
+        weight += references(view, name, &image)?;
         batch.push(image);
         if weight >= MAX_BATCH_REFERENCES {
             break;
@@ -278,6 +278,9 @@ fn batch(view: &View, name: &Name, after: Option<&Digest>) -> Result<Vec<ImageRe
     Ok(batch)
 }
 
-pub(super) fn references(view: &View, image: &ImageRecord) -> Result<usize, StoreError> {
-    Ok(view.tables().parsed_manifest(image)?.map_or(0, |manifest| manifest.blobs.len() + manifest.children.len()))
+/// Counts what an image's deletion must handle. Each tag causes an event, and the log of those is bounded.
+pub(super) fn references(view: &View, name: &Name, image: &ImageRecord) -> Result<usize, StoreError> {
+    let parts =
+        view.tables().parsed_manifest(image)?.map_or(0, |manifest| manifest.blobs.len() + manifest.children.len());
+    Ok(parts + view.tables().tags_of(name, &image.digest)?.len().saturating_sub(1))
 }

@@ -1,9 +1,11 @@
 use flotilla_aws::{
     ecr::*,
     flotilla::{RunLifecycle, RunLifecycleInput, RunLifecycleOutput},
+    validate::InvalidParameter,
 };
 use flotilla_registry::lifecycle::LifecycleAction;
 use flotilla_service::{AffectedImage, LifecycleCounts, StoredLifecyclePolicy};
+use flotilla_state::policy_hash;
 
 use super::images::image_id;
 use crate::aws::{Call, Failure, calls, page::Page};
@@ -77,6 +79,11 @@ async fn get_preview(
     let (registry_id, name) = call.target(input.registry_id.as_deref(), &input.repository_name)?;
     let page = Page::read::<GetLifecyclePolicyPreview>(call, input.next_token.as_deref(), input.max_results)?;
     let preview = call.services().lifecycle.preview_result(call.permit, &name, page.after.is_some()).await?;
+    // A token names its policy, because somebody else's preview of the repository replaces this one.
+    let policy = hex::encode(&policy_hash(&preview.text)[..8]);
+    if page.after.as_ref().and_then(|after| after.split_once(' ')).is_some_and(|(_, earlier)| earlier != policy) {
+        return Err(InvalidParameter::new("nextToken", "belongs to a preview that another one has replaced").into());
+    }
     let ids = input.image_ids.map(|ids| {
         ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id)).collect::<Result<Vec<_>, Failure>>()
     });
@@ -99,8 +106,8 @@ async fn get_preview(
         |image: &AffectedImage| page.after.as_ref().is_some_and(|after| image.digest.to_string() <= *after);
     let rest = preview.images.iter().skip(preview.images.partition_point(is_earlier));
     let mut affected: Vec<_> = rest.filter(is_named).filter(has_status).take(page.fetch_count()).cloned().collect();
-    let next_token =
-        page.truncate::<GetLifecyclePolicyPreview, _>(call, &mut affected, |image| image.digest.to_string())?;
+    let next_token = page
+        .truncate::<GetLifecyclePolicyPreview, _>(call, &mut affected, |image| format!("{} {policy}", image.digest))?;
     Ok(GetLifecyclePolicyPreviewOutput {
         registry_id,
         repository_name: input.repository_name,

@@ -60,7 +60,7 @@ impl<'a> Order<'a> {
             consume_budget().await;
             let view = self.view.load();
             if let Some((record, standing)) = self.examine(&view, image)? {
-                weight += references(&view, &record)?;
+                weight += references(&view, self.name, &record)?;
                 let archive = image.decision.action == LifecycleAction::Archive;
                 batch.push(DueImage { digest: image.digest, hash: standing.hash(&view.meta), archive });
             }
