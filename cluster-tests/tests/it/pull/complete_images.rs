@@ -3,7 +3,7 @@
 use cluster_tests::{
     Content, Flotilla, Image, Upstream,
     aws::Aws,
-    process::Builder,
+    process::{Builder, files_below},
     upstream::{Fault, On, Times},
     wait_for,
 };
@@ -134,6 +134,28 @@ fn a_prefetch_is_retried_and_is_resumed_after_a_kill() {
     wait_until_complete(&flotilla, &image);
     hub.off();
     pull(&client(&flotilla), APP, "latest", &image);
+}
+
+#[test]
+fn warming_fetches_a_layer_of_an_added_host_that_a_kill_has_interrupted() {
+    let (host, image) = (Upstream::start(), Image::oci(3115, &[4 * MIB]));
+    let layer = image.layers()[0].digest();
+    host.put("app", "latest", &image);
+    host.fault(On::blob(layer).by("GET"), Times::Always, Fault::Pause { after_bytes: 3 * MIB });
+    let builder = cluster_with_hub(&host, 1).upstream("added.example", &host);
+    let mut cluster = builder.config("[rules]\nallowed_upstreams = ['added.example']").start();
+    create_rule(&cluster.aws(0), "added", "added.example");
+    cluster.node(0).run(&["cache", "warm", "--background", "added/app"]);
+    let partial = cluster.node(0).folder().join("blobs/partial");
+    wait_for("two pieces on the disk", WAIT_TIMEOUT, || {
+        files_below(&partial)
+            .iter()
+            .any(|file| file.extension().is_some() && file.metadata().is_ok_and(|it| it.len() >= 64))
+    });
+    cluster.kill(0);
+    host.heal();
+    cluster.restart(0);
+    cluster.node(0).run(&["cache", "warm", "added/app", "--patience", "20s"]);
 }
 
 #[test]

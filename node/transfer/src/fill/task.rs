@@ -307,9 +307,8 @@ impl<'a> FillTask<'a> {
     async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
         let begun = match self.core.blobs.claim(&self.fill.digest, len).await {
             Ok(Begun::Empty(writer)) => Ok(writer),
-            Ok(Begun::Earlier(_)) if self.plan.is_proof() => {
-                return Err(FillError::PassThrough(PassThroughReason::Unproven));
-            }
+            // The earlier bytes may come from another host, so they prove nothing.
+            Ok(Begun::Earlier(earlier)) if self.plan.is_proof() => earlier.start_over().await,
             Ok(Begun::Earlier(earlier)) => self.resume(earlier, len).await,
             Err(error) => Err(error),
         };

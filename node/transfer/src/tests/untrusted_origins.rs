@@ -135,8 +135,8 @@ async fn a_partial_blob_from_another_source_is_not_served_for_an_untrusted_origi
         .await
         .unwrap()
         .unwrap();
-    let (_, body) = expect_pass_through(blob);
-    assert!(fake::read_stream(body).await.is_err(), "the stream must not use another source's partial blob");
+    let first = blob.into_stream().chunk().await.unwrap();
+    assert!(first.is_err(), "the stream must not use another source's partial blob");
 }
 
 #[tokio::test(start_paused = true)]

@@ -39,6 +39,15 @@ impl EarlierBytes {
         self.hashes.drain(matching..).count() > 0
     }
 
+    /// Gives up all the bytes, and returns a writer at the blob's start.
+    ///
+    /// # Errors
+    /// As [`Self::resume`].
+    pub async fn start_over(mut self) -> Result<PartialWriter, StorageError> {
+        self.hashes.clear();
+        self.resume().await
+    }
+
     /// Hashes the file again (at about 1 GB/s), and returns a writer that continues after its last intact piece.
     /// Readers can follow this check as they follow a writer.
     ///
