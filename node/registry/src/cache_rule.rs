@@ -60,6 +60,37 @@ impl CacheRule {
         };
         name.parse().ok()
     }
+
+    /// Returns patterns of full upstream names for `given` ones, which may be spelled as images and scopes are
+    /// elsewhere: with the host, short, or as a folder.
+    pub fn full_patterns(&self, given: &[Glob]) -> Vec<Glob> {
+        let mut full = Vec::new();
+        for pattern in given.iter().flat_map(|pattern| self.meanings(&pattern.0)).map(Glob) {
+            if !full.contains(&pattern) {
+                full.push(pattern);
+            }
+        }
+        full
+    }
+
+    fn meanings(&self, pattern: &str) -> Vec<String> {
+        let pattern = if pattern.ends_with('/') { format!("{pattern}*") } else { pattern.to_owned() };
+        let pattern = match pattern.split_once('/') {
+            Some((host, rest)) if upstream::canonical_host(host) == self.upstream_host => rest,
+            _ => &pattern,
+        };
+        let start = pattern.split_once('*').map(|(start, _)| start);
+        let folder = match &self.upstream_prefix {
+            Some(prefix) => format!("{prefix}/"),
+            None if upstream::is_docker_hub(&self.upstream_host) && !pattern.contains('/') && start != Some("") => {
+                // `redis*` means the official image as well as the organisations that begin so.
+                return start.map(|_| pattern.to_owned()).into_iter().chain([format!("library/{pattern}")]).collect();
+            }
+            None => String::new(),
+        };
+        let can_match = pattern.starts_with(&folder) || start.is_some_and(|start| folder.starts_with(start));
+        vec![if can_match { pattern.to_owned() } else { folder + pattern }]
+    }
 }
 
 /// Flotilla's own options for a cache rule, which do not exist in AWS's API. They are stored next to the rule, and
@@ -360,6 +391,25 @@ pub(crate) mod tests {
         }
         for name in ["hub/org/app", "hub/library/a/b", "team/app", "split/nginx", "split/library/nginx", "quay/app"] {
             assert_eq!(alias(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn patterns_in_other_spellings_become_those_of_full_names() {
+        let (hub, team) = (rule("hub", "registry-1.docker.io", None), rule("team", "quay.io", Some("org/team")));
+        for (rule, given, expected) in [
+            (&hub, "redis", "library/redis"),
+            (&hub, "redis*", "redis* library/redis*"),
+            (&hub, "docker.io/redis library/redis", "library/redis"),
+            (&hub, "index.docker.io/org/ docker.io/", "org/* *"),
+            (&hub, "*-dev hub/* quay.io/a", "*-dev hub/* quay.io/a"),
+            (&team, "app quay.io/org/team/db org", "org/team/app org/team/db org/team/org"),
+            (&team, "org/* */app org/team/a* a*", "org/* */app org/team/a*"),
+            (&rule("quay", "quay.io", None), "quay* app", "quay* app"),
+        ] {
+            let globs = |text: &str| Vec::from_iter(text.split(' ').map(|it| Glob(it.to_owned())));
+            assert_eq!(rule.full_patterns(&globs(given)), globs(expected));
+            assert_eq!(rule.full_patterns(&globs(expected)), globs(expected), "storing them again changes nothing");
         }
     }
 

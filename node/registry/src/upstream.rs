@@ -142,7 +142,9 @@ pub fn parse_url(url: &str) -> Result<UpstreamUrl, InvalidUpstreamUrl> {
     if !is_host(&host) {
         return Err(invalid());
     }
-    let prefix = if path.is_empty() { None } else { Some(path.parse().map_err(|_| invalid())?) };
+    // Registries' manuals often give the URL of the API's root.
+    let is_api_root = path == "v2" && rest != url;
+    let prefix = if path.is_empty() || is_api_root { None } else { Some(path.parse().map_err(|_| invalid())?) };
     Ok(UpstreamUrl { host: canonical_host(&host).to_owned(), prefix, plain })
 }
 
@@ -222,6 +224,8 @@ mod tests {
             ("Index.Docker.IO", DOCKER_HUB, None, false),
             ("public.ecr.aws/docker/library", "public.ecr.aws", Some("docker/library"), false),
             ("https://quay.io/", "quay.io", None, false),
+            ("https://quay.io/v2/", "quay.io", None, false),
+            ("quay.io/v2", "quay.io", Some("v2"), false),
             ("http://127.0.0.1:5001", "127.0.0.1:5001", None, true),
             ("[::1]:5000/x", "[::1]:5000", Some("x"), false),
         ] {

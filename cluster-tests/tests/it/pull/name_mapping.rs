@@ -261,6 +261,12 @@ fn filtered_names_never_reach_the_upstream() {
     assert!(flotilla.run(&["rule", "check", "docker-hub/secret/app"]).contains("filtered"));
     assert!(hub.requests().is_empty(), "{:?}", hub.requests());
     assert_eq!(repositories(&flotilla), Vec::<String>::new());
+    for spelling in ["app", "ap*", "docker.io/library/app", "library/"] {
+        flotilla.run(&["rule", "set", "docker-hub", "--deny", spelling]);
+        assert_eq!(anonymous.get(&manifest_path(APP, "latest")).status, 403, "{spelling}");
+    }
+    let doubtful = flotilla.command(&["rule", "set", "docker-hub", "--deny", APP, "--allow", "app"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&doubtful.stderr).contains("omit 'docker-hub/'"), "{doubtful:?}");
     pull(&anonymous, APP, "latest", &public);
 }
 
@@ -306,7 +312,8 @@ fn rule_options_are_persisted_shown_and_validated() {
         shown["options"],
         json!({
             "ecrRepositoryPrefix": "team", "upstreamHost": "quay.io", "upstreamPrefix": "org/team", "mirror": true,
-            "anonymousAllowed": false, "allow": ["org/team/*"], "deny": ["a/*", "b"], "revalidateAfterSeconds": 60,
+            "anonymousAllowed": false, "allow": ["org/team/*"], "deny": ["org/team/a/*", "org/team/b"],
+            "revalidateAfterSeconds": 60,
             "allowPush": false, "offline": false, "onUpstreamMissing": "SERVE", "prefetch": "PULLED",
         })
     );

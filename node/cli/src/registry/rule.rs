@@ -180,6 +180,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             if is_unfiltered {
                 report.notes.push(unfiltered_warning(&rule.ecr_repository_prefix, &rule.upstream_registry_url));
             }
+            report.notes.extend(options.prefix_warning(&rule.ecr_repository_prefix));
             report.notes.extend(policy::first_pull_hint(session).await);
             Ok(report)
         }
@@ -232,7 +233,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             }
             let image = names::image(&reference, session).await?;
             let input = RefreshImageInput { repository_name: image.repository, image_tag: image.tag };
-            let refreshed = session.call::<RefreshImage>(&input).await?;
+            let refreshed = session.call_patiently::<RefreshImage>(&input).await?;
             let mut report = session.report(&refreshed, || refreshes(&refreshed));
             let failed = |outcome| matches!(outcome, RefreshOutcome::UpstreamFailed);
             if refreshed.refreshed.iter().any(|image| failed(image.outcome)) {
@@ -242,19 +243,20 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
         }
         RuleCommand::Update { prefix, options, revalidate_after, secret } => {
             let credential_arn = arn_of(secret, session).await?;
-            let mut report = None;
+            let (mut report, warning) = (None, options.prefix_warning(&prefix));
             // The options come first, so that a new credential is never used without its filters.
             if let Some(options) = options.to_set(revalidate_after) {
                 let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix.clone(), options };
                 let set = session.call::<PutCacheRuleOptions>(&input).await?;
-                report = Some(session.report(&set, || options::text(&set)));
+                report =
+                    Some(Report { notes: Vec::from_iter(warning), ..session.report(&set, || options::text(&set)) });
             }
             match (report, credential_arn) {
                 (None, None) => Err(CliError::Usage("nothing to set: see `flotilla rule update --help`".into())),
                 (None, Some(arn)) => set_credential(prefix, arn, session).await,
                 (Some(report), None) => Ok(report),
                 (Some(report), Some(arn)) => Ok(match set_credential(prefix, arn, session).await {
-                    Ok(changed) => Report { notes: changed.notes, ..report },
+                    Ok(changed) => Report { notes: [report.notes, changed.notes].concat(), ..report },
                     Err(error) => Report { outcome: Err(error), ..report },
                 }),
             }

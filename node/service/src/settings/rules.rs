@@ -74,12 +74,12 @@ pub struct CacheRuleOptionsUpdate {
 }
 
 impl CacheRuleOptionsUpdate {
-    fn apply_to(self, current: &CacheRuleOptions) -> CacheRuleOptions {
+    fn apply_to(self, rule: &CacheRule, current: &CacheRuleOptions) -> CacheRuleOptions {
         CacheRuleOptions {
             mirror: self.mirror.unwrap_or(current.mirror),
             anonymous_allowed: self.anonymous_allowed.unwrap_or(current.anonymous_allowed),
-            allow: self.allow.unwrap_or_else(|| current.allow.clone()),
-            deny: self.deny.unwrap_or_else(|| current.deny.clone()),
+            allow: self.allow.map_or_else(|| current.allow.clone(), |given| rule.full_patterns(&given)),
+            deny: self.deny.map_or_else(|| current.deny.clone(), |given| rule.full_patterns(&given)),
         }
     }
 }
@@ -129,7 +129,7 @@ impl Rules {
         self.check_secret(permit, rule.credential_arn.as_deref()).await?;
         self.check_role(permit.caller(), rule.role()).await?;
         self.spare_edited_default(&rule.prefix).await?;
-        let options = options.apply_to(&self.inherited_options(&rule));
+        let options = options.apply_to(&rule, &self.inherited_options(&rule));
         let op = match options == CacheRuleOptions::default() {
             true => Op::CreateCacheRule(Box::new(rule)),
             false => Op::CreateCacheRuleWithOptions { rule: Box::new(rule), options: Box::new(options) },
@@ -248,7 +248,7 @@ impl Rules {
         for _ in 0..MAX_OPTIONS_ATTEMPTS {
             let rule = self.get(prefix).await?;
             let current = self.view.load().rules.options(prefix).clone();
-            let options = update.clone().apply_to(&current);
+            let options = update.clone().apply_to(&rule, &current);
             let revalidates = update.revalidate_after.is_none_or(|after| rule.revalidate_after == Some(after));
             // Write nothing if the update changes nothing. A write would raise the rule's version, and that discards
             // the cached upstream responses.

@@ -12,7 +12,7 @@ use super::secret_name;
 use crate::{
     error::CliError,
     output::{age, facts, yes_no},
-    session::{Session, paged},
+    session::{Session, WARNING, paged},
 };
 
 #[derive(Args, Clone, Debug, Default)]
@@ -54,6 +54,13 @@ pub struct RuleOptions {
 paged!(DescribeCacheRuleOptions, cache_rule_options);
 
 impl RuleOptions {
+    /// Warns of a pattern that looks like a name in the cache. An upstream may also have a folder named like the rule.
+    pub(super) fn prefix_warning(&self, prefix: &str) -> Option<String> {
+        let folder = format!("{}/", prefix.trim_end_matches('/'));
+        let pattern = self.allow.iter().chain(&self.deny).find(|pattern| pattern.starts_with(&folder))?;
+        Some(format!("{WARNING}'{pattern}' must match names at the upstream; omit '{folder}' unless those begin so"))
+    }
+
     /// Converts the flags to the API's options. Returns `None` if no option is set.
     pub(super) fn to_set(&self, revalidate_after: Option<u64>) -> Option<OptionsToSet> {
         let globs = |given: &[String], none: bool| (none || !given.is_empty()).then(|| given.to_vec());
