@@ -24,7 +24,7 @@ use flotilla_service::{
 };
 use flotilla_storage::Watermarks;
 use flotilla_upstream::{
-    AwsConfig, BucketAccess, BucketUrl, HostConfig, JOB_PATIENCE, ServerSideEncryption, UpstreamConfig, Upstreams,
+    AwsConfig, BucketAccess, BucketUrl, JOB_PATIENCE, ServerSideEncryption, UpstreamConfig, Upstreams,
 };
 use serde::{Deserialize, Deserializer};
 
@@ -92,9 +92,9 @@ pub struct Config {
     pub aws: AwsConfig,
     #[serde(default)]
     pub log: LogConfig,
-    /// Environment variables that look like those of a key, but name none.
+    /// Warnings about the environment's variables.
     #[serde(skip)]
-    pub unknown_variables: Vec<String>,
+    pub variable_warnings: Vec<String>,
 }
 
 /// `[node]`: this node's identity and data folder.
@@ -348,7 +348,7 @@ impl Config {
             backup: BackupConfig::default(),
             aws: AwsConfig::default(),
             log: LogConfig::default(),
-            unknown_variables: vec![],
+            variable_warnings: vec![],
         }
     }
 
@@ -393,8 +393,9 @@ impl Config {
         let mut upstream = UpstreamConfig { aws: self.aws.clone(), ..self.upstream.clone() };
         let allowed = self.rules.allowed_upstreams.iter().filter_map(|entry| parse_url(entry).ok());
         for url in allowed.filter(|url| url.plain) {
-            let base_url = url::Url::parse(&format!("http://{}", url.host)).ok();
-            upstream.hosts.entry(url.host).or_insert(HostConfig { base_url, ..HostConfig::default() });
+            let plain = url::Url::parse(&format!("http://{}", url.host)).ok();
+            let host = upstream.hosts.entry(url.host).or_default();
+            host.base_url = host.base_url.take().or(plain);
         }
         upstream
     }
@@ -497,6 +498,27 @@ mod tests {
         assert!(!warns("[http]\nlisten = ['10.0.0.7:5000']"));
         assert!(!warns("[mirror]\nlisten = ['127.0.0.1:5001']"));
         assert!(!warns("[mirror]\nlisten = ['0.0.0.0:5001']\n[http]\ntls = 'internal'"));
+    }
+
+    #[test]
+    fn a_plain_host_stays_plain_when_it_has_settings_of_its_own() {
+        let text = "node.data_dir = '/x'\nrules.allowed_upstreams = ['http://a:1', 'http://b:1']\n\
+                    [upstream.hosts]\n'a:1'.concurrency = 2\n'b:1'.base_url = 'https://c'";
+        let hosts = parsed(text).unwrap().upstream_with_plain_hosts().hosts;
+        let urls = ["a:1", "b:1"].map(|host| hosts[host].base_url.as_ref().map(url::Url::as_str));
+        assert_eq!(urls, [Some("http://a:1/"), Some("https://c/")]);
+    }
+
+    #[test]
+    fn a_value_that_cannot_work_as_written_is_warned_of() {
+        for (key, value) in [
+            ("rules.allowed_upstreams", "['a.example/base']"),
+            ("http.allowed_hosts", "['*.example.com']"),
+            ("http.proxy_protocol", "true"),
+        ] {
+            let warnings = parsed(&format!("node.data_dir = '/x'\n{key} = {value}")).unwrap().warnings();
+            assert!(warnings.iter().any(|warning| warning.contains(key)), "{key}: {warnings:?}");
+        }
     }
 
     #[test]

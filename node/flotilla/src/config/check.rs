@@ -56,10 +56,21 @@ impl Config {
 
     /// Returns what an operator should know about a configuration that can be used.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let unknown = self.unknown_variables.iter();
-        let ignored = unknown.map(|name| format!("{name} names no configuration key, and is ignored"));
-        let proxies = EnvironmentProxies::from_env().warnings(&self.upstream);
-        ignored.chain(self.plain_mirror_warning()).chain(proxies).collect()
+        let mut warnings = self.variable_warnings.clone();
+        for entry in &self.rules.allowed_upstreams {
+            if upstream::parse_url(entry).is_ok_and(|url| url.prefix.is_some()) {
+                warnings.push(format!("'{entry}' in rules.allowed_upstreams allows the whole host, whatever its path"));
+            }
+        }
+        for host in self.http.allowed_hosts.iter().filter(|host| host.contains('*')) {
+            warnings.push(format!("'{host}' in http.allowed_hosts matches no host: list each name"));
+        }
+        if self.http.proxy_protocol && self.http.trusted_proxies.is_empty() {
+            warnings.push("http.proxy_protocol refuses every client until http.trusted_proxies is set".to_owned());
+        }
+        warnings.extend(self.plain_mirror_warning());
+        warnings.extend(EnvironmentProxies::from_env().warnings(&self.upstream));
+        warnings
     }
 
     /// Returns a warning if the mirror endpoint is reachable from other machines without TLS. docker sends its Docker

@@ -51,7 +51,7 @@ impl Config {
                 None => invalid(toml_error::explain("", &error)),
             })
         })?;
-        config.unknown_variables.clone_from(&variables.unknown);
+        config.variable_warnings = variables.warnings(&overridden);
         config.aws.variables = variables.aws.clone();
         if config.cluster.bootstrap_secret_file.is_some() {
             config.default_to_host_name(has_key("node", "name"));

@@ -23,7 +23,7 @@ const OPEN_TABLE: [&str; 2] = ["upstream", "hosts"];
 pub struct Variables {
     pub(super) set: Vec<Variable>,
     /// Variables that begin like those of a section, but name no key.
-    pub(super) unknown: Vec<String>,
+    unknown: Vec<String>,
     /// The variables of the AWS tools, which set no key.
     pub(super) aws: AwsVariables,
 }
@@ -81,6 +81,13 @@ impl Variables {
             variables.set.push(Variable { name: name.clone(), path: path.clone(), value: typed(&text, example) });
         }
         Ok(variables)
+    }
+
+    /// Names the variables without a key, and those whose `overridden` value in the file decides who gets in.
+    pub(super) fn warnings(&self, overridden: &BTreeMap<String, Value>) -> Vec<String> {
+        let ignored = self.unknown.iter().map(|name| format!("{name} names no configuration key, and is ignored"));
+        let of_access = overridden.keys().filter(|name| name.starts_with("FLOTILLA_ACCESS_"));
+        ignored.chain(of_access.map(|name| format!("{name} overrides another value in the file"))).collect()
     }
 
     /// Returns the name of the variable that sets `key`, such as `node.name`.
@@ -172,6 +179,14 @@ mod tests {
         let environment: Vec<_> = environment.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let from_variables = load(None, &environment).unwrap();
         assert_eq!(format!("{from_variables:?}"), format!("{:?}", load(Some(&text), &[]).unwrap()));
+    }
+
+    #[test]
+    fn a_variable_that_undoes_the_files_access_setting_is_warned_of() {
+        let file = format!("{NODE}[access.anonymous]\npull = false");
+        let warnings =
+            |value| load(Some(&file), &[("FLOTILLA_ACCESS_ANONYMOUS_PULL", value)]).unwrap().variable_warnings;
+        assert_eq!([warnings("true").len(), warnings("false").len()], [1, 0]);
     }
 
     #[test]

@@ -107,6 +107,9 @@ pub(super) async fn run(
                 folder.set_node_id(host, prober.node).await?;
                 "it has left the cluster before, and takes a new id".to_owned()
             }
+            Ok(EnrolAnswer::Refused(refusal @ Refusal::NodeNameTaken(_))) => {
+                format!("{refusal}; set another node.name, or this node replaces that one as soon as it stops")
+            }
             Ok(EnrolAnswer::Refused(refusal)) => refusal.to_string(),
             Ok(_) => MemberError::Unproven.to_string(),
             Err(MemberError::Enrol(EnrolError::Fault { source, .. })) if source.kind == FaultKind::Busy => {

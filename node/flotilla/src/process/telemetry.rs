@@ -26,7 +26,8 @@ const LEVEL_VARIABLE: &str = "FLOTILLA_LOG";
 fn filter(level: &str) -> Result<EnvFilter, String> {
     // The manual's filter for denials names `service`, so that name covers `access` too.
     let for_access = level.replace("flotilla_service", "flotilla_access");
-    EnvFilter::try_new(format!("{LIBRARY_FILTERS},{for_access},{level}")).map_err(|error| error.to_string())
+    // A mistyped level counts as a crate's name, and must not silence the warnings of all others.
+    EnvFilter::try_new(format!("warn,{LIBRARY_FILTERS},{for_access},{level}")).map_err(|error| error.to_string())
 }
 
 /// Validates the configured log level, and the variable that overrides it.
@@ -100,6 +101,14 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_real_level_hides_warnings() {
+        for (level, is_shown) in [("warning", true), ("flotilla_upstream=debug", true), ("error", false)] {
+            let subscriber = tracing_subscriber::registry().with(filter(level).unwrap());
+            assert_eq!(tracing::subscriber::with_default(subscriber, || tracing::enabled!(Level::WARN)), is_shown);
+        }
+    }
 
     #[test]
     fn the_level_of_service_applies_to_access_unless_that_has_its_own() {
