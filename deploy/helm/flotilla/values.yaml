@@ -105,7 +105,7 @@ gates: {}
 extraResources: {}
 
 # Pulls without a login. They cover only the rules above, never your own repositories.
-# To cover rules that you create by hand, list them in config.access.anonymous.rules.
+# To cover rules that you create by hand, list them and those above in config.access.anonymous.rules.
 anonymousPull:
   enabled: true
   # Default: loopback and all private networks. Required with an Ingress, a NodePort or a LoadBalancer.

@@ -148,7 +148,14 @@ pub fn command_line_buckets(host: &Host) -> Result<OpenBucket, String> {
         ..AwsConfig::default()
     };
     let ca_file = variables.first(&["FLOTILLA_UPSTREAM_CA_FILE", "AWS_CA_BUNDLE"]).map(|(_, file)| file.into());
-    let mut config = UpstreamConfig { ca_file, aws, ..UpstreamConfig::default() };
+    let mut config = UpstreamConfig {
+        ca_file,
+        aws,
+        https_proxy: variables.setting("FLOTILLA_UPSTREAM_HTTPS_PROXY")?.map(Into::into),
+        http_proxy: variables.setting("FLOTILLA_UPSTREAM_HTTP_PROXY")?.map(Into::into),
+        no_proxy: variables.list("FLOTILLA_UPSTREAM_NO_PROXY")?,
+        ..UpstreamConfig::default()
+    };
     for warning in EnvironmentProxies::from_env().apply_defaults(&mut config) {
         tracing::warn!("{warning}");
     }

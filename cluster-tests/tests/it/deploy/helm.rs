@@ -8,9 +8,11 @@ use std::{
 };
 
 use cluster_tests::{
+    Upstream,
     clients::{GO_ENVIRONMENT, Tool, installed, required, run},
     kubernetes::chart,
 };
+use serde_json::json;
 use tempfile::TempDir;
 
 /// Values that turn on every optional resource.
@@ -215,4 +217,24 @@ fn an_upgrade_checks_the_keys_that_restart_no_pod() {
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), error.contains("backup.keep")), (Some(code), code == 2), "{error}");
     }
+}
+
+#[test]
+fn a_restore_goes_through_the_proxy_of_the_backups() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let (proxy, home) = (Upstream::start(), TempDir::new().unwrap());
+    let values = json!({
+        "backup": {"to": "s3://abc/d", "passphraseSecret": "p", "endpoint": "http://bucket.invalid", "region": "a"},
+        "restore": {"from": "s3://abc/d"},
+        "config": {"upstream": {"http_proxy": proxy.url(), "no_proxy": ["a.invalid", "b.invalid"]}},
+    });
+    let pod = rendered(&tool, &values.to_string(), "statefulset.yaml");
+    let variables = pod
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- {name: ")?.strip_suffix("\"}")?.split_once(", value: \""));
+    let mut restore = Command::new(crate::FLOTILLA);
+    restore.args(["restore", "--from", "s3://abc/d", "--data", "data"]).current_dir(home.path()).env_clear();
+    restore.envs(variables.filter(|(name, _)| name.contains("_BUCKET_") || name.contains("_UPSTREAM_")));
+    let output = restore.envs([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]).output().unwrap();
+    assert!(!proxy.requests().is_empty(), "{output:?}");
 }

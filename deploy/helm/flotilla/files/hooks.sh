@@ -40,14 +40,16 @@ apply() {
     done <<EOF
 $LOGINS
 EOF
-    printf '%s' "$TEMPLATE" | flotilla apply --file - --stack helm --prune "$@"
-    # CloudFormation has no properties for these options.
+    status=0
+    printf '%s' "$TEMPLATE" | flotilla apply --file - --stack helm --prune "$@" || status=$?
+    # CloudFormation has no properties for these options. A rule gets its filters even if something else has failed.
     while read -r options; do
         # shellcheck disable=SC2086 # The schema allows no white space within an option.
-        [ -z "$options" ] || flotilla rule set $options >/dev/null
+        [ -z "$options" ] || flotilla rule set $options >/dev/null || status=$?
     done <<EOF
 $RULE_OPTIONS
 EOF
+    return "$status"
 }
 
 # Prints the lines of `flotilla node list` for this release's nodes whose pods are beyond REPLICAS.

@@ -76,6 +76,9 @@ choice, the address may be unreachable or IPv6.
       "FLOTILLA_AWS_PROFILE" ($config.aws).profile
       "FLOTILLA_AWS_INSTANCE_ROLE" ($config.aws).instance_role
       "FLOTILLA_UPSTREAM_CA_FILE" ($config.upstream).ca_file
+      "FLOTILLA_UPSTREAM_HTTPS_PROXY" ($config.upstream).https_proxy
+      "FLOTILLA_UPSTREAM_HTTP_PROXY" ($config.upstream).http_proxy
+      "FLOTILLA_UPSTREAM_NO_PROXY" (join "," (($config.upstream).no_proxy | default list))
       "FLOTILLA_NODE_ZONE" $config.node.zone
     }}
     {{- with $value }}
