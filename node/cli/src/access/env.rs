@@ -14,7 +14,7 @@ use crate::{
     client::transport::{Endpoint, Transport},
     error::CliError,
     options::ClientOptions,
-    session::Report,
+    session::{Report, WARNING},
     settings,
     settings::{DATA_FOLDER, Environment},
 };
@@ -69,7 +69,10 @@ pub(crate) async fn run(
         None => exports(&endpoint, &region, &keys, ca_file.as_deref(), environment),
         Some(name) => section(name, &endpoint, &region, &keys, ca_file.as_deref())?,
     };
-    Ok(Report::of(text))
+    let is_missing = keys.try_exists().is_ok_and(|exists| !exists);
+    let advice = "only a node that created the cluster has root's keys; set AWS_SHARED_CREDENTIALS_FILE to your copy";
+    let warning = is_missing.then(|| format!("{WARNING}{} does not exist: {advice}", keys.display()));
+    Ok(Report { notes: Vec::from_iter(warning), ..Report::of(text) })
 }
 
 async fn wait_until_ready(option: Option<&str>, data: &Path, ca_file: Option<&PathBuf>) -> Result<Endpoint, CliError> {

@@ -15,8 +15,10 @@ use flotilla_oci::{Digest, MediaType, Walk};
 use crate::{
     error::CliError,
     output::plain,
-    session::{Session, WARNING},
+    session::{Session, WARNING, paged},
 };
+
+paged!(ListImageReferrers, referrers);
 
 /// The tags and the children of a repository's images before a deletion.
 #[derive(Default)]
@@ -84,9 +86,9 @@ pub(super) async fn referrers_warning(
     for digest in BTreeSet::from_iter(deleted.iter().filter_map(|id| id.image_digest.clone())) {
         let (repository_name, subject_id) = (repository.to_owned(), SubjectIdentifier { image_digest: digest.clone() });
         let input = ListImageReferrersInput { repository_name, subject_id, ..Default::default() };
-        let referrers = session.call::<ListImageReferrers>(&input).await.ok()?.referrers;
+        let referrers = session.call_all::<ListImageReferrers>(input).await.ok()?.referrers;
         let image_ids = Some(vec![ImageIdentifier { image_digest: Some(digest), image_tag: None }]);
-        let subject = DescribeImagesInput { repository_name: input.repository_name, image_ids, ..Default::default() };
+        let subject = DescribeImagesInput { repository_name: repository.to_owned(), image_ids, ..Default::default() };
         // An image stays if just one of its tags was deleted.
         if !referrers.is_empty() && session.call::<DescribeImages>(&subject).await.is_err_and(|it| it.is_not_found()) {
             names.extend(referrers.iter().map(|it| format!(" {repository}@{}", plain(&it.digest))));

@@ -110,3 +110,11 @@ async fn removing_dockers_mirror_asks_for_a_restart() {
     mirror(folder.path(), "docker --endpoint http://127.0.0.1:5001 --output .").await.unwrap();
     assert!(mirror(folder.path(), "docker --output . --remove").await.unwrap().contains("restart docker"));
 }
+
+#[tokio::test]
+async fn the_host_of_docker_hubs_api_also_covers_the_names_of_its_images() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = "containerd --endpoint https://a.example --registry registry-1.docker.io --output out";
+    mirror(folder.path(), line).await.unwrap();
+    assert!(folder.path().join("out/docker.io/hosts.toml").exists());
+}
