@@ -404,6 +404,22 @@ fn an_isolated_node_is_not_ready_while_a_silent_neighbour_has_the_blobs_that_it_
 }
 
 #[test]
+fn an_isolated_node_that_is_alone_in_its_region_is_not_ready_without_its_blobs() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
+    push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(915, &[1000]));
+    wait_for("a safe recovery region", WAIT_TIMEOUT, || is_recovery_safe(&cluster, 0) == Some(true));
+    assert!(cluster.node_mut(1).terminate().success());
+    cluster.kill(0);
+    fs::remove_dir_all(cluster.node(1).folder().join("blobs")).unwrap();
+    cluster.restart(1);
+    wait_for("the node to miss its blobs", WAIT_TIMEOUT, || {
+        let answer = cluster.client(1).get("/readyz");
+        assert_eq!(answer.status, 503, "a ready node lacks a pushed blob");
+        answer.text().contains("a silent node may have")
+    });
+}
+
+#[test]
 fn a_new_node_is_ready_beside_one_that_has_reached_its_storage_limit() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
     push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(909, &[MIB; 4]));

@@ -123,12 +123,15 @@ impl SettlingIn {
             return;
         }
         let (publisher, full) = Publisher::new(BTreeSet::new());
-        let (others, reason) = (OtherNodes { health: self.health.clone(), full }, Mutex::new(JOINING));
+        let (voters_publisher, voters) = Publisher::new(BTreeSet::new());
+        let (others, reason) = (OtherNodes { health: self.health.clone(), voters, full }, Mutex::new(JOINING));
+        let publish_voters = || self.consensus.settled_voters().map(|voters| voters_publisher.publish(voters));
         let settle = async {
             while !self.has_its_place() {
                 sleep(CHECK_INTERVAL).await;
             }
             *reason.lock() = COPYING;
+            publish_voters();
             self.replicas.wait_for_copies(&others).await;
         };
         let watch = async {
@@ -139,6 +142,7 @@ impl SettlingIn {
                 is_last_resort = reason.is_none();
                 self.local.set_settling_in(reason);
                 sleep(NEIGHBOUR_CHECK_INTERVAL).await;
+                publish_voters();
                 publisher.publish(self.reports.full_neighbours().await.into_iter().collect());
             }
         };
@@ -151,15 +155,15 @@ impl SettlingIn {
 
     /// Returns `None` if this node is isolated, and its region's clients have no established node to turn to.
     ///
-    /// A silent neighbour may be well, and be the next to be replaced. So this node must have its own blobs, which it
-    /// need not count again if it `was_last_resort` a moment ago.
+    /// A silent node may be well, and be the next to be replaced. So this node must have its own blobs, which it need
+    /// not count again if it `was_last_resort` a moment ago.
     async fn reason_unless_last_resort(&self, reason: &'static str, was_last_resort: bool) -> Option<&'static str> {
         let (cluster, health) = (self.cluster(), self.health.load());
-        let neighbours = Vec::from_iter(self.neighbours(&cluster));
-        if !self.consensus.is_isolated() || neighbours.iter().any(|it| it.takes_part() && !health.is_suspect(it.id())) {
+        let serves = |neighbour: &ClusterNode| neighbour.takes_part() && !health.is_suspect(neighbour.id());
+        if !self.consensus.is_isolated() || self.neighbours(&cluster).any(serves) {
             return Some(reason);
         }
-        let is_harmless = was_last_resort || neighbours.is_empty() || self.replicas.has_durable_blobs().await;
+        let is_harmless = was_last_resort || self.replicas.has_durable_blobs().await;
         (!is_harmless).then_some(ISOLATED)
     }
 

@@ -35,6 +35,7 @@ enum Copies {
 /// Holds what a new node knows of the other nodes.
 pub struct OtherNodes {
     pub health: Published<Health>,
+    pub voters: Published<BTreeSet<NodeId>>,
     /// The nodes that have no room for the blobs that they must keep.
     pub full: Published<BTreeSet<NodeId>>,
 }
@@ -109,10 +110,14 @@ impl Replicas {
         let holders = self.transfer.census(&mut answering, &blobs).await;
         let in_bucket = self.kept_by_bucket(&kept, &holders).await;
         let is_near = |node: NodeId| are_neighbours(&cluster, self.node, node);
+        // Another region's outage holds up no node, but without a majority the outage may be this node's own.
+        let voters = others.voters.load();
+        let is_cut_off = voters.intersection(&answering).count() * 2 <= voters.len();
         // A node that is away may have the last copy, and may be the next to be replaced when it is back. No wait
         // brings back a blob that no node has. The repair job reports it.
         let silent = cluster.nodes.keys().filter(|node| cluster.admits(**node) && !answering.contains(node));
-        let if_not_found = silent.map(|node| if is_near(*node) { Copies::Lacking } else { Copies::Enough }).max();
+        let if_not_found =
+            silent.map(|node| if is_near(*node) || is_cut_off { Copies::Lacking } else { Copies::Enough }).max();
         // If all nodes of the region are new, it has no copies to protect, and no other node to serve its clients.
         let is_established = |node: &NodeId| cluster.get(*node).is_some_and(|known| known.placed() > 0);
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));

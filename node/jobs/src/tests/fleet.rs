@@ -153,7 +153,8 @@ impl Fleet {
         };
         let collection = Collection::start(parts, &mut registry);
         let (full, seen_full) = Publisher::new(BTreeSet::new());
-        let others = OtherNodes { health: seen_health, full: seen_full };
+        let others =
+            OtherNodes { health: seen_health, voters: Publisher::new(BTreeSet::from([id])).1, full: seen_full };
         self.nodes.insert(id, Node { blobs, host, job, collection, transfer, refetch, health, full, others, registry });
     }
 
