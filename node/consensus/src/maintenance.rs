@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId};
+use flotilla_peer::Health;
 use flotilla_runtime::{Blocking, Published};
 use flotilla_state::{COMMAND_LIMIT, View};
 use tokio::{
@@ -11,8 +12,14 @@ use tokio::{
 };
 
 use crate::{
-    ConsensusHealth, StartError, clocks::ClockStatus, election::last_contact::LastContact, halt::Halt,
-    log_check::LogCheck, log_store::LogStore, metrics::Metrics, network::rollback_check::RollbackChecker,
+    ConsensusHealth, StartError,
+    clocks::ClockStatus,
+    election::last_contact::LastContact,
+    halt::Halt,
+    log_check::LogCheck,
+    log_store::LogStore,
+    metrics::Metrics,
+    network::rollback_check::{PingReader, RollbackChecker},
     proposal::leader_client::LeaderClient,
 };
 
@@ -30,6 +37,7 @@ const STATE_STEP: ByteLen = ByteLen::mib(256);
 pub(crate) struct Maintenance {
     pub blocking: Blocking,
     pub rollback_checker: RollbackChecker,
+    pub peers_health: Published<Health>,
     pub leader_client: LeaderClient,
     pub leader_contact: LastContact,
     pub log: LogStore,
@@ -49,7 +57,7 @@ impl Maintenance {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut ticker = interval(CLOCK_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut failed_checks = 0;
+        let (mut failed_checks, mut pings) = (0, PingReader::default());
         loop {
             let mut is_minute = false;
             let is_clock = tokio::select! {
@@ -72,6 +80,11 @@ impl Maintenance {
             };
             if is_clock {
                 self.check_clock(&mut failed_checks).await;
+                let (leader, applied) = {
+                    let now = raft.borrow();
+                    (now.current_leader, now.last_applied)
+                };
+                pings.read(&self.peers_health.load(), leader, applied, &self.rollback_checker);
             }
             if is_minute {
                 let cluster = self.view.load().cluster.clone();

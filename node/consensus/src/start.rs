@@ -213,6 +213,7 @@ pub(crate) async fn start(
     let maintenance = Maintenance {
         blocking: host.blocking,
         rollback_checker: rollback_checker.clone(),
+        peers_health: health.clone(),
         leader_client: leader_client.clone(),
         leader_contact: leader_contact.clone(),
         log: log.clone(),

@@ -2,7 +2,7 @@
 
 use std::{fs, net::UdpSocket, path::Path, process::Command, time::Duration};
 
-use cluster_tests::{Image, Upstream, clients::run, wait_for, wait_for_some};
+use cluster_tests::{Image, Upstream, clients::run, cluster::Builder, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
@@ -271,6 +271,36 @@ fn a_removed_node_is_refused() {
     let nodes = cluster.nodes_seen_by(1).expect("an answer");
     assert!(nodes.iter().all(|node| node["nodeName"] != "n4"), "{nodes:?}");
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
+}
+
+/// Raft tells no follower how far its leader's log reaches.
+#[test]
+fn a_leader_with_a_rolled_back_disk_rejoins_too() {
+    let (mut cluster, earlier) = (Builder::new(crate::FLOTILLA, 3).start(), tempfile::tempdir().unwrap());
+    let leader = cluster.leader(0);
+    let (folder, name) = (cluster.node(leader).folder().to_owned(), cluster.name(leader).to_owned());
+    let old = node_id(&cluster, &name);
+    cluster.freeze(leader);
+    copy(&folder, &earlier.path().join("data"));
+    cluster.thaw(leader);
+    wait_for("a change", WAIT_TIMEOUT, || {
+        let _ = cluster.aws(leader).try_ecr("CreateRepository", &json!({"repositoryName": "own/late"}));
+        cluster.aws(leader).try_ecr("DescribeRepositories", &json!({"repositoryNames": ["own/late"]})).is_ok()
+    });
+    // A position counts once it is 20 s old, which no node exposes.
+    std::thread::sleep(Duration::from_secs(25));
+    assert!(cluster.node_mut(leader).terminate().success());
+    let other = (leader + 1) % 3;
+    wait_for("another leader", WAIT_TIMEOUT, || {
+        (0..3).filter(|node| *node != leader).all(|node| cluster.leader_seen_by(node).is_some_and(|it| it != leader))
+    });
+    fs::remove_dir_all(&folder).unwrap();
+    copy(&earlier.path().join("data"), &folder);
+    cluster.restart(leader);
+    wait_for("its return under another id", WAIT_TIMEOUT, || {
+        let seen = cluster.nodes_seen_by(other).unwrap_or_default();
+        seen.iter().any(|node| node["nodeName"] == name.as_str() && node["nodeId"] != old.as_str())
+    });
 }
 
 fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {

@@ -19,9 +19,10 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{
-    ByteLen, NodeId, causes,
+    ByteLen, NodeId, Timestamp, causes,
     codec::{self, CodecError},
 };
+use flotilla_peer::Health;
 use flotilla_runtime::{Blocking, Disk, read_file, write_file};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -208,6 +209,36 @@ impl RollbackChecker {
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, PositionHistory>> {
         self.0.known.lock()
+    }
+}
+
+/// Learns the other nodes' positions from their answers to pings. Raft shows them only to the leader, so nobody would
+/// notice that the leader's own disk was rolled back.
+#[derive(Default)]
+pub(crate) struct PingReader {
+    /// The entry that this node had applied at the last reading.
+    applied: Option<LogId>,
+    heard: BTreeMap<NodeId, Timestamp>,
+}
+
+impl PingReader {
+    /// Records which nodes have applied what this one had at the last reading.
+    pub(crate) fn read(
+        &mut self,
+        health: &Health,
+        leader: Option<NodeId>,
+        applied: Option<LogId>,
+        into: &RollbackChecker,
+    ) {
+        let heard = std::mem::replace(&mut self.heard, health.iter().map(|(node, it)| (node, it.last_heard)).collect());
+        let Some(earlier) = std::mem::replace(&mut self.applied, applied).filter(|_| leader.is_some()) else { return };
+        for (node, peer) in health.iter() {
+            // An old answer may be from before a rollback that was admitted. Another leader may have other entries.
+            let is_current = heard.get(&node) != Some(&peer.last_heard) && peer.sample.leader == leader;
+            if is_current && peer.sample.seen.index.0 >= earlier.index {
+                into.record_acknowledged(node, earlier);
+            }
+        }
     }
 }
 
