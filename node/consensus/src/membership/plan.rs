@@ -91,7 +91,10 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     if let Some(to) = snapshot.raise_to {
         return Some(MembershipStep::RaiseLevel(to));
     }
-    if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own) {
+    // The state keeps the ring's last node, so asking for its loss would block the step that activates another.
+    let active = || present().filter(|node| node.state == NodeState::Active);
+    let is_last = |node: &NodeInfo| node.state == NodeState::Active && active().count() == 1;
+    if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own && !is_last(node)) {
         return Some(MembershipStep::MarkLost(node.node));
     }
     let candidates = candidates(snapshot, voters);
@@ -273,6 +276,19 @@ mod tests {
         assert_eq!(plan(&picture(&[1, 2, 3], vec![node(1), node(2), resumed(MAX_VOTER_LAG)])), None);
         let caught_up = picture(&[1, 2, 3], vec![node(1), node(2), resumed(0)]);
         assert_eq!(plan(&caught_up), Some(MembershipStep::Activate(NodeId(3))));
+    }
+
+    #[test]
+    fn the_rings_last_node_is_lost_only_once_another_is_active() {
+        let with = |state| {
+            let silent = NodeInfo { is_alive: false, is_lost: true, lag: None, ..node(2) };
+            picture(
+                &[1],
+                vec![NodeInfo { state: NodeState::Draining, ..node(1) }, silent, NodeInfo { state, ..node(3) }],
+            )
+        };
+        assert_eq!(plan(&with(NodeState::Joining)), Some(MembershipStep::Activate(NodeId(3))));
+        assert_eq!(plan(&with(NodeState::Active)), Some(MembershipStep::MarkLost(NodeId(2))));
     }
 
     #[test]
