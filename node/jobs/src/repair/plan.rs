@@ -55,6 +55,10 @@ pub(crate) enum RepairAction {
 }
 
 impl MissingBlob {
+    pub(crate) fn is_endangered(&self) -> bool {
+        self.holders.len() == 1 && !self.has_object
+    }
+
     pub(crate) fn action(&self) -> RepairAction {
         match (self.holders.len(), self.is_complete, self.is_durable) {
             (0, _, true) if self.has_object => RepairAction::Copy(Tier::Durable),
@@ -63,7 +67,7 @@ impl MissingBlob {
             (0, true, true) => RepairAction::Lost,
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
-            (1, ..) if !self.has_object => RepairAction::Copy(Tier::Endangered),
+            _ if self.is_endangered() => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),
         }
@@ -130,5 +134,6 @@ mod tests {
         }
         let [slow, lost] = [2, 4].map(|at| MissingBlob { is_throttled: true, ..page[at].clone() });
         assert_eq!([slow.action(), lost.action()], [RepairAction::CopyThrottled, RepairAction::Lost]);
+        assert!(slow.is_endangered(), "a bandwidth limit makes no last copy safer");
     }
 }

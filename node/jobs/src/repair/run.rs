@@ -323,8 +323,5 @@ impl Replicas {
 /// Returns the progress counters for copying this blob. Copying an endangered blob counts as repair, and anything else
 /// as rebalancing.
 fn counts_for<'a>(progress: &'a mut RepairProgress, copy: &MissingBlob) -> &'a mut CopyCounts {
-    match copy.action() {
-        RepairAction::Copy(Tier::Endangered) => &mut progress.repair,
-        _ => &mut progress.rebalance,
-    }
+    if copy.is_endangered() { &mut progress.repair } else { &mut progress.rebalance }
 }
