@@ -1,6 +1,7 @@
 //! Two regions: replication, a slow or broken link between them, and promotion after the loss of one.
 
 pub(crate) mod long_faults;
+mod mistakes;
 pub(crate) mod promotion;
 pub(crate) mod replication;
 mod returning_voters;

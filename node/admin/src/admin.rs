@@ -95,7 +95,9 @@ impl Admin {
             joining: joining.clone(),
             rotating: Semaphore::new(1),
         });
+        let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         let recovery = Arc::new(DisasterRecovery {
+            enrolment: enrolment.clone(),
             node: parts.node.clone(),
             host: parts.host.clone(),
             view: parts.view.clone(),
@@ -109,7 +111,6 @@ impl Admin {
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
         crate::cluster::register_gauges(registry, parts, &reports);
         let backups = Backups::new(parts, audit);
-        let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }
     }
 }

@@ -30,6 +30,8 @@ struct Fleet {
     folder: TempDir,
     nodes: Vec<Node>,
     seeds: String,
+    /// The binary of the nodes that start next.
+    program: &'static str,
 }
 
 struct Node {
@@ -51,7 +53,7 @@ impl Fleet {
         let seeds = peers.iter().take(3).map(|peer| format!("localhost:{}", peer.port())).collect::<Vec<_>>().join(",");
         let nodes =
             peers.into_iter().map(|peer| Node { peer, http: ports::free(), arguments: &[], process: None }).collect();
-        Self { folder, nodes, seeds }
+        Self { folder, nodes, seeds, program: FLOTILLA }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -64,7 +66,7 @@ impl Fleet {
 
     fn start_with(&mut self, index: usize, variables: &[(&str, &str)]) {
         let node = &self.nodes[index];
-        let child = Command::new(FLOTILLA)
+        let child = Command::new(self.program)
             .arg("serve")
             .args(node.arguments)
             .env_clear()
@@ -301,6 +303,22 @@ fn status_warns_of_a_seed_that_belongs_to_another_cluster() {
     let expected = format!("the seed localhost:{}, which belongs to another cluster", fleet.nodes[0].peer.port());
     wait_for("the warning", WAIT_TIMEOUT, || warnings().contains(&expected));
     assert_eq!(warnings().matches("another cluster").count(), 1);
+}
+
+#[test]
+fn a_recovery_node_is_still_missed_after_its_replacement_was_refused() {
+    let (mut fleet, recovery) = (Fleet::new(2), [("FLOTILLA_NODE_REGION", "eu-west-1"), ("FLOTILLA_NODE_DR", "true")]);
+    fleet.seeds = format!("localhost:{}", fleet.nodes[0].peer.port());
+    fleet.start(0);
+    fleet.start_with(1, &recovery);
+    wait_for("a recovery region", WAIT_TIMEOUT, || fleet.run(0, &["dr", "configure", "--sync"]).is_some());
+    fleet.run(0, &["dr", "configure", "--sync=false"]).unwrap();
+    fleet.lose_volume(1);
+    fleet.program = crate::FLOTILLA_PREVIOUS;
+    fleet.start_with(1, &recovery);
+    fleet.wait_for_log(1, "cluster_version");
+    let warnings = fleet.json(0, &["status"]).unwrap()["warnings"].to_string();
+    assert!(warnings.contains("'n1' in 'eu-west-1' is lost"), "{warnings}");
 }
 
 #[test]

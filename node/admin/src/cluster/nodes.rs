@@ -127,10 +127,7 @@ impl Nodes {
         node: &str,
         compromised: bool,
     ) -> Result<(NodeView, Vec<String>), ServiceError> {
-        let found = match self.find(node).await {
-            Err(ServiceError::NoNode(name)) => self.find_gone(name, compromised)?,
-            found => found?,
-        };
+        let found = self.find_to_remove(node, compromised).await?;
         let (node, name) = (found.id(), &found.record.name);
         if node == self.node {
             return Err(ServiceError::NotNow(format!(
@@ -145,7 +142,7 @@ impl Nodes {
             _ => None,
         };
         if let Some(obstacle) = obstacle {
-            return Err(ServiceError::NotNow(format!("'{name}' is running, and {obstacle}, or stop it")));
+            return Err(ServiceError::NotNow(format!("'{name}' is running, and {obstacle}")));
         }
         if self.view.load().cluster.admits(node) {
             self.check_majority_without(&view)?;
@@ -154,23 +151,25 @@ impl Nodes {
         Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
-    /// Removes the member whose name a joining node has, so that a node that has lost its volume can take its place.
-    /// `spki` is the hash of the joining node's key.
+    /// Frees the name of a joining node, so that one that has lost its volume can take its place. `spki` is the hash of
+    /// the joining node's key.
+    ///
+    /// Returns the member that had the name. It is only declared lost, and so is still missed if the join fails.
     ///
     /// # Errors
     /// - `Refused(NodeNameTaken)` if that member answers, or is in another region, where it may only be cut off.
     /// - `Refused(BadSetting)` if only that member is a recovery node, because only an operator ends a recovery region.
     /// - `Unavailable` if too few voters would remain reachable.
-    pub(crate) async fn remove_predecessor(
+    pub(crate) async fn free_name(
         &self,
         name: &str,
         region: &str,
         dr: bool,
         spki: &[u8; 32],
-    ) -> Result<(), ServiceError> {
+    ) -> Result<Option<NodeId>, ServiceError> {
         let view = self.view.load();
         let Some(old) = view.cluster.by_name(name).filter(|_| view.cluster.by_spki(spki).is_none()) else {
-            return Ok(());
+            return Ok(None);
         };
         let (node, mut health) = (old.id(), self.health.clone());
         let suspected = tokio::time::timeout(PREDECESSOR_TIMEOUT, health.wait_until(|health| health.is_suspect(node)));
@@ -182,9 +181,9 @@ impl Nodes {
         }
         let unavailable = |_| ServiceError::Unavailable { retry_after: PREDECESSOR_TIMEOUT };
         self.check_majority_without(&self.node_view(node)?).map_err(unavailable)?;
-        self.proposer.propose_as_node(Op::SetNodeState { node, state: NodeState::Removed }).await?;
-        tracing::warn!(name, %node, "removed an unreachable node, because an empty node is joining under its name");
-        Ok(())
+        self.proposer.propose_as_node(Op::SetNodeState { node, state: NodeState::Lost }).await?;
+        tracing::warn!(name, %node, "gave up an unreachable node, because an empty node is joining under its name");
+        Ok(Some(node))
     }
 
     /// Checks that a majority of the current voters is reachable without `node`.
@@ -234,6 +233,13 @@ impl Nodes {
         look_up(&self.view.load(), node).ok_or_else(|| ServiceError::NoNode(node.to_owned()))
     }
 
+    pub(super) async fn find_to_remove(&self, node: &str, compromised: bool) -> Result<ClusterNode, ServiceError> {
+        match self.find(node).await {
+            Err(ServiceError::NoNode(name)) => self.find_gone(name, compromised),
+            found => found,
+        }
+    }
+
     /// Finds the most recent node that had this name, if it is lost. With `even_if_removed`, it may also be removed.
     fn find_gone(&self, name: String, even_if_removed: bool) -> Result<ClusterNode, ServiceError> {
         let view = self.view.load();
@@ -249,7 +255,7 @@ impl Nodes {
         self.all().into_iter().filter(|node| lost.contains(&node.record.id)).collect()
     }
 
-    fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {
+    pub(super) fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {
         let node = self.all().into_iter().find(|node| node.record.id == id);
         node.ok_or_else(|| ServiceError::NoNode(id.to_string()))
     }

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, NodeId, Timestamp, codec, store::StoreError};
+use flotilla_base::{ByteLen, NodeId, Timestamp, codec, count, store::StoreError};
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::Health;
-use flotilla_registry::document::Recovery;
+use flotilla_registry::{NodeState, document::Recovery};
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{Promotion, View};
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 pub use self::promotion::{PromotionOptions, PromotionOutcome};
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports};
-use crate::Authorities;
+use crate::{Authorities, Enrolment};
 
 /// Number of records read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
@@ -32,6 +32,8 @@ const PAGE_SIZE: usize = 1_000;
 const LEADERLESS_BLOBS: u64 = 100_000;
 /// How long one call checks blobs. Proxies often give up after a minute.
 const SURVEY_TIME: Duration = Duration::from_secs(45);
+/// How long the removal of a silent node looks for blobs that only it may have.
+const REMOVAL_SURVEY_TIME: Duration = Duration::from_secs(10);
 const SURVEY_FORMAT: u8 = 1;
 /// Number of missing blobs at which a call ends, because their digests are kept in memory.
 const MAX_MISSING_BLOBS: usize = 100_000;
@@ -151,6 +153,7 @@ pub struct DisasterRecovery {
     pub(crate) authorities: Authorities,
     pub(crate) proposer: Proposer,
     pub(crate) reports: Arc<Reports>,
+    pub(crate) enrolment: Arc<Enrolment>,
 }
 
 impl Survey {
@@ -183,6 +186,32 @@ impl DisasterRecovery {
         from: Option<&str>,
     ) -> Result<RecoveryStatus, ServiceError> {
         self.status_within(permit, from, SURVEY_TIME).await
+    }
+
+    /// Checks what the removal of `node` may cost, if that is silent and not drained. Returns a warning.
+    ///
+    /// # Errors
+    /// `NotNow` if pushed blobs are on no reachable node, and `node` is expected back. `NoNode` if it is unknown.
+    pub async fn check_removal(&self, permit: Permit<'_>, node: &str) -> Result<Option<String>, ServiceError> {
+        let nodes = &self.reports.nodes;
+        let node = nodes.node_view(nodes.find_to_remove(node, false).await?.id())?;
+        if node.drained || !(node.suspect || node.record.state == NodeState::Lost) {
+            return Ok(None);
+        }
+        let status = self.status_within(permit, None, REMOVAL_SURVEY_TIME).await?;
+        let name = &node.record.name;
+        if status.missing_blobs == 0 {
+            let advice = format!("keep the folder of '{name}' until `flotilla dr status` finds every pushed blob");
+            return Ok((!status.is_complete).then_some(advice));
+        }
+        let finding = format!("'{name}' may have the last copies of {}", count(status.missing_blobs, "pushed blob"));
+        if node.member.as_ref().and_then(|member| member.maintenance_until) > Some(self.host.clock.now()) {
+            return Err(ServiceError::NotNow(format!(
+                "{finding}: start it and drain it. If it is gone for good, first run `flotilla node maintenance \
+                 {name} --end`"
+            )));
+        }
+        Ok(Some(format!("{finding}: to bring them back, join a new node whose folder holds just its `blobs/`")))
     }
 
     async fn status_within(

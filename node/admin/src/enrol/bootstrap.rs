@@ -5,7 +5,9 @@
 use std::net::SocketAddr;
 
 use flotilla_peer::BootstrapSecret;
+use flotilla_registry::NodeState;
 use flotilla_service::ServiceError;
+use flotilla_state::Op;
 use subtle::ConstantTimeEq;
 
 use super::{EnrolAnswer, Enrolment, JoinParams, SeedStatus};
@@ -44,10 +46,17 @@ impl Enrolment {
     ) -> Result<EnrolAnswer, ServiceError> {
         self.authorities.proposer.check_clock()?;
         self.authorities.proposer.barrier().await?;
-        if let Some(joining) = &self.joining {
-            joining.nodes.remove_predecessor(&params.name, &params.region, params.dr, &spki).await?;
+        let predecessor = match &self.joining {
+            Some(joining) => joining.nodes.free_name(&params.name, &params.region, params.dr, &spki).await?,
+            None => None,
+        };
+        let answer = self.join_with_temporary_token(from, spki, params).await?;
+        if let Some(node) = predecessor
+            && let Err(error) = self.propose(Op::SetNodeState { node, state: NodeState::Removed }).await
+        {
+            tracing::debug!(%node, %error, "failed to remove a replaced node, which stays lost");
         }
-        self.join_with_temporary_token(from, spki, params).await
+        Ok(answer)
     }
 
     async fn bootstrap_secret(&self) -> Option<BootstrapSecret> {

@@ -71,6 +71,12 @@ impl Enrolment {
         let _set_once = self.introduced.set(nodes);
     }
 
+    /// Returns the introduced nodes that have joined since this node's state was last current.
+    pub(crate) fn newcomers(&self) -> Vec<EnrolledMember> {
+        let (view, introduced) = (self.view(), self.introduced.get().map(IntroducedNodes::list));
+        introduced.into_iter().flatten().filter(|member| view.cluster.get(member.node).is_none()).collect()
+    }
+
     /// Answers an introduction whose sender holds the key `spki`. A node that has a leader needs none.
     pub(super) fn introduce(&self, spki: [u8; 32], sender: &Introduction) -> Result<EnrolAnswer, ServiceError> {
         match self.introduced.get().filter(|_| self.authorities.consensus.is_isolated()) {

@@ -1,4 +1,4 @@
-//! Introduces a node without a leader to the voters that it cannot connect to (see `docs/protocols.md#introductions`).
+//! Introduces a node without a leader to the members that it cannot connect to (see `docs/protocols.md#introductions`).
 //!
 //! Resuming needs a majority. This is for the case in which there is none without the node that was away.
 
@@ -16,7 +16,7 @@ use super::{MemberError, SeedPeer, upkeep::CredentialRenewer};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause between two rounds. A node answers ten requests a minute from one address.
 const PAUSE: Duration = Duration::from_secs(7);
-/// How long a round waits for voters, most of which are probably down.
+/// How long a round waits for members, most of which are probably down.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until it is dropped.
@@ -37,7 +37,7 @@ pub(super) async fn run(renewer: &CredentialRenewer, introduced: &IntroducedNode
         }
         let round = receivers.iter().map(|receiver| async move {
             if let Err(error) = introduce(renewer, receiver).await {
-                tracing::debug!(node = %receiver.node, error = causes(&error), "a voter has taken no introduction");
+                tracing::debug!(node = %receiver.node, error = causes(&error), "a member has taken no introduction");
             }
         });
         join_all(round).await;
@@ -45,16 +45,16 @@ pub(super) async fn run(renewer: &CredentialRenewer, introduced: &IntroducedNode
     }
 }
 
-/// Returns the voters that are silent or cannot find this node, and the nodes that have joined in its absence. Those
-/// may know a newer authority.
+/// Returns the members that are silent or cannot find this node, and the nodes that have joined in its absence. Those
+/// may know a newer authority. A member without a vote may be promoted, and must then know of this node's log.
 fn receivers(renewer: &CredentialRenewer, introduced: &IntroducedNodes) -> Vec<SeedPeer> {
     let client = &renewer.client;
     let (cluster, health) = (client.consensus.view().load().cluster.clone(), client.health.load());
     let Some(own) = cluster.get(renewer.node).and_then(SeedPeer::of) else { return Vec::new() };
     let has_moved = own.addresses != client.addresses.peer;
-    let voters = client.consensus.status().members.into_iter().filter(|it| it.is_voter && it.node != renewer.node);
-    let apart = voters.filter(|voter| has_moved || health.is_suspect(voter.node));
-    let mut receivers: Vec<SeedPeer> = apart.filter_map(|voter| SeedPeer::of(cluster.get(voter.node)?)).collect();
+    let members = client.consensus.status().members.into_iter().filter(|it| it.node != renewer.node);
+    let apart = members.filter(|member| has_moved || health.is_suspect(member.node));
+    let mut receivers: Vec<SeedPeer> = apart.filter_map(|member| SeedPeer::of(cluster.get(member.node)?)).collect();
     for node in introduced.list() {
         let is_apart = cluster.get(node.node).is_none() || health.is_suspect(node.node);
         let peer = SeedPeer { node: node.node, addresses: node.peer_addresses, spki: node.spki };

@@ -7,6 +7,7 @@ use flotilla_base::{NodeId, causes};
 use flotilla_consensus::{PromotionConsent, PromotionError};
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{DisasterRecovery, name_in};
@@ -68,6 +69,7 @@ impl DisasterRecovery {
     async fn run_promotion(&self, options: &PromotionOptions) -> Result<PromotionOutcome, ServiceError> {
         let view = self.view.load();
         let cluster = view.meta.cluster.ok_or_else(|| ServiceError::NotNow("no cluster is founded here yet".into()))?;
+        self.check_newcomers().await?;
         let participants = self.participants(&view, options)?;
         let consent = self.collect_promises(&view, &participants, options).await?;
         let promotion = Promotion {
@@ -99,6 +101,17 @@ impl DisasterRecovery {
                 Err(error)
             }
         }
+    }
+
+    /// Fails if a node answers that this one has not seen join. Its log is longer, at least by that change.
+    async fn check_newcomers(&self) -> Result<(), ServiceError> {
+        let newcomers = self.enrolment.newcomers();
+        let answers = join_all(newcomers.iter().map(|it| self.consensus.is_answering(it.node))).await;
+        let Some((newer, _)) = newcomers.iter().zip(answers).find(|(_, answers)| *answers) else { return Ok(()) };
+        Err(ServiceError::NotNow(format!(
+            "the node at {} joined while this one was away, and has changes that it lacks: promote that node instead",
+            newer.peer_addresses.join(", ")
+        )))
     }
 
     /// Asks the other surviving nodes to promise that this node may take over the cluster. If that fails, any promises

@@ -70,7 +70,9 @@ impl Handle for RemoveNode {
     async fn handle(call: Call<'_>, input: RemoveNodeInput) -> Result<RemoveNodeOutput, Failure> {
         let admin = call.admin();
         if !input.compromised {
-            let (node, warnings) = admin.nodes.remove(call.permit, &input.node, false).await?;
+            let about_blobs = admin.recovery.check_removal(call.permit, &input.node).await?;
+            let (node, mut warnings) = admin.nodes.remove(call.permit, &input.node, false).await?;
+            warnings.extend(about_blobs);
             return Ok(RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() });
         }
         let CompromisedRemoval { node, warnings, renewed } =

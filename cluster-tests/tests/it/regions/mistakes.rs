@@ -1,0 +1,47 @@
+//! Tests that an operator's mistake after a fault is refused while it would lose acknowledged pushes.
+
+use cluster_tests::{Image, cluster::Builder, wait_for};
+use serde_json::json;
+
+use crate::support::{
+    common::{MIB, WAIT_TIMEOUT},
+    damage::start_accepting_pushes,
+    push,
+    runbook::run_on_node,
+};
+
+#[test]
+fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &Image::oci(920, &[3 * MIB]));
+    for _ in 0..2 {
+        let token = cluster.token(&json!({}));
+        let too_small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
+        cluster.adopt(too_small);
+    }
+    cluster.wait_until_healthy();
+    assert!(cluster.node_mut(0).terminate().success());
+    let remove = || cluster.aws(1).try_flotilla("RemoveNode", &json!({"node": "n1"}));
+    wait_for("a refusal", WAIT_TIMEOUT, || format!("{:?}", remove().unwrap_err()).contains("last copies of 1 pushed"));
+
+    cluster.aws(1).flotilla("SetMaintenance", &json!({"node": "n1"}));
+    assert!(remove().unwrap()["warnings"].to_string().contains("`blobs/`"));
+}
+
+#[test]
+fn a_node_is_not_promoted_beside_one_that_joined_in_its_absence() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).start();
+    cluster.kill(1);
+    let token = cluster.token(&json!({}));
+    let newer = cluster.newcomer(&token).1.start();
+    cluster.adopt(newer);
+    cluster.kill(0);
+    cluster.restart(1);
+    // The unknown name keeps a call from succeeding before the two nodes have met.
+    let promote = |node, flags| {
+        run_on_node(&cluster, node, &format!("flotilla dr promote --yes --data /var/lib/flotilla {flags}"))
+    };
+    wait_for("a refusal", WAIT_TIMEOUT, || promote(1, "--nodes n2,n3").unwrap_err().contains("promote that node"));
+    assert!(promote(1, "").unwrap_err().contains("promote that node"));
+    wait_for("the promotion", WAIT_TIMEOUT, || promote(2, "").is_ok());
+}
