@@ -11,6 +11,7 @@ use cluster_tests::{
     Upstream,
     clients::{GO_ENVIRONMENT, Tool, installed, required, run},
     kubernetes::chart,
+    process::Builder,
 };
 use serde_json::json;
 use tempfile::TempDir;
@@ -216,6 +217,27 @@ fn an_upgrade_checks_the_keys_that_restart_no_pod() {
         let output = step.env("LIVE_CONFIG", live).env("IS_SHRINKING", "false").output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), error.contains("backup.keep")), (Some(code), code == 2), "{error}");
+    }
+}
+
+#[test]
+fn a_failed_apply_gives_a_new_rule_its_options_and_opens_no_earlier_one() {
+    let node = Builder::new(crate::FLOTILLA).start();
+    node.run(&["rule", "create", "old", "ghcr.io", "--allow", "base/*"]);
+    let properties = json!({"EcrRepositoryPrefix": "new", "UpstreamRegistryUrl": "quay.io"});
+    let template = json!({"Resources": {
+        "Rule": {"Type": "AWS::ECR::PullThroughCacheRule", "Properties": properties},
+        "Gate": {"Type": "Flotilla::Registry::Gate", "Properties": {"Scope": "missing", "Severity": "HIGH"}},
+    }});
+    let mut step = Command::new("/bin/sh");
+    step.arg(chart().join("files/hooks.sh")).arg("apply").current_dir(node.folder()).env_clear();
+    step.env("PATH", Path::new(crate::FLOTILLA).parent().unwrap()).env("FLOTILLA_ENDPOINT", node.endpoint());
+    step.env("AWS_SHARED_CREDENTIALS_FILE", node.folder().join("credentials")).env("LOGINS", "");
+    step.env("TEMPLATE", template.to_string()).env("RULE_OPTIONS", "old --no-allow\nnew --allow=base/*");
+    let output = step.output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    for prefix in ["old", "new"] {
+        assert!(node.run(&["rule", "show", prefix]).contains("base/*"), "{prefix}: {output:?}");
     }
 }
 

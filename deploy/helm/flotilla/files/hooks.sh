@@ -40,12 +40,17 @@ apply() {
     done <<EOF
 $LOGINS
 EOF
+    rules=$(flotilla rule list)
+    earlier=$(echo "$rules" | while read -r prefix _; do printf ' %s ' "$prefix"; done)
     status=0
     printf '%s' "$TEMPLATE" | flotilla apply --file - --stack helm --prune "$@" || status=$?
-    # CloudFormation has no properties for these options. A rule gets its filters even if something else has failed.
-    while read -r options; do
+    # CloudFormation has no properties for these options. After a failure, a new rule still needs its filters. An
+    # earlier one may have kept an upstream or a login that the options are not meant for.
+    [ "$status" -ne 0 ] || earlier=
+    while read -r prefix options; do
+        case $earlier in *" $prefix "*) continue ;; esac
         # shellcheck disable=SC2086 # The schema allows no white space within an option.
-        [ -z "$options" ] || flotilla rule set $options >/dev/null || status=$?
+        [ -z "$prefix" ] || flotilla rule set "$prefix" $options >/dev/null || status=$?
     done <<EOF
 $RULE_OPTIONS
 EOF

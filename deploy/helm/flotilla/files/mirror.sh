@@ -16,6 +16,11 @@ name_line="${SERVICE_ADDRESS-} ${SERVICE_NAME-} $mark."
 owner_file=$HOSTS_DIR/flotilla-chart.owner
 identity=$POD_UID:${SERVICE_NAME-}
 folders=${REGISTRIES:-_default}
+# `flotilla mirror` adds docker.io to its other names.
+case " $folders " in
+*" docker.io "*) ;;
+*" registry-1.docker.io "* | *" index.docker.io "*) folders="$folders docker.io" ;;
+esac
 
 has_name() {
     [ -n "${SERVICE_NAME-}" ] || return 0
