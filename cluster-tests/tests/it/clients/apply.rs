@@ -54,6 +54,25 @@ fn cdk_synth_output_is_applied_and_its_rules_serve_pulls() {
     assert!(!flotilla.run(&["rule", "list"]).contains("kubernetes"));
 }
 
+#[test]
+fn a_rule_keeps_its_filters_when_its_replacement_is_refused() {
+    let (_hub, flotilla) = with_image(&Image::oci(721, &[10]));
+    let (file, many) = (flotilla.folder().join("rule.json"), Vec::from_iter((0..60).map(|n| format!("a{n}*"))));
+    let apply = |host: &str| {
+        let properties = json!({"EcrRepositoryPrefix": "own", "UpstreamRegistryUrl": host});
+        let rule = json!({"Type": "AWS::ECR::PullThroughCacheRule", "Properties": properties});
+        fs::write(&file, json!({"Resources": {"Rule": rule}}).to_string()).unwrap();
+        flotilla.command(&["apply", "-f", file.to_str().unwrap()]).output().unwrap().status.success()
+    };
+    assert!(apply("registry-1.docker.io"));
+    flotilla.run(&["rule", "update", "own", "--deny", &many.join(",")]);
+    let before = run_json(&flotilla, &["rule", "show", "own"])["options"].take();
+    assert!(!apply("mistyped.example"));
+    assert_eq!(run_json(&flotilla, &["rule", "show", "own"])["options"], before);
+    assert!(apply("quay.io"));
+    assert_eq!(run_json(&flotilla, &["rule", "show", "own"])["options"]["deny"], before["deny"]);
+}
+
 /// A template with the registry-wide settings, each of which exists once per registry.
 const SETTINGS: &str = "
 Resources:

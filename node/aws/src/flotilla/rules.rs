@@ -151,7 +151,11 @@ fn check_set(options: &OptionsToSet) -> Checked {
 
 fn globs(member: &str, globs: Option<&[String]>) -> Checked {
     let globs = globs.unwrap_or_default();
-    validate::count(member, globs, 0, MAX_GLOBS)?;
+    // A node stores `redis*` together with `library/redis*`, and must accept the list that it has returned.
+    let is_added =
+        |glob: &&String| glob.strip_prefix("library/").is_some_and(|short| globs.iter().any(|it| it == short));
+    let given = Vec::from_iter(globs.iter().filter(|glob| globs.len() > 2 * MAX_GLOBS || !is_added(glob)));
+    validate::count(member, &given, 0, MAX_GLOBS)?;
     for (index, glob) in globs.iter().enumerate() {
         let member = format!("{member}.{}.member", index + 1);
         validate::length(&member, glob, 1, MAX_GLOB_LEN)?;

@@ -76,10 +76,11 @@ impl ResourceHandler for CacheRules {
     /// cannot express them.
     ///
     /// The rule and its options are created in a single call. Otherwise the rule would briefly exist without its allow
-    /// and deny filters.
+    /// and deny filters. If the new rule is refused, the old one is put back, because it alone holds the options.
     fn replace<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let options = describe(session, Some(id.to_owned())).await?.into_iter().next().unwrap_or_default();
+            let old = self.list(session).await?.remove(id);
             self.delete(session, id, false).await?;
             let options = OptionsToSet {
                 revalidate_after_seconds: options.revalidate_after_seconds,
@@ -93,8 +94,17 @@ impl ResourceHandler for CacheRules {
                 prefetch: Some(options.prefetch).filter(|mode| !mode.is_empty()),
                 max_bytes: options.max_bytes,
             };
-            session.call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input(wanted), options }).await?;
-            Ok(only_ref(id))
+            let new = CreateCacheRuleInput { rule: input(wanted), options };
+            let Err(refusal) = session.call::<CreateCacheRule>(&new).await else { return Ok(only_ref(id)) };
+            if let Some(old) = old
+                && let Err(error) =
+                    session.call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input(&old.properties), ..new }).await
+                && !error.is_already_exists()
+            {
+                let (refusal, error) = (refusal.chain(), error.chain());
+                return Err(CliError::Outcome(format!("{refusal}; the old rule and its options are lost: {error}")));
+            }
+            Err(refusal)
         })
     }
 
