@@ -395,7 +395,7 @@ impl Config {
         for url in allowed.filter(|url| url.plain) {
             let plain = url::Url::parse(&format!("http://{}", url.host)).ok();
             let host = upstream.hosts.entry(url.host).or_default();
-            host.base_url = host.base_url.take().or(plain);
+            host.base_url = host.base_url.take().or(plain.filter(|_| host.ca_file.is_none()));
         }
         upstream
     }

@@ -76,7 +76,8 @@ impl CacheRule {
     fn meanings(&self, pattern: &str) -> Vec<String> {
         let pattern = if pattern.ends_with('/') { format!("{pattern}*") } else { pattern.to_owned() };
         let pattern = match pattern.split_once('/') {
-            Some((host, rest)) if upstream::canonical_host(host) == self.upstream_host => rest,
+            // As in an image's name, a first part without a dot is a folder.
+            Some((host, rest)) if host.contains('.') && upstream::canonical_host(host) == self.upstream_host => rest,
             _ => &pattern,
         };
         let start = pattern.split_once('*').map(|(start, _)| start);
@@ -406,6 +407,7 @@ pub(crate) mod tests {
             (&team, "app quay.io/org/team/db org", "org/team/app org/team/db org/team/org"),
             (&team, "org/* */app org/team/a* a*", "org/* */app org/team/a*"),
             (&rule("quay", "quay.io", None), "quay* app", "quay* app"),
+            (&rule("own", "registry", None), "registry/*", "registry/*"),
         ] {
             let globs = |text: &str| Vec::from_iter(text.split(' ').map(|it| Glob(it.to_owned())));
             assert_eq!(rule.full_patterns(&globs(given)), globs(expected));

@@ -331,11 +331,13 @@ fn unfiltered_warning(prefix: &str, upstream: &str) -> String {
 
 /// Returns the upstream for a new cache rule. That is `given`, or else the host that a well-known `prefix` stands for.
 ///
-/// A leading `https://` is removed, because HTTPS is the API's default. A leading `http://` is kept, because it selects
-/// plain HTTP.
+/// A leading `https://` is removed, because HTTPS is the API's default, and so is such a URL's `/v2`. A leading
+/// `http://` is kept, because it selects plain HTTP.
 fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
     if let Some(given) = given {
-        return Ok(given.strip_prefix("https://").unwrap_or(given).trim_end_matches('/').to_owned());
+        let given = given.trim_end_matches('/');
+        let Some(rest) = given.strip_prefix("https://") else { return Ok(given.to_owned()) };
+        return Ok(rest.strip_suffix("/v2").filter(|host| !host.contains('/')).unwrap_or(rest).to_owned());
     }
     let prefix = prefix.trim_end_matches('/');
     WELL_KNOWN.iter().find(|(known, _)| *known == prefix).map(|(_, host)| (*host).to_owned()).ok_or_else(|| {

@@ -59,6 +59,7 @@ fn upstream_arguments_are_normalized() {
         ("quay", None, "quay.io"),
         ("quay/", None, "quay.io"),
         ("x", Some("https://ghcr.io/"), "ghcr.io"),
+        ("x", Some("https://ghcr.io/v2/"), "ghcr.io"),
         ("x", Some("http://localhost:5001"), "http://localhost:5001"),
         ("x", Some("public.ecr.aws/docker/library"), "public.ecr.aws/docker/library"),
     ] {
