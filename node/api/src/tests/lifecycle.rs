@@ -293,7 +293,7 @@ async fn the_oldest_preview_gives_way_to_a_new_one() {
         start_preview(&world, &name, 1).await;
     }
     let of = |name: &str| GetLifecyclePolicyPreviewInput { repository_name: name.into(), ..Default::default() };
-    world.call::<GetLifecyclePolicyPreview>(&of("app0001")).await.unwrap();
+    world.call::<GetLifecyclePolicyPreview>(&of("app0100")).await.unwrap();
     world.call::<GetLifecyclePolicyPreview>(&of("app0000")).await.unwrap_err();
 }
 

@@ -38,6 +38,8 @@ const KEPT_PREVIEWS: usize = 16;
 /// A preview with more images than this is large. A node keeps only [`KEPT_LARGE_PREVIEWS`] of those.
 const LARGE_PREVIEW: usize = 2_000;
 const KEPT_LARGE_PREVIEWS: usize = 2;
+/// Number of new previews that can be stored at the same moment, however many there are.
+const PREVIEW_ROOM: usize = 100;
 const PREVIEW_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of evaluations at a time. Each holds all images of its repository in memory.
 const MAX_EVALUATIONS: usize = 2;
@@ -180,20 +182,23 @@ impl Lifecycle {
         Ok(text)
     }
 
-    /// Deletes the oldest preview if the cluster can keep no further one. No caller can delete a preview.
+    /// Deletes the oldest previews if the cluster can keep only a few more. No caller can delete a preview.
     async fn make_room_for_preview(&self, name: &Name) -> Result<(), ServiceError> {
         let (family, id) = (Family::LifecyclePreview, DocumentId::of::<LifecyclePreview>(name.as_str()));
         if self.view.load().tables().document(&id)?.is_some() {
             return Ok(());
         }
         let stored = self.view.load().tables().documents(family, None, family.limit())?;
-        let is_full = stored.len() == family.limit();
-        let Some(oldest) = stored.into_iter().min_by_key(|it| it.revision).filter(|_| is_full) else { return Ok(()) };
-        let op = Op::DeleteDocument { id: oldest.document.id(), expect_revision: oldest.revision };
-        match self.proposer.propose_as_node(op).await {
-            Ok(_) | Err(ServiceError::Refused(_)) => Ok(()),
-            Err(error) => Err(error),
+        let mut stored = Vec::from_iter(stored.into_iter().map(|it| (it.revision, it.document.id())));
+        stored.sort_unstable_by_key(|(revision, _)| *revision);
+        stored.truncate((stored.len() + PREVIEW_ROOM).saturating_sub(family.limit()));
+        for (expect_revision, id) in stored {
+            match self.proposer.propose_as_node(Op::DeleteDocument { id, expect_revision }).await {
+                Ok(_) | Err(ServiceError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
         }
+        Ok(())
     }
 
     /// Returns the policy that [`Lifecycle::preview`] stored, and the images that it would affect.
