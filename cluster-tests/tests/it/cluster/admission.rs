@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::{
     cluster::{cluster_with_hub, start_with_image, wait_until_all_recorded, wait_until_lost, with_image},
     common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
-    damage::{blob_file_in, is_intact},
+    damage::{blob_file_in, is_intact, start_accepting_pushes},
     push,
 };
 
@@ -301,6 +301,36 @@ fn a_leader_with_a_rolled_back_disk_rejoins_too() {
         let seen = cluster.nodes_seen_by(other).unwrap_or_default();
         seen.iter().any(|node| node["nodeName"] == name.as_str() && node["nodeId"] != old.as_str())
     });
+}
+
+/// The others admit this node, because what they know of its log is too recent to count.
+#[test]
+fn a_leader_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_blobs() {
+    let builder = Builder::new(crate::FLOTILLA, 3).config("[repair]\nbytes_per_second = 1048576");
+    let (mut cluster, mut seed) = (start_accepting_pushes(builder), 650);
+    let (leader, earlier, pushed) = wait_for_some("a leader that outlasts the copy", WAIT_TIMEOUT, || {
+        seed += 1;
+        let (leader, earlier, pushed) = (cluster.leader(0), tempfile::tempdir().unwrap(), Image::oci(seed, &[MIB; 5]));
+        cluster.freeze(leader);
+        copy(cluster.node(leader).folder(), &earlier.path().join("data"));
+        cluster.thaw(leader);
+        push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
+        (cluster.leader(0) == leader).then_some((leader, earlier, pushed))
+    });
+    let has_all =
+        |node: &Path| pushed.blobs.iter().all(|blob| is_intact(&blob_file_in(node, blob), blob) == Some(true));
+    wait_for("all copies", WAIT_TIMEOUT, || (0..3).all(|node| has_all(cluster.node(node).folder())));
+    let folder = cluster.node(leader).folder().to_owned();
+    cluster.kill(leader);
+    fs::remove_dir_all(&folder).unwrap();
+    copy(&earlier.path().join("data"), &folder);
+    cluster.restart(leader);
+    wait_for("it to be ready with the image's record", WAIT_TIMEOUT, || {
+        let input = json!({"repositoryName": "own/app", "imageIds": [{"imageDigest": pushed.digest()}]});
+        cluster.aws(leader).try_ecr("DescribeImages", &input).is_ok()
+            && cluster.client(leader).try_request("GET", "/readyz", &[], b"").is_ok_and(|answer| answer.status == 200)
+    });
+    assert!(has_all(&folder), "a ready node lacks a pushed blob");
 }
 
 fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {

@@ -3,10 +3,11 @@
 //!
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
 //! node serves all requests meanwhile. A node that returns with its own blobs does not wait, and a wait that has
-//! ended never begins again.
+//! ended begins again only after a rollback.
 
 use std::{
     collections::BTreeSet,
+    convert::Infallible,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -83,31 +84,50 @@ impl SettlingIn {
         let cluster = self.cluster();
         let must_wait = cluster.get(self.node).is_none() || self.is_marked && cluster.nodes.len() > 1;
         self.local.set_settling_in(must_wait.then_some(JOINING));
-        let (drain, disk, blocking) = (host.tasks.drain(), host.disk.clone(), host.blocking);
-        let mark = self.folder.join(MARK);
-        host.tasks.spawn("settle in", async move {
-            let has_settled = tokio::select! {
+        let (drain, host) = (host.tasks.drain(), host.clone());
+        host.tasks.clone().spawn("settle in", async move {
+            tokio::select! {
                 biased;
-                () = self.wait_for_rollback() => false,
-                () = async { if must_wait { self.wait().await } } => true,
+                () = self.wait_for_rollback() => {}
+                never = self.settle(must_wait, &host) => match never {},
                 () = drain.begun() => return,
-            };
-            if has_settled {
-                if self.is_marked {
-                    let (disk, mark) = (disk.clone(), mark.clone());
-                    // A mark that stays only makes the next start count the copies again.
-                    let _may_fail = blocking.run(move || disk.remove(&mark)).await;
-                }
-                self.local.set_settling_in(None);
-                let Some(()) = drain.unless_begun(self.wait_for_rollback()).await else { return };
             }
             // Rejoining can take as long as a link is down, and a region must not be without a ready node meanwhile.
             let has_neighbours = self.neighbours(&self.cluster()).next().is_some();
             self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
-            if let Err(error) = blocking.run(move || write_file(&*disk, &mark, b"")).await {
-                tracing::warn!(error = causes(&error), "failed to save that this node's disk may lack blobs");
-            }
+            self.write_mark(&host).await;
         });
+    }
+
+    /// Ends the first wait, and waits again if this node turns out to have lost entries, and keeps its id.
+    async fn settle(&self, mut must_wait: bool, host: &Host) -> Infallible {
+        let mut is_marked = self.is_marked;
+        loop {
+            if must_wait {
+                self.wait(is_marked).await;
+            }
+            if is_marked {
+                let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
+                // A mark that stays only makes the next start count the copies again.
+                let _may_fail = host.blocking.run(move || disk.remove(&mark)).await;
+            }
+            self.local.set_settling_in(None);
+            self.consensus.wait_for_own_lost_entry().await;
+            self.local.set_settling_in(Some(COPYING));
+            self.write_mark(host).await;
+            // The count needs the records that are still arriving.
+            while !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_err() {
+                sleep(CHECK_INTERVAL).await;
+            }
+            (must_wait, is_marked) = (true, true);
+        }
+    }
+
+    async fn write_mark(&self, host: &Host) {
+        let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
+        if let Err(error) = host.blocking.run(move || write_file(&*disk, &mark, b"")).await {
+            tracing::warn!(error = causes(&error), "failed to save that this node's disk may lack blobs");
+        }
     }
 
     async fn wait_for_rollback(&self) {
@@ -117,9 +137,9 @@ impl SettlingIn {
         }
     }
 
-    async fn wait(&self) {
+    async fn wait(&self, is_marked: bool) {
         super::wait_for_state(&self.consensus, self.node).await;
-        if !self.is_marked && has_rejoined(&self.cluster(), self.node) {
+        if !is_marked && has_rejoined(&self.cluster(), self.node) {
             return;
         }
         let (publisher, full) = Publisher::new(BTreeSet::new());

@@ -62,6 +62,13 @@ impl Replicas {
 
     /// Returns whether this node has every blob that it must keep. It needs no majority. Cancel safe.
     pub async fn has_durable_blobs(&self) -> bool {
+        // The ring assigns nothing to a node that is still joining.
+        let view = self.view.load();
+        let has_share = view.cluster.get(self.node).is_some_and(ClusterNode::takes_part);
+        if !has_share {
+            return view.tables().blobs_page(None, 1).is_ok_and(|blobs| blobs.is_empty());
+        }
+        drop(view);
         let mut walk = Walk::new();
         loop {
             match self.next_durable(&mut walk).await {
