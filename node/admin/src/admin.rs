@@ -98,6 +98,7 @@ impl Admin {
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         let recovery = Arc::new(DisasterRecovery {
             enrolment: enrolment.clone(),
+            started_at: tokio::time::Instant::now(),
             node: parts.node.clone(),
             host: parts.host.clone(),
             view: parts.view.clone(),

@@ -37,11 +37,10 @@ fn a_node_is_not_promoted_beside_one_that_joined_in_its_absence() {
     cluster.adopt(newer);
     cluster.kill(0);
     cluster.restart(1);
-    // The unknown name keeps a call from succeeding before the two nodes have met.
-    let promote = |node, flags| {
-        run_on_node(&cluster, node, &format!("flotilla dr promote --yes --data /var/lib/flotilla {flags}"))
-    };
-    wait_for("a refusal", WAIT_TIMEOUT, || promote(1, "--nodes n2,n3").unwrap_err().contains("promote that node"));
-    assert!(promote(1, "").unwrap_err().contains("promote that node"));
-    wait_for("the promotion", WAIT_TIMEOUT, || promote(2, "").is_ok());
+    let promote = |node| run_on_node(&cluster, node, "flotilla dr promote --yes --data /var/lib/flotilla");
+    assert!(promote(1).unwrap_err().contains("promote that node"));
+    wait_for("the promotion", WAIT_TIMEOUT, || promote(2).is_ok());
+    wait_for("the older node to rejoin", WAIT_TIMEOUT, || {
+        cluster.aws(1).try_flotilla("GetStatus", &json!({})).is_ok_and(|it| it["cluster"]["clusterEpoch"] == 2)
+    });
 }

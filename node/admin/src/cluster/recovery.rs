@@ -154,6 +154,7 @@ pub struct DisasterRecovery {
     pub(crate) proposer: Proposer,
     pub(crate) reports: Arc<Reports>,
     pub(crate) enrolment: Arc<Enrolment>,
+    pub(crate) started_at: Instant,
 }
 
 impl Survey {
@@ -205,7 +206,8 @@ impl DisasterRecovery {
             return Ok((!status.is_complete).then_some(advice));
         }
         let finding = format!("'{name}' may have the last copies of {}", count(status.missing_blobs, "pushed blob"));
-        if node.member.as_ref().and_then(|member| member.maintenance_until) > Some(self.host.clock.now()) {
+        let expected_until = node.member.as_ref().and_then(|member| member.maintenance_until);
+        if node.suspect && expected_until > Some(self.host.clock.now()) {
             return Err(ServiceError::NotNow(format!(
                 "{finding}: start it and drain it. If it is gone for good, first run `flotilla node maintenance \
                  {name} --end`"

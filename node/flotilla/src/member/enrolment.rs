@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_admin::{EnrolAnswer, EnrolRequest, RejoinParams};
+use flotilla_admin::{EnrolAnswer, EnrolRequest, IntroducedNodes, RejoinParams};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
 use flotilla_peer::{Health, NodeIdentity, Quic, enrol};
@@ -22,6 +22,7 @@ pub(crate) struct EnrolmentClient {
     pub(super) quic: Arc<Quic>,
     pub(super) health: Published<Health>,
     pub(super) known_peers: KnownPeers,
+    pub(super) introduced: IntroducedNodes,
     pub(super) addresses: Addresses,
     /// Further addresses at which members may be reached, from the configuration.
     pub(super) configured: Vec<String>,
@@ -35,6 +36,8 @@ impl EnrolmentClient {
         let mut members: Vec<SeedPeer> = admitted.filter_map(SeedPeer::of).collect();
         let is_member = |peer: &&SeedPeer| view.cluster.get(peer.node).is_none() || view.cluster.admits(peer.node);
         members.extend(self.known_peers.read().iter().filter(is_member).cloned());
+        let newcomers = self.introduced.list().into_iter().filter(|it| view.cluster.get(it.node).is_none());
+        members.extend(newcomers.map(|it| SeedPeer { node: it.node, addresses: it.peer_addresses, spki: it.spki }));
         members.sort_by_key(|member| {
             let has_leader = health.get(member.node).is_some_and(|peer| peer.sample.leader.is_some());
             (view.cluster.may_resume(member.node), health.is_suspect(member.node), !has_leader)

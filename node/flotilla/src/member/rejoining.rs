@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, joining::ThrottledLog,
-    next_state::NextState,
+    next_state::NextState, seed_peers,
 };
 
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
@@ -62,6 +62,7 @@ impl Rejoin {
             && by != self.client.quic.identity().node
         {
             self.stay_out_of_raft(by).await;
+            self.save_if_introduced(by).await;
         }
         loop {
             match self.ask_for_id(is_lost).await {
@@ -84,6 +85,19 @@ impl Rejoin {
     async fn stay_out_of_raft(&self, by: NodeId) {
         if let Err(error) = self.client.consensus.stay_out_of_raft(by).await {
             tracing::warn!(error = causes(&error), "failed to save that the cluster has continued without this node");
+        }
+    }
+
+    /// Adds the promoted node to the `members` file if this one knows it only from an introduction, which a restart loses.
+    async fn save_if_introduced(&self, promoted: NodeId) {
+        if self.client.introduced.get(promoted).is_none() {
+            return;
+        }
+        let (host, folder, mut members) = (self.host.clone(), self.folder.clone(), self.client.members());
+        members.sort_by_key(|member| member.node);
+        members.dedup();
+        if let Err(error) = self.host.blocking.run(move || seed_peers::write(&host, &folder, &members)).await {
+            tracing::warn!(error = causes(&error), "failed to save the promoted node's address");
         }
     }
 

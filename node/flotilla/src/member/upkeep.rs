@@ -51,6 +51,7 @@ impl MembershipUpkeep {
             quic: port.quic().clone(),
             health: port.health(),
             known_peers: port.known_peers(),
+            introduced: port.introduced(),
             addresses,
             configured: [config.cluster.join.as_slice(), &config.cluster.seeds].concat(),
         };

@@ -13,6 +13,9 @@ use tokio::time::sleep;
 use super::{DisasterRecovery, name_in};
 use crate::cluster::{nodes::look_up, run_detached};
 
+/// How long a node without a leader must have run until every other survivor has introduced itself.
+const INTRODUCTION_TIME: Duration = Duration::from_secs(18);
+
 /// How long a promotion may wait for the recovery leases of the unreachable nodes to expire.
 ///
 /// This must stay below two minutes, after which the command line client gives up.
@@ -105,6 +108,9 @@ impl DisasterRecovery {
 
     /// Fails if a node answers that this one has not seen join. Its log is longer, at least by that change.
     async fn check_newcomers(&self) -> Result<(), ServiceError> {
+        if !self.consensus.has_heard_leader() {
+            sleep(INTRODUCTION_TIME.saturating_sub(self.started_at.elapsed())).await;
+        }
         let newcomers = self.enrolment.newcomers();
         let answers = join_all(newcomers.iter().map(|it| self.consensus.is_answering(it.node))).await;
         let Some((newer, _)) = newcomers.iter().zip(answers).find(|(_, answers)| *answers) else { return Ok(()) };
