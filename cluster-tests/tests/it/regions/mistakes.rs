@@ -4,6 +4,7 @@ use cluster_tests::{Image, cluster::Builder, wait_for};
 use serde_json::json;
 
 use crate::support::{
+    cluster::holders,
     common::{MIB, WAIT_TIMEOUT},
     damage::start_accepting_pushes,
     push,
@@ -13,13 +14,15 @@ use crate::support::{
 #[test]
 fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
-    push::image(&push::root(&cluster, 0), "own/app", "v1", &Image::oci(920, &[3 * MIB]));
+    let image = Image::oci(920, &[3 * MIB]);
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
     for _ in 0..2 {
         let token = cluster.token(&json!({}));
         let too_small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
         cluster.adopt(too_small);
     }
     cluster.wait_until_healthy();
+    wait_for("a copy of the config", WAIT_TIMEOUT, || holders(&cluster, &image.blobs[0]).len() > 1);
     assert!(cluster.node_mut(0).terminate().success());
     let remove = || cluster.aws(1).try_flotilla("RemoveNode", &json!({"node": "n1"}));
     wait_for("a refusal", WAIT_TIMEOUT, || format!("{:?}", remove().unwrap_err()).contains("last copies of 1 pushed"));
