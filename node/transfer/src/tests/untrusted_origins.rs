@@ -124,9 +124,10 @@ async fn a_source_that_never_answered_has_proven_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_partial_blob_from_another_source_is_not_served_for_an_untrusted_origin() {
     let bench = TestNode::new().await;
-    let bytes = blob_of(13, LEN);
+    let (bytes, garbage) = (blob_of(13, LEN), blob_of(14, LEN));
+    let (reply, feed) = Reply::fed(LEN);
     bench.fetch.script("good", [Reply::truncated(&bytes, 2 << 20)]);
-    bench.fetch.script("hostile", [Reply::fed(LEN).0, Reply::truncated(&bytes, 0)]);
+    bench.fetch.script("hostile", [reply]);
     let good = expect_local(bench.transfer.open(&wanted(&bytes, "good")).await.unwrap());
     assert!(read_all(good).await.is_err());
     let blob = bench
@@ -135,8 +136,9 @@ async fn a_partial_blob_from_another_source_is_not_served_for_an_untrusted_origi
         .await
         .unwrap()
         .unwrap();
-    let first = blob.into_stream().chunk().await.unwrap();
-    assert!(first.is_err(), "the stream must not use another source's partial blob");
+    feed.send(Ok(garbage.slice(..1_500_000))).await.unwrap();
+    let first = blob.into_stream().chunk().await.unwrap().unwrap();
+    assert!(!first.is_empty() && garbage.starts_with(&first), "the stream must not use another source's partial blob");
 }
 
 #[tokio::test(start_paused = true)]
