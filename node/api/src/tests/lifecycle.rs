@@ -295,6 +295,29 @@ async fn the_oldest_preview_gives_way_to_a_new_one() {
     let of = |name: &str| GetLifecyclePolicyPreviewInput { repository_name: name.into(), ..Default::default() };
     world.call::<GetLifecyclePolicyPreview>(&of("app0100")).await.unwrap();
     world.call::<GetLifecyclePolicyPreview>(&of("app0000")).await.unwrap_err();
+
+    let simultaneous = Vec::from_iter((0..20).map(|number| format!("other{number}")));
+    for name in &simultaneous {
+        world.json(Service::Ecr, "CreateRepository", json!({"repositoryName": name})).await;
+    }
+    join_all(simultaneous.iter().map(|name| start_preview(&world, name, 1))).await;
+}
+
+#[tokio::test]
+async fn a_few_images_with_thousands_of_tags_are_deleted_in_steps() {
+    let world = World::for_pushes().await;
+    for number in 0..6u8 {
+        world.push_blob("own/app", &[number]).await;
+        let image = manifest(&[&[number]], json!({}));
+        let tags = Vec::from_iter((0..816).map(|tag| format!("tag=v{number}.{tag}")));
+        for tags in tags.chunks(16) {
+            let reference = format!("{}?{}", sha256(&image), tags.join("&"));
+            assert_eq!(world.push_manifest("own/app", &reference, &image).await.status, 201);
+        }
+    }
+    let before = world.consensus.view().load().applied.0;
+    world.json(Service::Ecr, "DeleteRepository", json!({ "repositoryName": "own/app", "force": true })).await;
+    assert!(world.consensus.view().load().applied.0 >= before + 3, "one log entry must not remove all tags");
 }
 
 #[tokio::test]

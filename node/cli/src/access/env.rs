@@ -197,6 +197,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_folder_without_keys_is_warned_of() {
+        let (folder, node) = (Folder::new("keyless"), FakeNode::start(&[]).await);
+        fs::write(folder.0.join("flotilla-data/endpoint"), node.endpoint().to_string()).unwrap();
+        let environment = environment(&folder.0, &[]);
+        let notes = async || run(&command(None), &ClientOptions::default(), &environment).await.unwrap().notes;
+        assert!(notes().await.concat().contains("credentials does not exist"));
+        fs::write(folder.0.join("flotilla-data/credentials"), "").unwrap();
+        assert_eq!(notes().await, [""; 0]);
+    }
+
+    #[tokio::test]
     async fn a_profile_is_a_section_with_keys() {
         let folder = Folder::new("profile");
         let node = FakeNode::start(&[]).await;
