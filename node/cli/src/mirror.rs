@@ -208,14 +208,17 @@ fn config(
     }
     let ecr_hosts = distinct(&mirror.ecr_hosts);
     ecr_hosts.iter().try_for_each(|name| plan::host(name).map(drop))?;
-    // Images are named after docker.io, whereas rules show the host of Docker Hub's API.
-    let names_hub = mirror.registry.iter().any(|it| ["registry-1.docker.io", "index.docker.io"].contains(&it.as_str()));
-    let registries = Vec::from_iter(mirror.registry.iter().cloned().chain(names_hub.then(|| "docker.io".to_owned())));
+    let mut registries = distinct(&mirror.registry);
+    for spelled in mirror.registry.iter().map(|registry| plan::as_in_images(registry)) {
+        if registries.iter().all(|registry| registry.split('=').next() != spelled.split('=').next()) {
+            registries.push(spelled);
+        }
+    }
     let authorization = mirror.authorization_file.as_ref().map(|file| plan::authorization(&environment.path(file)));
     Ok(MirrorConfig {
         endpoints,
         has_agent: mirror.agent.is_some(),
-        registries: distinct(&registries),
+        registries,
         ecr_hosts,
         fail_closed: mirror.fail_closed,
         // Make the path absolute, because engines resolve a relative path from their own folder.

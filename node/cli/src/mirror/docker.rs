@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::plan::{Content, File, MirrorConfig, MirrorPlan};
+use super::plan::{Content, File, MirrorConfig, MirrorPlan, as_in_images};
 use crate::{error::CliError, session::WARNING};
 
 pub(super) const FILE: &str = "daemon.json";
@@ -15,7 +15,7 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
              (block registry-1.docker.io in the network, or use containerd)";
         return Err(CliError::Usage(text.into()));
     }
-    if let Some(other) = config.registries.iter().find(|registry| *registry != "docker.io") {
+    if let Some(other) = config.registries.iter().find(|registry| as_in_images(registry) != "docker.io") {
         return Err(CliError::Usage(format!("docker has mirrors for docker.io only, not for '{other}'")));
     }
     let mirrors: Vec<String> = config.endpoints.iter().map(ToString::to_string).collect();

@@ -134,6 +134,15 @@ pub(super) fn host(text: &str) -> Result<&str, CliError> {
     }
 }
 
+/// Spells `registry` as the names of images do. Docker Hub is `docker.io` there, whereas rules show the host of its
+/// API. A following `/PATH` or `=PREFIX` is kept.
+pub(super) fn as_in_images(registry: &str) -> String {
+    match registry.split_at(registry.find(['/', '=']).unwrap_or(registry.len())) {
+        ("registry-1.docker.io" | "index.docker.io", rest) => format!("docker.io{rest}"),
+        _ => registry.to_owned(),
+    }
+}
+
 /// Reads the `Authorization` value from `file`, or builds it from the `USER:PASSWORD` or access key in that file.
 pub(super) fn authorization(file: &Path) -> Result<Secret, CliError> {
     let read = input::secret(file, input::DOCUMENT_LIMIT)?;

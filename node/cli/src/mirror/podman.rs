@@ -7,7 +7,7 @@ use flotilla_aws::flotilla::CacheRuleOptions;
 
 use super::{
     containerd::quoted,
-    plan::{Content, Engine, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host},
+    plan::{Content, Engine, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, as_in_images, host},
 };
 use crate::{error::CliError, session::WARNING};
 
@@ -53,17 +53,15 @@ fn is_path(text: &str) -> bool {
 /// Builds the routes from the cache rules that have the `mirror` option. If `--registry` names hosts, only their rules
 /// are used.
 pub(super) fn routes_from_rules(rules: &[CacheRuleOptions], config: &MirrorConfig) -> Result<Vec<Route>, CliError> {
-    let registries = config.registries.as_slice();
+    let registries = Vec::from_iter(config.registries.iter().map(|registry| as_in_images(registry)));
     if let Some(mixed) = registries.iter().find(|registry| registry.contains('=')) {
         let text = format!("give every --registry as HOST=PREFIX, as '{mixed}', or none");
         return Err(CliError::Usage(text));
     }
     let mut routes: Vec<Route> = Vec::new();
     for rule in rules.iter().filter(|rule| rule.mirror) {
-        // Image names use `docker.io`, not the host of Docker Hub's API.
-        let named =
-            if rule.upstream_host == "registry-1.docker.io" { "docker.io" } else { rule.upstream_host.as_str() };
-        if !registries.is_empty() && !registries.iter().any(|registry| registry == named) {
+        let named = &as_in_images(&rule.upstream_host);
+        if !registries.is_empty() && !registries.contains(named) {
             continue;
         }
         let registry = match &rule.upstream_prefix {
@@ -216,7 +214,9 @@ mod tests {
                 pair("quay.io/org/team", "team")
             ]
         );
-        assert_eq!(routes(&rules, &["docker.io"]).unwrap(), [pair("docker.io", "docker-hub")]);
+        for hub in ["docker.io", "registry-1.docker.io"] {
+            assert_eq!(routes(&rules, &[hub]).unwrap(), [pair("docker.io", "docker-hub")]);
+        }
         assert!(routes(&rules, &["ghcr.io"]).is_err());
         assert!(routes(&[], &[]).is_err());
         let two = [rule("a", "quay.io", None, true), rule("b", "quay.io", None, true)];

@@ -118,3 +118,21 @@ async fn the_host_of_docker_hubs_api_also_covers_the_names_of_its_images() {
     mirror(folder.path(), line).await.unwrap();
     assert!(folder.path().join("out/docker.io/hosts.toml").exists());
 }
+
+#[tokio::test]
+async fn every_engine_takes_the_other_names_of_docker_hub() {
+    let folder = tempfile::tempdir().unwrap();
+    let run = async |engine: &str, registries: &str| {
+        mirror(folder.path(), &format!("{engine} --endpoint https://a.example {registries} --output .")).await.unwrap()
+    };
+    run("docker", "--registry index.docker.io").await;
+    for (registries, location) in [
+        ("--registry registry-1.docker.io=hub", "a.example/hub"),
+        ("--registry registry-1.docker.io=hub --registry docker.io=own", "a.example/own"),
+    ] {
+        run("podman", registries).await;
+        let text = fs::read_to_string(folder.path().join(podman::FILE)).unwrap();
+        let entries = Vec::from_iter(text.split("[[registry]]").filter(|it| it.contains("prefix = \"docker.io\"")));
+        assert!(matches!(entries[..], [entry] if entry.contains(location)), "{text}");
+    }
+}
