@@ -223,3 +223,18 @@ fn assert_deletion_names_the_rest(site: &Site, image: &Awkward, repository: &str
     run(site, &format!("image restore {repository}@{}", image.bare().manifests.last().unwrap().1.digest()));
     image.assert_stored(site, repository);
 }
+
+#[test]
+fn the_advice_after_a_deletion_removes_every_attachment() {
+    let (site, image) = (Site::start(FIRST, 1, &[]), Image::oci(20, &[10]));
+    let mut all = Awkward::default();
+    all.add(Some("v1".to_owned()), &image);
+    all.add(Some(image.attachment_tag(".sig")), &Image::oci(21, &[10]));
+    all.add(Some(image.attachment_tag("")), &Image::index(vec![Image::referrer(22, &image)]));
+    // One page lists at most 50 referrers.
+    (1..=50).for_each(|len| all.add(None, &Image::referrer(23, &image).padded(len)));
+    all.push(&site.client());
+    let advice = run(&site, &format!("image delete {APP}:v1"));
+    assert_eq!(run(&site, advice.split_once("run: flotilla ").expect(&advice).1), "");
+    assert_eq!(stored(&site, APP), BTreeSet::new());
+}

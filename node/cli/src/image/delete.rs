@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_aws::ecr::{BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, ImageIdentifier};
 use serde::Serialize;
 
-use super::leftovers::{Relations, referrers_warning};
+use super::leftovers::{Relations, attachments_warning};
 use crate::{
     error::CliError,
     in_use,
@@ -86,7 +86,7 @@ async fn delete(
         }
         let deleted = done.repositories.last().map_or(&[][..], |last| &last.output.image_ids);
         done.warnings.extend(relations.warning(&name, deleted));
-        done.warnings.extend(referrers_warning(&name, deleted, session).await);
+        done.warnings.extend(attachments_warning(&name, deleted, session).await);
     }
     Ok(())
 }
@@ -129,7 +129,7 @@ mod tests {
 
     const NO_USES: (u16, &str) = (200, "{}");
     const NO_IMAGES: (u16, &str) = (200, r#"{"imageDetails": []}"#);
-    const NO_REFERRERS: (u16, &str) = (200, r#"{"referrers": []}"#);
+    const STILL_THERE: (u16, &str) = (200, r#"{"imageDetails": [{"imageDigest": "sha256:ab"}]}"#);
     const DELETED: &str = r#"{"imageIds": [{"imageDigest": "sha256:ab", "imageTag": "v1"}]}"#;
 
     #[tokio::test]
@@ -139,7 +139,7 @@ mod tests {
             "failureReason": "Requested image not found"}]}"#;
         let older_node = (400, r#"{"__type": "UnknownOperationException"}"#);
         let node =
-            FakeNode::start(&[older_node, NO_IMAGES, (200, DELETED), NO_REFERRERS, NO_USES, NO_IMAGES, (200, missing)])
+            FakeNode::start(&[older_node, NO_IMAGES, (200, DELETED), STILL_THERE, NO_USES, NO_IMAGES, (200, missing)])
                 .await;
         let line = ["image", "delete", "ab:v1", "cd:v2", &format!("ab@{digest}"), "ab:v1"];
         let report = execute_line(&node, &line).await.unwrap();
@@ -167,7 +167,7 @@ mod tests {
             NO_IMAGES,
             (200, DELETED),
             (200, DELETED),
-            NO_REFERRERS,
+            STILL_THERE,
             unknown,
             unknown,
             unknown,

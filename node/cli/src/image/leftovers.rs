@@ -11,6 +11,7 @@ use flotilla_aws::{
     flotilla::{CheckImages, CheckImagesInput, MAX_CHECKED_IMAGES},
 };
 use flotilla_oci::{Digest, MediaType, Walk};
+use futures_util::future::join_all;
 
 use crate::{
     error::CliError,
@@ -76,23 +77,33 @@ impl Relations {
     }
 }
 
-/// Returns a warning about the referrers that have outlived the `deleted` images.
-pub(super) async fn referrers_warning(
+/// Returns a warning about the attachments that have outlived the `deleted` images.
+pub(super) async fn attachments_warning(
     repository: &str,
     deleted: &[ImageIdentifier],
     session: &Session,
 ) -> Option<String> {
+    let describe = async |image_digest: Option<String>, image_tag: Option<String>| {
+        let image_ids = Some(vec![ImageIdentifier { image_digest, image_tag }]);
+        let input = DescribeImagesInput { repository_name: repository.to_owned(), image_ids, ..Default::default() };
+        session.call::<DescribeImages>(&input).await
+    };
     let mut names = String::new();
     for digest in BTreeSet::from_iter(deleted.iter().filter_map(|id| id.image_digest.clone())) {
-        let (repository_name, subject_id) = (repository.to_owned(), SubjectIdentifier { image_digest: digest.clone() });
-        let input = ListImageReferrersInput { repository_name, subject_id, ..Default::default() };
-        let referrers = session.call_all::<ListImageReferrers>(input).await.ok()?.referrers;
-        let image_ids = Some(vec![ImageIdentifier { image_digest: Some(digest), image_tag: None }]);
-        let subject = DescribeImagesInput { repository_name: repository.to_owned(), image_ids, ..Default::default() };
         // An image stays if just one of its tags was deleted.
-        if !referrers.is_empty() && session.call::<DescribeImages>(&subject).await.is_err_and(|it| it.is_not_found()) {
-            names.extend(referrers.iter().map(|it| format!(" {repository}@{}", plain(&it.digest))));
+        if !describe(Some(digest.clone()), None).await.is_err_and(|error| error.is_not_found()) {
+            continue;
         }
+        let tags = Vec::from_iter(digest.parse::<Digest>().iter().flat_map(Digest::attachment_tags));
+        let tagged = join_all(tags.iter().map(|tag| describe(None, Some(tag.to_string()))));
+        let (repository_name, subject_id) = (repository.to_owned(), SubjectIdentifier { image_digest: digest });
+        let input = ListImageReferrersInput { repository_name, subject_id, ..Default::default() };
+        let (tagged, listed) = tokio::join!(tagged, session.call_all::<ListImageReferrers>(input));
+        // The tags come first, because one of them may name an index that keeps the referrers from being deleted.
+        let tags = tags.iter().zip(tagged).filter(|(_, found)| found.is_ok());
+        names.extend(tags.map(|(tag, _)| format!(" {repository}:{tag}")));
+        let referrers = listed.map(|listed| listed.referrers).unwrap_or_default();
+        names.extend(referrers.iter().map(|it| format!(" {repository}@{}", plain(&it.digest))));
     }
     let text = "the attachments of a deleted image stay, and still count towards quotas. To free their bytes, run";
     (!names.is_empty()).then(|| format!("{WARNING}{text}: flotilla image delete{names}"))
