@@ -1,6 +1,6 @@
-//! Tests that an operator's mistake after a fault is refused while it would lose acknowledged pushes.
+//! Tests that an operator's mistake after a fault is refused or reported if it loses acknowledged pushes.
 
-use cluster_tests::{Image, cluster::Builder, wait_for};
+use cluster_tests::{Cluster, Image, cluster::Builder, wait_for};
 use serde_json::json;
 
 use crate::support::{
@@ -11,8 +11,8 @@ use crate::support::{
     runbook::run_on_node,
 };
 
-#[test]
-fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
+/// Starts three nodes, of which only the first has room for the layer of a pushed image.
+fn start_with_last_copy() -> Cluster {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
     let image = Image::oci(920, &[3 * MIB]);
     push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
@@ -23,12 +23,25 @@ fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
     }
     cluster.wait_until_healthy();
     wait_for("a copy of the config", WAIT_TIMEOUT, || holders(&cluster, &image.blobs[0]).len() > 1);
+    cluster
+}
+
+#[test]
+fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
+    let mut cluster = start_with_last_copy();
     assert!(cluster.node_mut(0).terminate().success());
     let remove = || cluster.aws(1).try_flotilla("RemoveNode", &json!({"node": "n1"}));
     wait_for("a refusal", WAIT_TIMEOUT, || format!("{:?}", remove().unwrap_err()).contains("last copies of 1 pushed"));
 
     cluster.aws(1).flotilla("SetMaintenance", &json!({"node": "n1"}));
     assert!(remove().unwrap()["warnings"].to_string().contains("`blobs/`"));
+}
+
+#[test]
+fn the_removal_of_a_compromised_node_names_the_blobs_that_it_has_cost() {
+    let cluster = start_with_last_copy();
+    let removed = cluster.aws(1).flotilla("RemoveNode", &json!({"node": "n1", "compromised": true}));
+    assert!(removed["warnings"].to_string().contains("last copies of 1 pushed"), "{removed}");
 }
 
 #[test]

@@ -175,6 +175,12 @@ impl Survey {
     }
 }
 
+/// Says how many pushed blobs only the unreachable node `name` may have, if there are any.
+fn last_copies(name: &str, status: &RecoveryStatus) -> Option<String> {
+    let missing = status.missing_blobs;
+    (missing > 0).then(|| format!("'{name}' may have the last copies of {}", count(missing, "pushed blob")))
+}
+
 impl DisasterRecovery {
     /// Returns the disaster recovery status. Asks the other nodes which blobs they have. If there are many, that takes
     /// several calls, each `from` the [`RecoveryStatus::next`] of the one before.
@@ -201,11 +207,10 @@ impl DisasterRecovery {
         }
         let status = self.status_within(permit, None, REMOVAL_SURVEY_TIME).await?;
         let name = &node.record.name;
-        if status.missing_blobs == 0 {
+        let Some(finding) = last_copies(name, &status) else {
             let advice = format!("keep the folder of '{name}' until `flotilla dr status` finds every pushed blob");
             return Ok((!status.is_complete).then_some(advice));
-        }
-        let finding = format!("'{name}' may have the last copies of {}", count(status.missing_blobs, "pushed blob"));
+        };
         let expected_until = node.member.as_ref().and_then(|member| member.maintenance_until);
         if node.suspect && expected_until > Some(self.host.clock.now()) {
             return Err(ServiceError::NotNow(format!(
@@ -214,6 +219,17 @@ impl DisasterRecovery {
             )));
         }
         Ok(Some(format!("{finding}: to bring them back, join a new node whose folder holds just its `blobs/`")))
+    }
+
+    /// Returns a warning about the pushed blobs that may have gone with the compromised node `name`. Its removal
+    /// cannot wait for this check, and its folder cannot be trusted to bring them back.
+    pub async fn check_after_compromise(&self, permit: Permit<'_>, name: &str) -> Option<String> {
+        let status = self.status_within(permit, None, REMOVAL_SURVEY_TIME).await.ok();
+        if let Some(finding) = status.as_ref().and_then(|status| last_copies(name, status)) {
+            return Some(format!("{finding}: push the repositories again that `flotilla dr status` names"));
+        }
+        let advice = format!("run `flotilla dr status` to see whether '{name}' had the last copies of pushed blobs");
+        status.is_none_or(|status| !status.is_complete).then_some(advice)
     }
 
     async fn status_within(

@@ -75,8 +75,9 @@ impl Handle for RemoveNode {
             warnings.extend(about_blobs);
             return Ok(RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() });
         }
-        let CompromisedRemoval { node, warnings, renewed } =
+        let CompromisedRemoval { node, mut warnings, renewed } =
             admin.rotation.remove_compromised(call.permit, &input.node).await?;
+        warnings.extend(admin.recovery.check_after_compromise(call.permit, &node.record.name).await);
         let mut output = RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() };
         match renewed {
             Ok((rotation, exposed)) => {
