@@ -323,7 +323,8 @@ fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
 /// Prints the warnings about `config` and its problems on this machine, and returns whether it can be used.
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_problems(file: &Path, config: &Config) -> bool {
-    for warning in config.warnings().into_iter().chain(config.missing_folder_warning()) {
+    let about_folders = config.missing_folder_warning().into_iter().chain(config.backup_folder_warning());
+    for warning in config.warnings().into_iter().chain(about_folders) {
         eprintln!("{}", escape(&format!("warning: {warning}")));
     }
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

@@ -286,6 +286,18 @@ fn config_check_names_every_file_that_is_missing() {
 }
 
 #[test]
+fn config_check_warns_of_a_backup_folder_that_cannot_be_created() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("flotilla.toml");
+    for (to, is_usable) in [(folder.path().join("new/backups"), true), (file.join("backups"), false)] {
+        fs::write(&file, format!("[node]\ndata_dir = 'data'\n[backup]\nto = '{}'\n", to.display())).unwrap();
+        let output = Command::new(crate::FLOTILLA).args(["config", "check"]).arg(&file).output().unwrap();
+        let is_named = String::from_utf8_lossy(&output.stderr).contains("warning: backup.to");
+        assert!(output.status.success() && is_named != is_usable, "{output:?}");
+    }
+}
+
+#[test]
 fn the_default_configuration_is_valid() {
     let text = Command::new(crate::FLOTILLA).args(["config", "default"]).output().unwrap();
     assert!(text.status.success());

@@ -115,6 +115,13 @@ impl Config {
             .then(|| format!("{folder} is missing, and this user cannot create it: the service manager must"))
     }
 
+    /// Returns a warning if backups cannot be written. That is no error, because only the node may have their volume.
+    pub(crate) fn backup_folder_warning(&self) -> Option<String> {
+        let folder = Path::new(self.backup.to.as_ref().filter(|to| !BucketUrl::is_url(to))?);
+        let reason = writable_folder(folder.ancestors().find(|above| above.exists())?).err()?;
+        Some(format!("backup.to: backups to {} would fail: {reason}", folder.display()))
+    }
+
     /// Logs the problems with which a node can start.
     ///
     /// # Errors
