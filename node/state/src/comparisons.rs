@@ -98,7 +98,10 @@ impl Difference {
     pub fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::Missing => ("MISSING", "images that were deleted or archived there, which a backfill sends again"),
-            Self::Tag => ("TAG", "tags that name another image there, which a push replaces"),
+            Self::Tag => (
+                "TAG",
+                "tags that name another image there, which a push replaces, as a backfill usually does outside clusters",
+            ),
             Self::Unchecked => ("UNCHECKED", "repositories and images that could not be read"),
             Self::Unsent => ("UNSENT", "images from before the rule or a restore, which need a backfill"),
             Self::Unreturned => ("UNRETURNED", "images and tags that came from a remote, which only a backfill sends"),

@@ -36,6 +36,12 @@ fn a_further_tag_writes_no_other_tag_and_a_repeated_push_does() {
     main.push(APP, "ours", &old);
     sites.settle();
     assert!(has(&there, APP, "ours", &old) && main.compare("plain").is_empty());
+
+    plain.push(APP, "ours", &new);
+    assert_eq!(json!(main.compare("plain")), json!({"TAG": ["app:ours"]}));
+    assert!(main.run("status").contains("backfill"), "the warning must name the repair");
+    main.run("replication backfill start plain");
+    wait_for("the backfill to replace the tag", WAIT_TIMEOUT, || has(&there, APP, "ours", &old));
 }
 
 #[test]
