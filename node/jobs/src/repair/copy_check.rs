@@ -63,18 +63,28 @@ impl Replicas {
     /// Returns whether this node has every blob that it must keep. It needs no majority. Cancel safe.
     pub async fn has_durable_blobs(&self) -> bool {
         // The ring assigns nothing to a node that is still joining.
-        let view = self.view.load();
-        let has_share = view.cluster.get(self.node).is_some_and(ClusterNode::takes_part);
-        if !has_share {
-            return view.tables().blobs_page(None, 1).is_ok_and(|blobs| blobs.is_empty());
+        if !self.view.load().cluster.get(self.node).is_some_and(ClusterNode::takes_part) {
+            return self.are_all_blobs_cached().await.unwrap_or(false);
         }
-        drop(view);
         let mut walk = Walk::new();
         loop {
             match self.next_durable(&mut walk).await {
                 Ok(Some(lacked)) if lacked.is_empty() => tokio::task::yield_now().await,
                 page => return matches!(page, Ok(None)),
             }
+        }
+    }
+
+    async fn are_all_blobs_cached(&self) -> Result<bool, RunError> {
+        let mut after = None;
+        loop {
+            let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+            let Some((last, _)) = page.last() else { return Ok(true) };
+            if page.iter().any(|(_, record)| is_needed(record) && record.placement != Placement::Cached) {
+                return Ok(false);
+            }
+            after = Some(*last);
+            tokio::task::yield_now().await;
         }
     }
 

@@ -41,6 +41,16 @@ impl Fleet {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_is_still_joining_lacks_every_pushed_blob_and_no_cached_one() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.admit("far", N2).await;
+    fleet.add_cached_blobs(N1, 3).await;
+    assert!(fleet.node(N2).job.has_durable_blobs().await);
+    fleet.add_durable_blobs(N1, 1).await;
+    assert!(!fleet.node(N2).job.has_durable_blobs().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_node_waits_while_silent_owners_leave_a_blob_with_one_copy() {
     let mut fleet = Fleet::of_three_and(&[]).await;
     let blobs = fleet.add_placed_blobs(&["r"]).await;
