@@ -75,9 +75,10 @@ impl CacheRule {
 
     fn meanings(&self, pattern: &str) -> Vec<String> {
         let pattern = if pattern.ends_with('/') { format!("{pattern}*") } else { pattern.to_owned() };
+        // As in an image's name, any other first part is a folder.
+        let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
         let pattern = match pattern.split_once('/') {
-            // As in an image's name, a first part without a dot is a folder.
-            Some((host, rest)) if host.contains('.') && upstream::canonical_host(host) == self.upstream_host => rest,
+            Some((host, rest)) if is_host(host) && upstream::canonical_host(host) == self.upstream_host => rest,
             _ => &pattern,
         };
         let start = pattern.split_once('*').map(|(start, _)| start);
@@ -408,6 +409,8 @@ pub(crate) mod tests {
             (&team, "org/* */app org/team/a* a*", "org/* */app org/team/a*"),
             (&rule("quay", "quay.io", None), "quay* app", "quay* app"),
             (&rule("own", "registry", None), "registry/*", "registry/*"),
+            (&rule("own", "registry:5000", None), "registry:5000/team/*", "team/*"),
+            (&rule("own", "localhost", None), "localhost/team/*", "team/*"),
         ] {
             let globs = |text: &str| Vec::from_iter(text.split(' ').map(|it| Glob(it.to_owned())));
             assert_eq!(rule.full_patterns(&globs(given)), globs(expected));
