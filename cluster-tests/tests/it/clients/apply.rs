@@ -73,6 +73,25 @@ fn a_rule_keeps_its_filters_when_its_replacement_is_refused() {
     assert_eq!(run_json(&flotilla, &["rule", "show", "own"])["options"]["deny"], before["deny"]);
 }
 
+#[test]
+fn the_filters_of_a_rule_follow_it_to_another_folder_of_its_upstream() {
+    let (_hub, flotilla) = with_image(&Image::oci(722, &[10]));
+    let file = flotilla.folder().join("rule.json");
+    let apply = |url: &str, folder: Option<&str>| {
+        let mut properties = json!({"EcrRepositoryPrefix": "own", "UpstreamRegistryUrl": url});
+        folder.inspect(|folder| properties["UpstreamRepositoryPrefix"] = json!(folder));
+        let rule = json!({"Type": "AWS::ECR::PullThroughCacheRule", "Properties": properties});
+        fs::write(&file, json!({"Resources": {"Rule": rule}}).to_string()).unwrap();
+        flotilla.run(&["apply", "-f", file.to_str().unwrap()]);
+        run_json(&flotilla, &["rule", "show", "own"])["options"]["deny"].take()
+    };
+    apply("quay.io", Some("old"));
+    flotilla.run(&["rule", "update", "own", "--deny", "secret,old/*/db"]);
+    assert_eq!(apply("quay.io", Some("new")), json!(["new/secret", "new/*/db"]));
+    assert_eq!(apply("quay.io/new/team", None), json!(["new/team/secret", "new/*/db"]));
+    assert_eq!(apply("quay.io", None), json!(["new/team/secret", "new/*/db"]));
+}
+
 /// A template with the registry-wide settings, each of which exists once per registry.
 const SETTINGS: &str = "
 Resources:

@@ -82,6 +82,7 @@ impl ResourceHandler for CacheRules {
             let options = describe(session, Some(id.to_owned())).await?.into_iter().next().unwrap_or_default();
             let old = self.list(session).await?.remove(id);
             self.delete(session, id, false).await?;
+            let (rule, old_folder) = (input(wanted), options.upstream_prefix);
             let options = OptionsToSet {
                 revalidate_after_seconds: options.revalidate_after_seconds,
                 mirror: Some(options.mirror),
@@ -94,11 +95,16 @@ impl ResourceHandler for CacheRules {
                 prefetch: Some(options.prefetch).filter(|mode| !mode.is_empty()),
                 max_bytes: options.max_bytes,
             };
-            let new = CreateCacheRuleInput { rule: input(wanted), options };
+            let mut new = CreateCacheRuleInput { rule, options: options.clone() };
+            if let Some((from, to)) = old_folder.zip(upstream_folder(&new.rule)) {
+                let patterns = new.options.allow.iter_mut().chain(&mut new.options.deny).flatten();
+                patterns.for_each(|pattern| move_pattern(pattern, &from, &to));
+            }
             let Err(refusal) = session.call::<CreateCacheRule>(&new).await else { return Ok(only_ref(id)) };
             if let Some(old) = old
-                && let Err(error) =
-                    session.call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input(&old.properties), ..new }).await
+                && let Err(error) = session
+                    .call::<CreateCacheRule>(&CreateCacheRuleInput { rule: input(&old.properties), options })
+                    .await
                 && !error.is_already_exists()
             {
                 let (refusal, error) = (refusal.chain(), error.chain());
@@ -114,6 +120,26 @@ impl ResourceHandler for CacheRules {
             session.call::<DeletePullThroughCacheRule>(&input).await?;
             Ok(())
         })
+    }
+}
+
+/// Returns the folder of the upstream that a rule serves, unless it serves the whole upstream.
+fn upstream_folder(rule: &CreatePullThroughCacheRuleInput) -> Option<String> {
+    let url = &rule.upstream_registry_url;
+    let path = match url.split_once("://") {
+        Some((_, rest)) => rest.split_once('/').filter(|(_, path)| path.trim_end_matches('/') != "v2"),
+        None => url.split_once('/'),
+    };
+    let folder = rule.upstream_repository_prefix.as_deref().or(path.map(|(_, path)| path))?.trim_end_matches('/');
+    (!["", "ROOT"].contains(&folder)).then(|| folder.to_owned())
+}
+
+/// Lets a filter that could match nothing in the upstream's folder `to` cover the same names of the cache as before.
+fn move_pattern(pattern: &mut String, from: &str, to: &str) {
+    let to = format!("{to}/");
+    let can_match = pattern.starts_with(&to) || pattern.split_once('*').is_some_and(|(start, _)| to.starts_with(start));
+    if let Some(rest) = pattern.strip_prefix(&format!("{from}/")).filter(|_| !can_match) {
+        *pattern = to + rest;
     }
 }
 
