@@ -37,6 +37,7 @@ impl Admin {
             consensus: parts.consensus.clone(),
             blobs: parts.blobs.clone(),
             settling_in: Default::default(),
+            is_checking_missed_blobs: false.into(),
         });
         let nodes = Arc::new(Nodes {
             node,

@@ -374,7 +374,7 @@ async fn run_node(
         let request = tokio::select! {
             request = signals.next() => request,
             Some(()) = OptionFuture::from(reloader.as_mut().map(|it| it.until_replaced(host))) => SignalRequest::Reload,
-            () = until_ready(&consensus), if announce.is_some() => {
+            () = until_ready(&consensus, &admin), if announce.is_some() => {
                 if let Some(ready_node) = announce.take() {
                     ready.call(ready_node).await?;
                 }
@@ -434,10 +434,16 @@ async fn run_node(
 
 /// Waits without a timeout until the node has caught up with the leader, or has found that it cannot reach one. Cancel
 /// safe.
-async fn until_ready(consensus: &Consensus) {
+async fn until_ready(consensus: &Consensus, admin: &Admin) {
+    let catch_up = async {
+        consensus.until_ready().await;
+        while admin.local.is_checking_missed_blobs() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
     tokio::select! {
         biased;
-        () = consensus.until_ready() => {}
+        () = catch_up => {}
         () = systemd::extend_start_timeout() => {}
     }
     if consensus.is_isolated() {

@@ -10,6 +10,7 @@ pub(crate) mod damage;
 pub(crate) mod drain_verification;
 pub(crate) mod hand_over;
 pub(crate) mod immediate;
+mod missed_blobs;
 pub(crate) mod plan;
 pub(crate) mod progress;
 pub(crate) mod replicas;

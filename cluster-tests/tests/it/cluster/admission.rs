@@ -2,7 +2,7 @@
 
 use std::{fs, net::UdpSocket, path::Path, process::Command, time::Duration};
 
-use cluster_tests::{Image, Upstream, clients::run, cluster::Builder, wait_for, wait_for_some};
+use cluster_tests::{Image, Upstream, clients::run, cluster::Builder, shaper::Link, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
@@ -303,34 +303,39 @@ fn a_leader_with_a_rolled_back_disk_rejoins_too() {
     });
 }
 
-/// The others admit this node, because what they know of its log is too recent to count.
 #[test]
-fn a_leader_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_blobs() {
-    let builder = Builder::new(crate::FLOTILLA, 3).config("[repair]\nbytes_per_second = 1048576");
-    let (mut cluster, mut seed) = (start_accepting_pushes(builder), 650);
-    let (leader, earlier, pushed) = wait_for_some("a leader that outlasts the copy", WAIT_TIMEOUT, || {
-        seed += 1;
-        let (leader, earlier, pushed) = (cluster.leader(0), tempfile::tempdir().unwrap(), Image::oci(seed, &[MIB; 5]));
-        cluster.freeze(leader);
-        copy(cluster.node(leader).folder(), &earlier.path().join("data"));
-        cluster.thaw(leader);
-        push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
-        (cluster.leader(0) == leader).then_some((leader, earlier, pushed))
-    });
+fn a_leader_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
+    check_brief_rollback(true);
+}
+
+#[test]
+fn a_follower_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
+    check_brief_rollback(false);
+}
+
+/// Rolls back two of three disks, and starts one of those nodes. The third node admits it, because it has no leader.
+fn check_brief_rollback(of_leader: bool) {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(651));
+    let (earlier, pushed) = (tempfile::tempdir().unwrap(), Image::oci(651, &[MIB; 4]));
+    let node = (cluster.leader(0) + usize::from(!of_leader)) % 3;
+    let (intact, absent) = ((node + 2) % 3, (node + 1) % 3);
+    wait_for("it to settle in", WAIT_TIMEOUT, || !cluster.node(node).folder().join("settling-in").exists());
+    cluster.freeze(node);
+    copy(cluster.node(node).folder(), &earlier.path().join("data"));
+    cluster.thaw(node);
+    push::image(&push::root(&cluster, intact), "own/app", "v1", &pushed);
     let has_all =
         |node: &Path| pushed.blobs.iter().all(|blob| is_intact(&blob_file_in(node, blob), blob) == Some(true));
     wait_for("all copies", WAIT_TIMEOUT, || (0..3).all(|node| has_all(cluster.node(node).folder())));
-    let folder = cluster.node(leader).folder().to_owned();
-    cluster.kill(leader);
+    let folder = cluster.node(node).folder().to_owned();
+    cluster.kill(absent);
+    cluster.kill(node);
     fs::remove_dir_all(&folder).unwrap();
     copy(&earlier.path().join("data"), &folder);
-    cluster.restart(leader);
-    wait_for("it to be ready with the image's record", WAIT_TIMEOUT, || {
-        let input = json!({"repositoryName": "own/app", "imageIds": [{"imageDigest": pushed.digest()}]});
-        cluster.aws(leader).try_ecr("DescribeImages", &input).is_ok()
-            && cluster.client(leader).try_request("GET", "/readyz", &[], b"").is_ok_and(|answer| answer.status == 200)
-    });
-    assert!(has_all(&folder), "a ready node lacks a pushed blob");
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(16_000_000));
+    cluster.restart(node);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(node).get("/readyz").status == 200);
+    assert!(has_all(&folder), "a ready node lacks a blob that has one other copy");
 }
 
 fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {

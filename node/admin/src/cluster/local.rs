@@ -1,4 +1,7 @@
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use flotilla_base::Timestamp;
 use flotilla_consensus::{Consensus, ConsensusHealth, ConsensusStatus};
@@ -16,6 +19,7 @@ pub struct LocalNode {
     pub(crate) blobs: BlobStore,
     /// What a new node still waits for before another node may be taken away.
     pub(crate) settling_in: Mutex<Option<&'static str>>,
+    pub(crate) is_checking_missed_blobs: AtomicBool,
 }
 
 impl LocalNode {
@@ -51,7 +55,9 @@ impl LocalNode {
             ConsensusHealth::Stopped(_) if !self.consensus.is_left_behind() => {
                 Err("the state machine has stopped; see the log")
             }
-            ConsensusHealth::Healthy if !self.consensus.is_ready() => Err("catching up with the cluster"),
+            ConsensusHealth::Healthy if !self.consensus.is_ready() || self.is_checking_missed_blobs() => {
+                Err("catching up with the cluster")
+            }
             _ => self.settling_in.lock().map_or(Ok(()), Err),
         }
     }
@@ -59,6 +65,15 @@ impl LocalNode {
     /// Keeps this node from being ready for `reason`, or with `None` ends that. The node serves meanwhile.
     pub fn set_settling_in(&self, reason: Option<&'static str>) {
         *self.settling_in.lock() = reason;
+    }
+
+    /// Returns whether this starting node has yet to find out whether it must settle in, which ends its catching up.
+    pub fn is_checking_missed_blobs(&self) -> bool {
+        self.is_checking_missed_blobs.load(Ordering::Acquire)
+    }
+
+    pub fn set_checking_missed_blobs(&self, is_checking: bool) {
+        self.is_checking_missed_blobs.store(is_checking, Ordering::Release);
     }
 
     /// Returns when this node's peer certificate expires, or `None` if it has none.

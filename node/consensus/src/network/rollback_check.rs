@@ -26,7 +26,7 @@ use flotilla_peer::Health;
 use flotilla_runtime::{Blocking, Disk, read_file, write_file};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     Consensus,
@@ -106,7 +106,6 @@ struct RollbackCheckerInner {
     path: PathBuf,
     known: Mutex<BTreeMap<NodeId, PositionHistory>>,
     changed: AtomicBool,
-    own_lost_entry: Notify,
 }
 
 impl RollbackChecker {
@@ -127,8 +126,7 @@ impl RollbackChecker {
         });
         let known: BTreeMap<_, _> =
             known.into_iter().map(|(node, position)| (node, PositionHistory::new(position))).collect();
-        let (changed, own_lost_entry) = Default::default();
-        Self(Arc::new(RollbackCheckerInner { disk, path, known: known.into(), changed, own_lost_entry }))
+        Self(Arc::new(RollbackCheckerInner { disk, path, known: known.into(), changed: false.into() }))
     }
 
     pub(crate) fn record_vote(&self, node: NodeId, vote: Vote) {
@@ -283,19 +281,6 @@ impl Consensus {
     /// Returns whether this node has heard from a leader since its start.
     pub fn has_heard_leader(&self) -> bool {
         self.leader_contact.has_happened()
-    }
-
-    /// Waits until this node receives an entry that it has made itself, and so must have lost. That reveals a rollback
-    /// which the other nodes have admitted. Cancel safe.
-    pub async fn wait_for_own_lost_entry(&self) {
-        self.rollback_checker.0.own_lost_entry.notified().await;
-    }
-
-    pub(super) fn notice_own_lost_entry(&self, mut received: impl Iterator<Item = LogId>) {
-        let last = self.log.last();
-        if received.any(|entry| entry.leader_id.node_id == self.node && Some(entry) > last) {
-            self.rollback_checker.0.own_lost_entry.notify_one();
-        }
     }
 
     /// Returns whether a process answers as `node`.

@@ -120,7 +120,6 @@ impl Serve<Append> for Consensus {
             return Err(other_log());
         }
         self.rollback_checker.record_vote(from.node, request.vote);
-        self.notice_own_lost_entry(request.entries.iter().map(|entry| entry.log_id));
         let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
         // Check again, because during the append this node may have promised to let another node take over the cluster.
         // That node may lack these entries, and its takeover would discard them. So do not acknowledge them to the old

@@ -2,12 +2,13 @@
 //! node.
 //!
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
-//! node serves all requests meanwhile. A node that returns with its own blobs does not wait, and a wait that has
-//! ended begins again only after a rollback.
+//! node serves all requests meanwhile. A node that returns with its own blobs waits only if it has missed a blob's
+//! second copy, and a wait that has ended begins again only after a rollback.
 
 use std::{
     collections::BTreeSet,
     convert::Infallible,
+    future::pending,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,7 +16,7 @@ use std::{
 };
 
 use flotilla_admin::{LocalNode, Reports};
-use flotilla_base::{NodeId, Timestamp, causes};
+use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
 use flotilla_consensus::Consensus;
 use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::{Health, PeerRefusal};
@@ -32,9 +33,9 @@ const MARK: &str = "settling-in";
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting node looks at its neighbours: whether they serve, and whether they have room for copies.
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const JOINING: &str = "this new node serves, but waits until it is active and the cluster has its voters";
-const COPYING: &str = "this new node serves, but waits until the pushed blobs of its region have their copies";
-const ISOLATED: &str = "this new node serves, but is isolated and lacks pushed blobs that a silent node may have";
+const JOINING: &str = "this node serves, but waits until it is active and the cluster has its voters";
+const COPYING: &str = "this node serves, but waits until the pushed blobs of its region have their copies";
+const ISOLATED: &str = "this node serves, but is isolated and lacks pushed blobs that a silent node may have";
 const ROLLED_BACK: &str = "this node serves, but its disk was rolled back and it must join again";
 
 /// Marks the data folder if its blob store has yet to be created, or has lost all its blobs. Returns whether the folder
@@ -79,48 +80,59 @@ pub(crate) struct SettlingIn {
 }
 
 impl SettlingIn {
-    /// Spawns the task that ends the wait, and that marks the folder if its disk turns out to be rolled back.
+    /// Spawns the task that ends the wait, and that marks the folder if its disk turns out to be rolled back. Call it
+    /// before the node accepts entries.
     pub(crate) fn start(self, host: &Host) {
         let cluster = self.cluster();
         let must_wait = cluster.get(self.node).is_none() || self.is_marked && cluster.nodes.len() > 1;
         self.local.set_settling_in(must_wait.then_some(JOINING));
-        let (drain, host) = (host.tasks.drain(), host.clone());
+        self.local.set_checking_missed_blobs(!must_wait && cluster.nodes.len() > 1);
+        let (started_at, drain, host) = (self.consensus.view().load().applied, host.tasks.drain(), host.clone());
         host.tasks.clone().spawn("settle in", async move {
             tokio::select! {
                 biased;
                 () = self.wait_for_rollback() => {}
-                never = self.settle(must_wait, &host) => match never {},
+                never = self.settle(must_wait, started_at, &host) => match never {},
                 () = drain.begun() => return,
             }
             // Rejoining can take as long as a link is down, and a region must not be without a ready node meanwhile.
             let has_neighbours = self.neighbours(&self.cluster()).next().is_some();
             self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
+            self.local.set_checking_missed_blobs(false);
             self.write_mark(&host).await;
         });
     }
 
-    /// Ends the first wait, and waits again if this node turns out to have lost entries, and keeps its id.
-    async fn settle(&self, mut must_wait: bool, host: &Host) -> Infallible {
+    /// Waits if this node must, or if it lacks a second copy of the blobs after the entry `started_at`.
+    async fn settle(&self, mut must_wait: bool, started_at: LogIndex, host: &Host) -> Infallible {
         let mut is_marked = self.is_marked;
-        loop {
-            if must_wait {
-                self.wait(is_marked).await;
-            }
-            if is_marked {
-                let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
-                // A mark that stays only makes the next start count the copies again.
-                let _may_fail = host.blocking.run(move || disk.remove(&mark)).await;
-            }
-            self.local.set_settling_in(None);
-            self.consensus.wait_for_own_lost_entry().await;
+        if self.local.is_checking_missed_blobs() && self.has_missed_second_copy(started_at).await {
             self.local.set_settling_in(Some(COPYING));
             self.write_mark(host).await;
-            // The count needs the records that are still arriving.
-            while !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_err() {
-                sleep(CHECK_INTERVAL).await;
-            }
             (must_wait, is_marked) = (true, true);
         }
+        self.local.set_checking_missed_blobs(false);
+        if must_wait {
+            self.wait(is_marked).await;
+        }
+        if is_marked {
+            let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
+            // A mark that stays only makes the next start count the copies again.
+            let _may_fail = host.blocking.run(move || disk.remove(&mark)).await;
+        }
+        self.local.set_settling_in(None);
+        pending().await
+    }
+
+    /// Checks the blobs once this node has caught up. A node that is isolated is ready meanwhile.
+    async fn has_missed_second_copy(&self, started_at: LogIndex) -> bool {
+        let mut caught_up = self.consensus.caught_up();
+        self.consensus.until_ready().await;
+        if !*caught_up.load() {
+            self.local.set_checking_missed_blobs(false);
+        }
+        caught_up.wait_until(|caught_up| *caught_up).await.is_some()
+            && self.replicas.lacks_second_copy(started_at, &self.health.load()).await
     }
 
     async fn write_mark(&self, host: &Host) {
@@ -133,7 +145,7 @@ impl SettlingIn {
     async fn wait_for_rollback(&self) {
         self.refusals.wait().await;
         if self.refusals.current() != Some(PeerRefusal::RolledBack) {
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         }
     }
 

@@ -104,7 +104,7 @@ impl Replicas {
                     break;
                 }
                 if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
-                    tracing::warn!(blob = %open[0], "this new node is not ready, because a blob still lacks copies; \
+                    tracing::warn!(blob = %open[0], "this node is not ready, because a blob still lacks copies; \
                          remove the nodes that are gone for good");
                 }
                 sleep(RECOUNT.delay(round.min(10))).await;
@@ -227,12 +227,12 @@ enum Place {
 }
 
 /// Returns whether the nodes are in one region, or were until they left.
-fn are_neighbours(cluster: &Cluster, one: NodeId, other: NodeId) -> bool {
+pub(super) fn are_neighbours(cluster: &Cluster, one: NodeId, other: NodeId) -> bool {
     let region = |node| cluster.get(node).map(|known| &known.record.region);
     region(one) == region(other)
 }
 
-fn answering(cluster: &Cluster, health: &Health) -> BTreeSet<NodeId> {
+pub(super) fn answering(cluster: &Cluster, health: &Health) -> BTreeSet<NodeId> {
     cluster.present().map(ClusterNode::id).filter(|node| !health.is_suspect(*node)).collect()
 }
 
