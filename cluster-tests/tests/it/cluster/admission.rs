@@ -319,7 +319,7 @@ fn check_brief_rollback(of_leader: bool) {
     let (earlier, pushed) = (tempfile::tempdir().unwrap(), Image::oci(651, &[MIB; 4]));
     let node = (cluster.leader(0) + usize::from(!of_leader)) % 3;
     let (intact, absent) = ((node + 2) % 3, (node + 1) % 3);
-    wait_for("it to settle in", WAIT_TIMEOUT, || !cluster.node(node).folder().join("settling-in").exists());
+    wait_until_settled_in(&cluster, node);
     cluster.freeze(node);
     copy(cluster.node(node).folder(), &earlier.path().join("data"));
     cluster.thaw(node);
@@ -336,6 +336,24 @@ fn check_brief_rollback(of_leader: bool) {
     cluster.restart(node);
     wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(node).get("/readyz").status == 200);
     assert!(has_all(&folder), "a ready node lacks a blob that has one other copy");
+}
+
+#[test]
+fn a_node_that_returns_does_not_wait_for_blobs_that_have_two_copies() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(652));
+    let (leader, pushed) = (cluster.leader(0), Image::oci(652, &[32 * MIB]));
+    let node = (leader + 1) % 3;
+    wait_until_settled_in(&cluster, node);
+    cluster.kill(node);
+    push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(4_000_000));
+    cluster.restart(node);
+    assert_eq!(cluster.client(node).get("/readyz").status, 200);
+    assert!(!blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]).exists());
+}
+
+fn wait_until_settled_in(cluster: &cluster_tests::Cluster, node: usize) {
+    wait_for("the node to settle in", WAIT_TIMEOUT, || !cluster.node(node).folder().join("settling-in").exists());
 }
 
 fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {
