@@ -18,16 +18,19 @@
 //! image, but is counted only against other detached attachments, so that it never takes an image's place.
 //!
 //! In a repository with manifest lists, an untagged image outside any list is *loose*. It may be a platform whose list
-//! is yet to come or was deleted, so it takes only the place of another loose image.
+//! is yet to come or was deleted, so it takes only the place of another loose image, and stays for a day.
 //!
 //! All of the repository's images are in memory meanwhile, at about 200 bytes each.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, ShortDigest, Tag};
 
 use super::{LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection, Threshold};
+
+/// How long a loose image waits for its list. No rule by age acts sooner, and ECR may take as long to act on any rule.
+const LOOSE_GRACE: Duration = Duration::from_secs(24 * 3600);
 
 /// The properties of an image that a lifecycle policy uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,7 +111,9 @@ impl LifecyclePolicy {
                 let newer = |among: &Vec<Recency>| among.len() - among.partition_point(|other| *other <= recency);
                 let own = ranked.iter().position(|among| among.binary_search(&recency).is_ok()).unwrap_or(0);
                 let rank = ranked[..=own].iter().map(newer).sum();
-                if rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
+                let awaits_list =
+                    kinds[at] == Kind::Loose && !is_part(at) && now.since(images[at].pushed_at) < LOOSE_GRACE;
+                if !awaits_list && rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
                     decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
                     kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at] || below_archived[at]);
                 }

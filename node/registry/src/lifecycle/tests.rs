@@ -170,6 +170,16 @@ fn platforms_without_their_index_displace_no_release() {
     assert_eq!(expired(&keep(ANY, 2), &later), [0, 1, 2, 4, 5]);
 }
 
+#[test]
+fn a_count_spares_the_platforms_of_a_running_push() {
+    let release = [image(0, 9, &["v1"]), child(1, 9, &[], &[0])];
+    let platforms = |age_days| Vec::from_iter((2..6).map(|number| image(number, age_days, &[])));
+    let untagged = keep(r#""tagStatus":"untagged""#, 1);
+    assert_eq!(expired(&untagged, &[&release[..], &platforms(0)].concat()), [0; 0]);
+    assert_eq!(expired(&keep(ANY, 1), &[&release[..], &platforms(0)].concat()), [0; 0]);
+    assert_eq!(expired(&untagged, &[&release[..], &platforms(1)].concat()), [2, 3, 4]);
+}
+
 fn tagged_for(number: usize, age_days: u32, subject: usize, suffix: &str) -> LifecycleImage {
     image(number, age_days, &[&format!("{}{suffix}", digest(subject).to_string().replace(':', "-"))])
 }
@@ -354,7 +364,8 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Lif
             }
             Threshold::SinceArchived(limit) => age(image.archived_at.unwrap()) > limit,
         };
-        exceeds.then_some(LifecycleDecision { priority: rule.priority, action: rule.action })
+        let awaits_list = kind(image) == 1 && !is_part(image) && age(image.pushed_at) < DAY;
+        (exceeds && !awaits_list).then_some(LifecycleDecision { priority: rule.priority, action: rule.action })
     };
     let mut decisions: Vec<_> = images
         .iter()
