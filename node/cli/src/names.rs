@@ -12,7 +12,7 @@ use flotilla_aws::{
     ErrorCode,
     flotilla::{ResolveImageName, ResolveImageNameInput, ResolvedImageName},
 };
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Name, looks_like_host};
 
 use crate::{
     error::CliError,
@@ -124,7 +124,7 @@ pub(crate) fn pattern(text: &str) -> Result<String, Infallible> {
 
 /// Splits off the first part of a name if docker would take it for a host.
 fn split_host(name: &str) -> Option<(&str, &str)> {
-    name.split_once('/').filter(|(host, _)| host.contains(['.', ':']) || *host == "localhost")
+    name.split_once('/').filter(|(host, _)| looks_like_host(host))
 }
 
 /// Says at once how a name was read, because an error that follows would otherwise make no sense.

@@ -17,5 +17,5 @@ pub use digest::{Algorithm, Digest, InvalidDigest};
 pub use error_code::ErrorCode;
 pub use manifest::{Descriptor, InvalidManifest, MANIFEST_LIMIT, Manifest, MediaType};
 pub use platform::{InvalidPlatform, Platform};
-pub use reference::{InvalidReference, Name, Reference, Tag};
+pub use reference::{InvalidReference, Name, Reference, Tag, looks_like_host};
 pub use walk::{ImageTooLarge, MAX_IMAGE_MANIFESTS, Walk};

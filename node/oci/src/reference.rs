@@ -8,6 +8,11 @@ use crate::Digest;
 const NAME_MAX: usize = 256;
 const TAG_MAX: usize = 128;
 
+/// Returns whether docker takes `first_part` of an image's name for a registry's host, and not for a folder.
+pub fn looks_like_host(first_part: &str) -> bool {
+    first_part.contains(['.', ':']) || first_part == "localhost"
+}
+
 /// A repository name: slash-separated components that each match `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*` (distribution spec
 /// 1.1).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::Timestamp;
-use flotilla_oci::Name;
+use flotilla_oci::{Name, looks_like_host};
 use serde::{Deserialize, Serialize};
 
 use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
@@ -75,10 +75,8 @@ impl CacheRule {
 
     fn meanings(&self, pattern: &str) -> Vec<String> {
         let pattern = if pattern.ends_with('/') { format!("{pattern}*") } else { pattern.to_owned() };
-        // As in an image's name, any other first part is a folder.
-        let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost";
         let pattern = match pattern.split_once('/') {
-            Some((host, rest)) if is_host(host) && upstream::canonical_host(host) == self.upstream_host => rest,
+            Some((host, rest)) if looks_like_host(host) && upstream::canonical_host(host) == self.upstream_host => rest,
             _ => &pattern,
         };
         let start = pattern.split_once('*').map(|(start, _)| start);

@@ -7,7 +7,7 @@
 mod resolve;
 
 use flotilla_aws::validate::InvalidParameter;
-use flotilla_oci::{Name, Reference};
+use flotilla_oci::{Name, Reference, looks_like_host};
 use flotilla_registry::{mapping::Namespace, upstream};
 use flotilla_service::PodImageName;
 
@@ -64,8 +64,7 @@ fn split_host(reference: &str) -> (Option<&str>, &str) {
         _ => reference,
     };
     match name.split_once('/') {
-        // As in docker, the first segment is a host if it contains a dot or a port, or is `localhost`.
-        Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), rest),
+        Some((host, rest)) if looks_like_host(host) => (Some(host), rest),
         _ => (None, name),
     }
 }

@@ -143,7 +143,7 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
 /// would take it for part of the repository name.
 fn registry_host(endpoint: &crate::Endpoint) -> String {
     match endpoint.authority() {
-        host if host.contains(['.', ':']) || host == "localhost" => host.to_owned(),
+        host if flotilla_oci::looks_like_host(host) => host.to_owned(),
         host => format!("{host}:{}", if endpoint.is_tls() { 443 } else { 80 }),
     }
 }

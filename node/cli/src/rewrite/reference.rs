@@ -63,7 +63,7 @@ impl Reference {
 pub(crate) fn is_host(text: &str) -> bool {
     let is_of_host = |c: char| c.is_ascii_alphanumeric() || ".-:[]".contains(c);
     let is_named = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[');
-    is_named && (text.contains(['.', ':']) || text == "localhost") && text.chars().all(is_of_host)
+    is_named && flotilla_oci::looks_like_host(text) && text.chars().all(is_of_host)
 }
 
 /// Returns whether `text` is empty, a `:tag`, an `@digest`, or a tag followed by a digest.

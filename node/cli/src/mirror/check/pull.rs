@@ -35,7 +35,7 @@ impl Image {
             _ => (text, "latest"),
         };
         let (host, name) = match rest.split_once('/') {
-            Some((host, name)) if host.contains(['.', ':']) || host == "localhost" => (host, name),
+            Some((host, name)) if flotilla_oci::looks_like_host(host) => (host, name),
             _ => ("docker.io", rest),
         };
         if name.is_empty() {
