@@ -265,6 +265,8 @@ fn filtered_names_never_reach_the_upstream() {
         flotilla.run(&["rule", "set", "docker-hub", "--deny", spelling]);
         assert_eq!(anonymous.get(&manifest_path(APP, "latest")).status, 403, "{spelling}");
     }
+    let bare = flotilla.command(&["rule", "set", "docker-hub", "--deny", "secret"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&bare.stderr).contains("'secret/*'"), "{bare:?}");
     let doubtful = flotilla.command(&["rule", "set", "docker-hub", "--deny", APP, "--allow", "app"]).output().unwrap();
     assert!(String::from_utf8_lossy(&doubtful.stderr).contains("omit 'docker-hub/'"), "{doubtful:?}");
     pull(&anonymous, APP, "latest", &public);

@@ -180,7 +180,7 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
             if is_unfiltered {
                 report.notes.push(unfiltered_warning(&rule.ecr_repository_prefix, &rule.upstream_registry_url));
             }
-            report.notes.extend(options.prefix_warning(&rule.ecr_repository_prefix));
+            report.notes.extend(options.warnings(&rule.ecr_repository_prefix));
             report.notes.extend(policy::first_pull_hint(session).await);
             Ok(report)
         }
@@ -243,13 +243,12 @@ pub(crate) async fn run(command: RuleCommand, session: &Session) -> Result<Repor
         }
         RuleCommand::Update { prefix, options, revalidate_after, secret } => {
             let credential_arn = arn_of(secret, session).await?;
-            let (mut report, warning) = (None, options.prefix_warning(&prefix));
+            let (mut report, notes) = (None, options.warnings(&prefix));
             // The options come first, so that a new credential is never used without its filters.
             if let Some(options) = options.to_set(revalidate_after) {
                 let input = PutCacheRuleOptionsInput { ecr_repository_prefix: prefix.clone(), options };
                 let set = session.call::<PutCacheRuleOptions>(&input).await?;
-                report =
-                    Some(Report { notes: Vec::from_iter(warning), ..session.report(&set, || options::text(&set)) });
+                report = Some(Report { notes, ..session.report(&set, || options::text(&set)) });
             }
             match (report, credential_arn) {
                 (None, None) => Err(CliError::Usage("nothing to set: see `flotilla rule update --help`".into())),

@@ -54,8 +54,16 @@ pub struct RuleOptions {
 paged!(DescribeCacheRuleOptions, cache_rule_options);
 
 impl RuleOptions {
+    /// Warns of the patterns that may match less than their author meant.
+    pub(super) fn warnings(&self, prefix: &str) -> Vec<String> {
+        let bare =
+            self.deny.iter().find(|name| !name.contains(['/', '*']) && !self.deny.contains(&format!("{name}/*")));
+        let bare = bare.map(|name| format!("{WARNING}'{name}' denies one image; '{name}/*' denies an organisation's"));
+        self.prefix_warning(prefix).into_iter().chain(bare).collect()
+    }
+
     /// Warns of a pattern that looks like a name in the cache. An upstream may also have a folder named like the rule.
-    pub(super) fn prefix_warning(&self, prefix: &str) -> Option<String> {
+    fn prefix_warning(&self, prefix: &str) -> Option<String> {
         let folder = format!("{}/", prefix.trim_end_matches('/'));
         let pattern = self.allow.iter().chain(&self.deny).find(|pattern| pattern.starts_with(&folder))?;
         Some(format!("{WARNING}'{pattern}' must match names at the upstream; omit '{folder}' unless those begin so"))
