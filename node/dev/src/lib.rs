@@ -53,6 +53,11 @@ pub enum Next {
 /// run.
 pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
     if let Some(name) = &arguments.restart {
+        // Scripts may pass the flags of their start again, so these are no error.
+        let ignored = arguments.flags_of_whole_cluster().join(", ");
+        if !ignored.is_empty() {
+            supervisor::print_notice(&format!("--restart ignores {ignored}: the node keeps its configuration"));
+        }
         return restart(&arguments.data, name);
     }
     quiet::begin(arguments);

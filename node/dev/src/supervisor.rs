@@ -441,6 +441,6 @@ fn describe_exit(status: std::io::Result<ExitStatus>) -> String {
 }
 
 #[expect(clippy::print_stderr, reason = "prints to the terminal, beside the nodes' log lines")]
-fn print_notice(text: &str) {
+pub(crate) fn print_notice(text: &str) {
     eprintln!("flotilla dev: {}", flotilla_base::terminal::escape(text));
 }

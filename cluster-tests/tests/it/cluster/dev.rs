@@ -59,7 +59,9 @@ fn a_dev_cluster_survives_losing_its_first_node_and_readmits_it() {
     assert_served(&nodes[2], APP, "v2", &second);
 
     let folder = dev.folder().display().to_string();
-    dev.run(&["dev", "--restart", "n1", "--data", &folder]);
+    let restart = dev.command(&["dev", "--restart", "n1", "--data", &folder, "--max-bytes", "1GiB"]).output().unwrap();
+    let says = String::from_utf8_lossy(&restart.stderr);
+    assert!(restart.status.success() && says.contains("--restart ignores --max-bytes"), "{restart:?}");
     let client = nodes[0].clone().with_timeout(Duration::from_secs(5));
     wait_for("the first node serves what it missed", WAIT_TIMEOUT, || {
         client.try_request("GET", &format!("/v2/{APP}/manifests/v2"), &[], b"").is_ok_and(|answer| answer.status == 200)
