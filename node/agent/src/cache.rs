@@ -118,6 +118,8 @@ impl Cache {
         host.tasks.spawn("tidy cache", async move {
             while timeout(TIDY_INTERVAL, drain.begun()).await.is_err() {
                 idle.probe_if_hanging().await;
+                // An operator may delete the cache to free the disk.
+                let _next_round_retries = idle.store.recreate_folders().await;
                 idle.store.close_idle();
                 Buffer::release_if_idle();
                 idle.is_too_large.send_replace(!idle.make_room(0).await);

@@ -38,6 +38,24 @@ fn a_full_cache_keeps_its_size_and_still_shares_new_blobs() {
 }
 
 #[test]
+fn an_agent_caches_again_after_its_cache_folder_was_deleted() {
+    let site = Site::start(1);
+    let ([agent], earlier) = (site.agents(), site.cold_blob(4314, MIB));
+    assert_eq!(source_of(&agent, APP, &earlier), Source::Nodes);
+    site.assert_cached(&agent, APP, &earlier);
+    fs::remove_dir_all(agent.data().join("cache")).unwrap();
+    for blob in [site.cold_blob(4315, MIB), earlier] {
+        wait_for("the blob to be stored", WAIT_TIMEOUT, || {
+            source_of(&agent, APP, &blob);
+            wait_until_idle(&agent);
+            agent.data().join("cache").exists() && !files_of(&agent, &blob).is_empty()
+        });
+    }
+    let mode = fs::metadata(agent.data().join("cache")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o077, 0, "other users must not read the cache");
+}
+
+#[test]
 fn a_blob_above_the_caches_size_is_shared() {
     let site = Site::start(1);
     let agents = [(); 2].map(|()| site.agent_of(0).args(&["--cache-size", "3MiB"]).start());

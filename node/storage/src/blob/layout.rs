@@ -180,16 +180,21 @@ impl Layout {
         Paths::of(self.quarantine().join(name(digest))).encrypted(is_encrypted).data
     }
 
-    /// Creates the folders, and lists the partial blobs, quarantined files and uploads. Removes files orphaned by a
-    /// crash: temporary files, and partial blobs that lack one of their two files.
-    pub(super) fn open(&self, disk: &dyn Disk) -> Result<Inventory, StorageError> {
-        let mut inventory = Inventory::default();
-        let len = |path: &Path| examine(disk, path).map(|stat| stat.len_bytes);
+    pub(super) fn create_folders(&self, disk: &dyn Disk) -> Result<(), StorageError> {
         // The subfolders of `sealed` are created on first use. Creating and syncing all 256 would slow down the first
         // start.
         for folder in [self.dir.join("sealed"), self.partials(), self.quarantine(), self.uploads()] {
             disk.create_dir(&folder).map_err(io_error("create", &folder))?;
         }
+        Ok(())
+    }
+
+    /// Creates the folders, and lists the partial blobs, quarantined files and uploads. Removes files orphaned by a
+    /// crash: temporary files, and partial blobs that lack one of their two files.
+    pub(super) fn open(&self, disk: &dyn Disk) -> Result<Inventory, StorageError> {
+        let mut inventory = Inventory::default();
+        let len = |path: &Path| examine(disk, path).map(|stat| stat.len_bytes);
+        self.create_folders(disk)?;
         for (digest, path) in self.list_and_clean(disk, &self.partials(), true)? {
             inventory.partials.push((digest, len(&path)?));
         }

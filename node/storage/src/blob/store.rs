@@ -202,6 +202,20 @@ impl BlobStore {
         Ok(found)
     }
 
+    /// Creates the store's folders again if they were deleted, and keeps other users out. A node must not call this,
+    /// because its volume may be missing.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub async fn recreate_folders(&self) -> Result<(), StorageError> {
+        let create = |inner: &Arc<Inner>| {
+            let (disk, folder) = (&*inner.host.disk, inner.layout.dir());
+            disk.create_private_dir(folder).map_err(io_error("create", folder))?;
+            inner.layout.create_folders(disk)
+        };
+        self.0.clone().run_on_disk(create).await
+    }
+
     /// Like [`BlobStore::find`], but does not affect the eviction order.
     ///
     /// # Errors
