@@ -100,6 +100,8 @@ pub enum MemberError {
     Answer(#[source] codec::CodecError),
     #[error("the cluster is at level {cluster} and this program at {own}: it needs a newer flotilla")]
     Newer { cluster: u16, own: u16 },
+    #[error("the cluster is at a higher level than this program knows: it needs a newer flotilla")]
+    TooOld,
     #[error("{seed} already belongs to a cluster: join it, or remove it from cluster.join")]
     SeedInCluster { seed: String },
     #[error(
@@ -111,6 +113,13 @@ pub enum MemberError {
 }
 
 impl MemberError {
+    fn refused(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::BadSetting(setting) if setting == "cluster_version" => Self::TooOld,
+            refusal => Self::Refused(refusal),
+        }
+    }
+
     /// Returns whether every start will fail the same way until an operator provides a new join token.
     pub(crate) fn needs_token(&self) -> bool {
         match self {

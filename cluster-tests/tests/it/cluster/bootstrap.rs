@@ -316,7 +316,7 @@ fn a_recovery_node_is_still_missed_after_its_replacement_was_refused() {
     fleet.lose_volume(1);
     fleet.program = crate::FLOTILLA_PREVIOUS;
     fleet.start_with(1, &recovery);
-    fleet.wait_for_log(1, "cluster_version");
+    fleet.wait_for_log(1, "needs a newer flotilla");
     let warnings = fleet.json(0, &["status"]).unwrap()["warnings"].to_string();
     assert!(warnings.contains("'n1' in 'eu-west-1' is lost"), "{warnings}");
 }

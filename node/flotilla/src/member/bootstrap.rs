@@ -110,7 +110,7 @@ pub(super) async fn run(
             Ok(EnrolAnswer::Refused(refusal @ Refusal::NodeNameTaken(_))) => {
                 format!("{refusal}; set another node.name, or this node replaces that one as soon as it stops")
             }
-            Ok(EnrolAnswer::Refused(refusal)) => refusal.to_string(),
+            Ok(EnrolAnswer::Refused(refusal)) => causes(&MemberError::refused(refusal)),
             Ok(_) => MemberError::Unproven.to_string(),
             Err(MemberError::Enrol(EnrolError::Fault { source, .. })) if source.kind == FaultKind::Busy => {
                 format!("{address} cannot reach a majority of the voters; if they are lost, promote a survivor")

@@ -56,7 +56,7 @@ pub(super) async fn join(
                     ));
                     pause = pause.max(MIN_APPROVAL_PAUSE);
                 }
-                EnrolAnswer::Refused(refusal) => return Err(MemberError::Refused(refusal)),
+                EnrolAnswer::Refused(refusal) => return Err(MemberError::refused(refusal)),
                 EnrolAnswer::Unproven
                 | EnrolAnswer::LeftBehind
                 | EnrolAnswer::Seed { .. }
