@@ -10,4 +10,5 @@ pub(crate) mod eviction_policy;
 pub(crate) mod handover;
 pub(crate) mod holdings;
 pub(crate) mod refetch;
+pub(crate) mod reuse;
 pub(crate) mod write_quorum;

@@ -45,6 +45,7 @@ use crate::{
     replicas::{
         census::Lengths,
         handover::{Verifier, Verify},
+        reuse::CountAsReused,
     },
     stored_delivery::DeliveryProgress,
 };
@@ -203,6 +204,7 @@ impl Transfer {
             .mount::<ReadFeed>(self);
         let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
         let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self).mount::<DoubtObject>(self);
+        let router = router.mount::<CountAsReused>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

@@ -7,10 +7,14 @@ use cluster_tests::{
     Content, Flotilla, Image, Upstream,
     aws::Aws,
     process::{Builder, files_below},
-    wait_for,
+    wait_for, wait_for_some,
 };
+use serde_json::json;
 
-use crate::support::common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, create_rule};
+use crate::support::{
+    cluster::cluster_with_hub,
+    common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, create_rule},
+};
 
 const MAX_BYTES: u64 = 20 * MIB;
 
@@ -132,4 +136,36 @@ fn a_reused_blob_is_evicted_only_for_another_reused_blob() {
     assert_eq!(client(&flotilla).head(&blob_path(APP, gone)).status, 200);
     let status = client(&flotilla).get(&blob_path(APP, gone)).status;
     assert!([502, 503, 504].contains(&status), "an upstream's failure must not be reported as absence: {status}");
+}
+
+#[test]
+fn a_warmed_image_counts_as_reused_on_every_node_that_has_it() {
+    let (hub, image) = (Upstream::start(), Image::oci(372, &[MIB]));
+    hub.put("library/app", "latest", &image);
+    let cluster = cluster_with_hub(&hub, 2).start();
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    cluster.node(0).run(&["cache", "warm", APP, "--all-nodes"]);
+    for node in 0..2 {
+        assert!(metric(cluster.node(node), "flotilla_storage_protected_bytes") >= MIB, "node {node}");
+    }
+}
+
+#[test]
+fn warming_fails_if_later_images_have_displaced_an_earlier_one() {
+    for mode in [None, Some("--background")] {
+        let (fixture, flotilla) = SmallCache::start();
+        let names = [373, 374].map(|seed| {
+            fixture.hub.put("library/app", &seed.to_string(), &Image::oci(seed, &[12 * MIB]));
+            format!("{APP}:{seed}")
+        });
+        let output = flotilla.command(&["cache", "warm", &names[0], &names[1]]).args(mode).output().unwrap();
+        let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
+        if mode.is_some() {
+            said = wait_for_some("the job to end", WAIT_TIMEOUT, || {
+                let jobs = Aws::root(&flotilla).flotilla("DescribeWarmings", &json!({}));
+                (jobs["warmings"][0]["status"] != "IN_PROGRESS").then(|| jobs.to_string())
+            });
+        }
+        assert!(said.contains("evicted again") && output.status.success() == mode.is_some(), "{said}");
+    }
 }

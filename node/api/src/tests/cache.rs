@@ -21,7 +21,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// Calls `WarmImage` until the image is cached, as `flotilla cache warm` does.
 pub(super) async fn warm(world: &World, image: &str, platforms: &[&str]) -> Result<WarmImageOutput, AwsFailure> {
     let platforms = platforms.iter().map(|platform| (*platform).to_owned()).collect();
-    let input = WarmImageInput { image: image.into(), platforms, all_nodes: true, wait_seconds: None };
+    let input = WarmImageInput { image: image.into(), platforms, all_nodes: true, ..Default::default() };
     let warmed = async {
         loop {
             match world.call::<WarmImage>(&input).await {

@@ -38,6 +38,9 @@ operation!(
     Flotilla::CancelWarming(CancelWarmingInput) -> CancelWarmingOutput, check = |input| check_id(&input.warming_id)
 );
 
+/// The failure of an image that was complete, but no longer is at the end of its warming.
+pub const EVICTED_AGAIN: &str = "it was evicted again: warm fewer images at once, or enlarge the cache";
+
 /// The state of a warming job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -64,6 +67,9 @@ shapes! {
         /// Asks for an answer after this time, for a caller that shows progress. The node keeps it between one second
         /// and its default of five.
         wait_seconds: u64,
+        +
+        /// Whether to only check that a warmed image has not been evicted since. The answer then has `done` alone.
+        check_only: bool,
     }
 
     WarmImageOutput {

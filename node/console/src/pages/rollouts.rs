@@ -122,8 +122,13 @@ pub(crate) async fn warm(cx: &Context<'_>) -> Reply {
     let (platforms, all_nodes) = (form.list("platforms"), form.is_on("allNodes"));
     // A job would retry a mistyped name for a quarter of an hour, so the first step runs while the user waits.
     if form.intent() == "save" && matches!(cx.admission, Admission::Granted) && form.can_change() {
-        let first =
-            WarmImageInput { image: image.clone(), platforms: platforms.clone(), all_nodes, wait_seconds: Some(1) };
+        let first = WarmImageInput {
+            image: image.clone(),
+            platforms: platforms.clone(),
+            all_nodes,
+            wait_seconds: Some(1),
+            check_only: None,
+        };
         match cx.call::<WarmImage>(&first).await {
             Err(error) if error.is_not_found() => form.refuse("image", &format!("The image {image} was not found")),
             Err(error) => form.report(&error, "image"),

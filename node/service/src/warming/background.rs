@@ -21,6 +21,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published, panics};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_transfer::LISTED_FOR;
+use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{Access, Caller, Parts, Permit, Proposer, ServiceError, WarmProgress, WarmRequest, Warmer};
@@ -47,7 +48,11 @@ pub struct BackgroundWarmer {
     access: Arc<Access>,
     warm: Arc<Warmer>,
     proposer: Proposer,
+    /// The complete images of each unfinished job, with their bytes. A new leader does not know the earlier ones.
+    held: Mutex<BTreeMap<String, HeldImages>>,
 }
+
+type HeldImages = BTreeMap<(Name, Reference), u64>;
 
 /// A request to start a background warming job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +85,7 @@ impl StoredWarming {
 
 impl BackgroundWarmer {
     pub(crate) fn new(parts: &Parts, access: Arc<Access>, warm: Arc<Warmer>, proposer: Proposer) -> Self {
-        Self { host: parts.host.clone(), view: parts.view.clone(), access, warm, proposer }
+        Self { host: parts.host.clone(), view: parts.view.clone(), access, warm, proposer, held: Mutex::default() }
     }
 
     /// Starts a job. The permissions for each image are checked here, and again when the image is fetched.
@@ -190,15 +195,18 @@ impl BackgroundWarmer {
                 self.delete_job(job).await?;
             }
         }
+        self.held.lock().retain(|id, _| all.iter().any(|job| job.warming.id == *id && job.warming.end.is_none()));
         let due = all.into_iter().filter(|job| job.is_due(now)).min_by_key(|job| job.created_at);
         let Some(StoredWarming { warming, created_at, revision, .. }) = due else { return Ok(()) };
         let fetched = self.fetch(&warming, now).await?;
-        let now = self.host.clock.now();
-        let advanced = progress::advance(warming.clone(), fetched, now, now.since(created_at));
+        let (now, held) = (self.host.clock.now(), progress::completed(&warming, &fetched));
+        self.held.lock().entry(warming.id.clone()).or_default().extend(held);
+        let mut advanced = progress::advance(warming.clone(), fetched, now, now.since(created_at));
         if advanced == warming {
             return Ok(());
         }
         if advanced.end.is_some() {
+            Box::pin(self.fail_evicted(&mut advanced)).await?;
             let Warming { id, held_images, held_bytes, failed, .. } = &advanced;
             tracing::info!(job = id, held_images, held_bytes, failed = failed.len(), "a warming job has finished");
         }
@@ -213,9 +221,7 @@ impl BackgroundWarmer {
         warming: &Warming,
         now: Timestamp,
     ) -> Result<BTreeMap<usize, Result<WarmProgress, ServiceError>>, ServiceError> {
-        let platforms = warming.platforms.iter().map(|text| text.parse::<Platform>()).collect::<Result<Vec<_>, _>>();
-        let platforms = platforms.map_err(|_| ServiceError::Unexpected("parsing a platform of a warming job"))?;
-        let caller = Arc::new(Caller::on_behalf_of(&warming.by, RequestId(self.host.entropy.u128())));
+        let (platforms, caller) = (platforms_of(warming)?, Arc::new(self.caller_of(warming)));
         let due = warming.waiting.iter().enumerate().filter(|(_, image)| image.not_before <= now);
         let due = due.map(|(at, image)| {
             let (repository, reference) = (image.repository.clone(), image.reference.clone());
@@ -244,6 +250,27 @@ impl BackgroundWarmer {
         }
     }
 
+    /// Fails the images of an ending job that its other images have displaced.
+    async fn fail_evicted(&self, warming: &mut Warming) -> Result<(), ServiceError> {
+        let (held, caller) = (self.held.lock().get(&warming.id).cloned().unwrap_or_default(), self.caller_of(warming));
+        let (platforms, everywhere) = (platforms_of(warming)?, warming.everywhere);
+        for ((repository, reference), bytes) in held {
+            let allowed = self.access.allow(&caller, WARM, &Resource::Repository(repository.clone())).await;
+            let request = WarmRequest { repository, reference, platforms: platforms.clone(), everywhere };
+            // An error, such as a rate limit, does not show that the image has gone.
+            if let Ok(permit) = allowed
+                && matches!(self.warm.is_held(permit, &request).await, Ok(false))
+            {
+                progress::fail_evicted(warming, request.repository, request.reference, bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn caller_of(&self, warming: &Warming) -> Caller {
+        Caller::on_behalf_of(&warming.by, RequestId(self.host.entropy.u128()))
+    }
+
     fn all(&self) -> Result<Vec<StoredWarming>, ServiceError> {
         let records = self.view.load().tables().documents(Family::Warming, None, Family::Warming.limit())?;
         Ok(records.iter().filter_map(StoredWarming::of).collect())
@@ -267,6 +294,11 @@ impl BackgroundWarmer {
         let op = Op::DeleteDocument { id, expect_revision: job.revision };
         ignore_conflict(self.proposer.propose_as_node(op).await)
     }
+}
+
+fn platforms_of(warming: &Warming) -> Result<Vec<Platform>, ServiceError> {
+    let platforms = warming.platforms.iter().map(|text| text.parse::<Platform>()).collect::<Result<_, _>>();
+    platforms.map_err(|_| ServiceError::Unexpected("parsing a platform of a warming job"))
 }
 
 fn changed(outcome: &Outcome) -> Result<StoredWarming, ServiceError> {

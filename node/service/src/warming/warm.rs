@@ -206,11 +206,31 @@ impl Warmer {
             warmed.is_done &= others.iter().all(|node| node.stored_bytes >= warmed.bytes);
             warmed.nodes.extend(others);
         }
+        self.transfer.count_as_reused(&Vec::from_iter(contents.keys().copied()), *everywhere).await;
         if is_collected && warmed.bytes > 0 {
             let (repository, nodes) = (target.repository.clone(), warmed.nodes.clone());
             self.remember(RecentWarming { repository, digest, bytes: warmed.bytes, nodes, idle_ms: 0 });
         }
         Ok(warmed)
+    }
+
+    /// Returns whether a warmed image is still where its warming has put it. It fetches no layer. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Warmer::warm`]. A delay is an error too.
+    pub async fn is_held(&self, permit: Permit<'_>, request: &WarmRequest) -> Result<bool, ServiceError> {
+        let (permit, target) = self.authorize(permit.caller(), request).await?;
+        let image = self.pull.manifest_within(permit, &target, &request.reference, Duration::ZERO).await?;
+        let mut contents = Contents::new();
+        self.collect_blobs(permit, &target, image, &request.platforms, &mut contents).await?;
+        if !request.everywhere {
+            let nowhere = self.transfer.stored_nowhere(contents.into_keys().collect()).await;
+            return Ok(nowhere.map_err(ServiceError::Transfer)?.is_empty());
+        }
+        let bytes = contents.values().fold(0, |sum: u64, len| sum.saturating_add(len.0));
+        let others = self.copy_to_other_nodes(&contents, None).await;
+        Ok(contents.iter().all(|(digest, len)| self.blobs.available_len(digest) >= *len)
+            && others.iter().all(|node| node.stored_bytes >= bytes))
     }
 
     fn remember(&self, warming: RecentWarming) {

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use crate::Transfer;
 
 /// Maximum number of digests in one request (33 KiB).
-const MAX_DIGESTS_PER_REQUEST: usize = 1_024;
+pub(super) const MAX_DIGESTS_PER_REQUEST: usize = 1_024;
 
 /// Asks another node for the lengths of the listed blobs. The node reports only blobs that it has completely.
 pub(crate) struct Lengths;

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use flotilla_aws::flotilla::{StartWarmingInput, WarmImage, WarmImageInput, WarmImageOutput};
+use flotilla_aws::flotilla::{EVICTED_AGAIN, StartWarmingInput, WarmImage, WarmImageInput, WarmImageOutput};
 use flotilla_base::ByteLen;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -40,7 +40,8 @@ const TERMINAL_WAIT_SECONDS: u64 = 1;
     flotilla cache warm -f images.txt --all-nodes       # before a rollout\n  \
     flotilla cache warm -f images.txt --background      # and `flotilla cache list` shows how far it is\n\n\
     Name images by their repository here, or by their own registry if a rule mirrors it. Images \
-    stay until their space is needed. If the command is interrupted, run it again and it continues.")]
+    stay until their space is needed. If the command is interrupted, run it again and it continues. A tag that has just \
+    moved at its upstream needs `flotilla rule refresh` first.")]
 pub struct WarmOptions {
     /// Images to fetch, named as clients pull them
     #[arg(value_name = "IMAGE", required_unless_present = "file")]
@@ -172,11 +173,15 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
         return jobs::start(&StartWarmingInput { images, platforms, all_nodes }, session).await;
     }
     let bar = Mutex::new(Bar { progress: Progress::new(), images: vec![ImageProgress::default(); images.len()] });
-    let warmed = stream::iter(images.into_iter().enumerate())
+    let mut warmed = stream::iter(images.into_iter().enumerate())
         .map(|(at, image)| warm(at, image, options, timeout, session, &bar))
         .buffered(IMAGES_AT_ONCE)
         .collect::<Vec<_>>()
         .await;
+    if warmed.len() > 1 {
+        let held = stream::iter(warmed.iter_mut().filter(|image| image.failure.is_none()));
+        held.for_each_concurrent(IMAGES_AT_ONCE, |image| check_again(image, options, session)).await;
+    }
     bar.into_inner().progress.end();
     let failures = warmed.iter().filter(|image| image.failure.is_some()).count();
     let warmed = WarmedImages { images: warmed };
@@ -199,7 +204,7 @@ async fn warm(
 ) -> WarmResult {
     let short_wait = bar.lock().progress.is_terminal().then_some(TERMINAL_WAIT_SECONDS);
     let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
-    let mut input = WarmImageInput { image, platforms, all_nodes, wait_seconds: short_wait };
+    let mut input = WarmImageInput { image, platforms, all_nodes, wait_seconds: short_wait, check_only: None };
     let (mut last, mut last_progress) = (WarmImageOutput::default(), Instant::now());
     let failure = loop {
         let called_at = Instant::now();
@@ -234,6 +239,17 @@ async fn warm(
         bar.lock().give_up(at);
     }
     WarmResult { image: input.image, output: last, failure }
+}
+
+/// Fails an image that the other images have displaced.
+async fn check_again(warmed: &mut WarmResult, options: &WarmOptions, session: &Session) {
+    let (image, platforms, all_nodes) = (warmed.image.clone(), options.platforms.clone(), options.all_nodes);
+    let input = WarmImageInput { image, platforms, all_nodes, wait_seconds: None, check_only: Some(true) };
+    // An error, such as a rate limit, does not show that the image has gone.
+    if session.call::<WarmImage>(&input).await.is_ok_and(|output| !output.done) {
+        (warmed.output.done, warmed.failure) = (false, Some(EVICTED_AGAIN.to_owned()));
+        warmed.output.nodes.iter_mut().for_each(|node| node.held_bytes = 0);
+    }
 }
 
 fn why_not_done(output: &WarmImageOutput) -> String {

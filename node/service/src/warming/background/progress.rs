@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use flotilla_aws::flotilla::EVICTED_AGAIN;
 use flotilla_base::{Timestamp, causes, codec};
+use flotilla_oci::{Name, Reference};
 use flotilla_registry::document::{FailedImage, MAX_BYTES, Warming, WarmingEnd, WarmingImage};
 
 use crate::{ServiceError, WarmProgress};
@@ -45,7 +47,7 @@ impl Attempt {
             Err(E::Denied { action, .. }) => return Self::Failed(format!("{} is not allowed", action.0)),
             Err(error) => return Self::Failed(causes(&error)),
         };
-        let stored = warmed.nodes.iter().fold(0u64, |sum, node| sum.saturating_add(node.stored_bytes));
+        let stored = stored_bytes(&warmed);
         if warmed.is_done {
             return warmed.skipped_attestation.map_or(Self::Complete(stored), |why| Self::Unattested(stored, why));
         }
@@ -115,6 +117,32 @@ pub(super) fn advance(
     warming
 }
 
+fn stored_bytes(warmed: &WarmProgress) -> u64 {
+    warmed.nodes.iter().fold(0, |sum, node| sum.saturating_add(node.stored_bytes))
+}
+
+/// Returns the images that [`advance`] will count as held, each with its bytes.
+pub(super) fn completed(
+    warming: &Warming,
+    fetched: &BTreeMap<usize, Result<WarmProgress, ServiceError>>,
+) -> Vec<((Name, Reference), u64)> {
+    let held = warming.waiting.iter().enumerate().filter_map(|(at, image)| {
+        let warmed = fetched.get(&at)?.as_ref().ok().filter(|it| it.is_done && it.skipped_attestation.is_none())?;
+        Some(((image.repository.clone(), image.reference.clone()), stored_bytes(warmed)))
+    });
+    held.collect()
+}
+
+/// Counts a held image as failed. A record that has no room for its name only loses the count.
+pub(super) fn fail_evicted(warming: &mut Warming, repository: Name, reference: Reference, bytes: u64) {
+    warming.held_images = warming.held_images.saturating_sub(1);
+    warming.held_bytes = warming.held_bytes.saturating_sub(bytes);
+    warming.failed.push(FailedImage { repository, reference, reason: EVICTED_AGAIN.to_owned() });
+    if codec::encode(0, warming).map_or(usize::MAX, |bytes| bytes.len()) + RECORD_OVERHEAD_BYTES > MAX_BYTES {
+        warming.failed.pop();
+    }
+}
+
 /// Returns the maximum length of a failure reason. It is chosen so that the job's stored record stays within its size
 /// limit even if all waiting images fail.
 fn reason_bytes(warming: &Warming) -> usize {
@@ -125,7 +153,6 @@ fn reason_bytes(warming: &Warming) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_oci::{Name, Reference};
     use flotilla_registry::{access::PrincipalArn, document::Requester};
 
     use super::*;

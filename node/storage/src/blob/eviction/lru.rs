@@ -171,17 +171,23 @@ impl SegmentedLru {
     /// `window_s` ago.
     pub(in crate::blob) fn record_use(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
         let at = self.find(digest)?;
+        (now_s.saturating_sub(self.slots[at as usize].used_s) >= self.window_s).then(|| self.count_use(at, now_s))
+    }
+
+    /// Like [`SegmentedLru::record_use`], but the use counts however recent the last one is.
+    pub(in crate::blob) fn protect(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
+        self.find(digest).map(|at| self.count_use(at, now_s))
+    }
+
+    fn count_use(&mut self, at: u32, now_s: u32) -> bool {
         let slot = &mut self.slots[at as usize];
         let since_s = now_s.saturating_sub(slot.used_s);
-        if since_s < self.window_s {
-            return None;
-        }
         let first = !std::mem::replace(&mut slot.used_twice, true);
         slot.used_s = now_s;
         let class = slot.class.max(LruClass::Protected);
         self.detach(at);
         self.attach_newest(at, class);
-        Some(first || since_s >= 60)
+        first || since_s >= 60
     }
 
     /// Returns when the blob was last used, in seconds. Several reads in quick succession count as one use, at the time

@@ -15,7 +15,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_runtime::Stat;
 
-use crate::blob::{open_blob::OpenBlob, store::Inner};
+use crate::blob::{BlobStore, open_blob::OpenBlob, store::Inner};
 
 const MINUTE_MS: u64 = 60_000;
 /// The mark on disk for a blob that was used more than once. Such a blob's file gets a modification time exactly this
@@ -57,6 +57,21 @@ pub(in crate::blob) fn read(stat: Stat, now: Timestamp) -> (bool, u32) {
     let age_s = now.0.saturating_sub(latest_use(stat.modified).0) / 1000;
     let used_s = START_S.saturating_sub(u32::try_from(age_s).unwrap_or(u32::MAX));
     (is_marked(stat.modified), used_s)
+}
+
+impl BlobStore {
+    /// Counts those of `digests` that are stored as used repeatedly, because they will soon be needed.
+    pub fn count_as_reused(&self, digests: &[Digest]) {
+        let now_s = self.0.lru_now_s();
+        for digest in digests {
+            let must_save = self.0.lru().protect(digest, now_s) == Some(true);
+            if must_save {
+                self.0.mark_later(*digest);
+            }
+        }
+        let protected_bytes = self.0.lru().protected_bytes();
+        self.0.metrics.set_protected(protected_bytes);
+    }
 }
 
 impl Inner {

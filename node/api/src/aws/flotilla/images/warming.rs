@@ -40,6 +40,10 @@ impl Handle for WarmImage {
         let platforms = platforms(&input.platforms)?;
         allow_warming(call, &repository).await?;
         let options = WarmRequest { repository, reference, platforms, everywhere: input.all_nodes };
+        if input.check_only == Some(true) {
+            let done = Box::pin(call.services().warm.is_held(call.permit, &options)).await?;
+            return Ok(WarmImageOutput { done, ..Default::default() });
+        }
         let wait = input.wait_seconds.map(Duration::from_secs);
         let warmed = call.services().warm.warm(call.permit, &options, wait).await?;
         let node_shape = |node: service::NodeWarmProgress| WarmedNode {
