@@ -77,8 +77,8 @@ impl Explain {
         if checked.is_ok() && holder != name {
             checked = self.servable.check_manifest(holder, reference.tag(), digest).await;
         }
-        if let (Ok(()), Some(digest)) = (&checked, digest)
-            && let Some((part, refusal)) = self.servable.blocked_part(holder, *digest)?
+        if checked.is_ok()
+            && let Some((part, refusal)) = self.servable.blocked_part(holder, digest, &examined.listed)?
         {
             (checked, concerns) = (Err(refusal), format!("; this concerns the index's image {part}"));
         }

@@ -65,6 +65,8 @@ pub struct Explanation {
     pub digest: Option<Digest>,
     /// The manifest that a pull would get, if that is known. The upstream may name another than the stored one.
     pub served: Option<Digest>,
+    /// The children that a live trial has found in the image's indexes, which need not be stored.
+    pub listed: Vec<Digest>,
     /// Whether the stored image could be pulled without its upstream.
     pub is_complete: Option<bool>,
     pub signatures: DescribedSignatures,

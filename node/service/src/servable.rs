@@ -90,14 +90,16 @@ impl Servable {
         self.blocks.check_digest(repository, digest, true)
     }
 
-    /// Returns the first blocked manifest that an image lists at any depth, with its refusal.
+    /// Returns the first blocked manifest that an image lists at any depth, or that is among `listed`, with its refusal.
     pub(crate) fn blocked_part(
         &self,
         name: &Name,
-        image: Digest,
+        image: Option<&Digest>,
+        listed: &[Digest],
     ) -> Result<Option<(Digest, ServiceError)>, StoreError> {
-        let parts = self.view.load().tables().with_parts(name, image)?;
-        Ok(parts.into_iter().skip(1).find_map(|part| Some((part, self.blocks.check(name, None, Some(&part)).err()?))))
+        let stored = image.map(|image| self.view.load().tables().with_parts(name, *image)).transpose()?;
+        let mut parts = stored.into_iter().flatten().skip(1).chain(listed.iter().copied());
+        Ok(parts.find_map(|part| Some((part, self.blocks.check(name, None, Some(&part)).err()?))))
     }
 
     /// Checks that a blob may be read.

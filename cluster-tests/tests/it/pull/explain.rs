@@ -264,3 +264,14 @@ fn explain_reports_the_access_decision_for_each_principal() {
     }
     pull(&client(&flotilla), APP, "latest", &image);
 }
+
+#[test]
+fn a_live_trial_fails_for_a_blocked_platform_of_an_index_that_is_not_stored() {
+    let platforms = ["amd64", "arm64"].map(|architecture| Image::oci_for(architecture, 119, &[100]));
+    let (_hub, flotilla) = with_image(&Image::index(platforms.to_vec()));
+    assert_eq!(explain(&flotilla, &[APP, "--live"]).0, 0);
+    flotilla.run(&["image", "block", &format!("{APP}@{}", platforms[1].digest()), "--reason", "bad"]);
+    let (code, explained) = explain(&flotilla, &[APP, "--live"]);
+    assert_eq!(code, 14, "{explained:#}");
+    assert!(step(&explained, "DECISION").to_string().contains(platforms[1].digest()));
+}

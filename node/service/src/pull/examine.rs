@@ -98,9 +98,10 @@ impl Pull {
         let archived = self.examine_archive(target, served, may_move && named.is_none())?;
         let withheld = archived.or(self.examine_hiding(target, reference, &cached, answer)?.map(of_rule));
         steps.push(withheld.unwrap_or_else(|| examine_tag(target, reference, &cached, exists)));
+        let mut listed = Vec::new();
         if let Some(origin) = target.origin.as_ref().filter(|_| live && upstream.finding != StepResult::Failed) {
             let served = served.map_or_else(|| reference.clone(), Reference::Digest);
-            let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served)).await?);
+            let mut tried = of_rule(Box::pin(self.try_layers(&target.repository, origin, served, &mut listed)).await?);
             if digest.is_some() {
                 tried.text = format!("{}; {}", of_blobs.text, tried.text);
             }
@@ -110,7 +111,7 @@ impl Pull {
         }
         steps.extend([of_rule(upstream), of_blobs]);
         let repository = Some(target.repository.clone());
-        Ok(Explanation { repository, steps, blobs, digest, served, ..Explanation::default() })
+        Ok(Explanation { repository, steps, blobs, digest, served, listed, ..Explanation::default() })
     }
 
     /// Returns whether the reference can be served without the upstream.

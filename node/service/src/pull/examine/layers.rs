@@ -38,15 +38,17 @@ struct Trial<'a> {
 }
 
 impl Pull {
-    /// Returns the step that says whether the upstream delivers the missing blobs of an image.
+    /// Returns the step that says whether the upstream delivers the missing blobs of an image. Adds the children of
+    /// its indexes to `listed`.
     pub(super) async fn try_layers(
         &self,
         repository: &Name,
         origin: &Origin,
         image: Reference,
+        listed: &mut Vec<Digest>,
     ) -> Result<ExplainedStep, ServiceError> {
         let trial = Trial { pull: self, repository, origin };
-        let why = match timeout(TIME_LIMIT, trial.run(image)).await {
+        let why = match timeout(TIME_LIMIT, trial.run(image, listed)).await {
             Ok(Ok(text)) => return Ok(ExplainedStep::ok(Step::Blobs, text)),
             Ok(Err(Stop::TooLarge)) => return Ok(ExplainedStep::skipped(Step::Blobs, "it has too many parts to try")),
             Ok(Err(Stop::Local(error))) => return Err(error),
@@ -59,12 +61,13 @@ impl Pull {
 }
 
 impl Trial<'_> {
-    async fn run(&self, image: Reference) -> Result<String, Stop> {
+    async fn run(&self, image: Reference, listed: &mut Vec<Digest>) -> Result<String, Stop> {
         let (mut waiting, mut blobs, mut platforms) = (vec![image], BTreeMap::new(), Vec::new());
         for _ in 0..MAX_MANIFESTS {
             let Some(reference) = waiting.pop() else { break };
             let (manifest, bytes) = self.manifest(&reference).await?;
             blobs.extend(manifest.blobs.iter().map(|blob| (blob.digest, blob.size)));
+            listed.extend(manifest.child_digests());
             for (child, label) in self.children(&manifest, &bytes).map_err(Stop::Local)? {
                 waiting.push(Reference::Digest(child));
                 platforms.push(label);
