@@ -249,6 +249,12 @@ impl CacheRules {
         names.flat_map(|name| hosts.iter().filter_map(move |host| format!("{host}/{name}").parse().ok())).collect()
     }
 
+    /// Returns the names of a cached repository at its upstream that have the host with which `typed` begins.
+    pub fn upstream_names_like(&self, repository: &Name, typed: &str) -> Vec<Name> {
+        let Some(first) = typed.split('/').next().filter(|first| looks_like_host(first)) else { return Vec::new() };
+        self.upstream_names(repository, |host| host == first)
+    }
+
     /// Returns the repositories that cache `name`, if it begins with the host of an upstream.
     pub fn caches_of(&self, name: &Name) -> Vec<Name> {
         let Some((host, rest)) = name.as_str().split_once('/') else { return Vec::new() };

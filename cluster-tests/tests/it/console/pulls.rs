@@ -10,7 +10,7 @@ use super::{
     sessions::{cookie, sign_in, values_after},
 };
 use crate::support::{
-    common::{WAIT_TIMEOUT, manifest_path},
+    common::{APP, WAIT_TIMEOUT, client, manifest_path, pull, with_image},
     push,
 };
 
@@ -76,4 +76,20 @@ fn a_member_finds_the_teams_pulls_on_another_node_which_is_named_while_it_is_sto
         let rows = table.lines().skip(1).map(|row| row.split_whitespace().collect::<Vec<_>>());
         rows.map(|row| (row[3], row[5])).eq([("team/app:v1", "1"), ("team/app", "0"), ("team/app:v1", "1")])
     });
+}
+
+#[test]
+fn pulls_are_found_in_both_spellings_and_below_a_prefix_at_their_upstream() {
+    let image = Image::oci(2, &[100]);
+    let (_hub, flotilla) = with_image(&image);
+    for name in [APP, "docker-hub/app"] {
+        pull(&client(&flotilla), name, "latest", &image);
+    }
+    for query in [&["docker.io/"][..], &["--prefix", "docker.io/library"], &[APP]] {
+        wait_for(query[0], WAIT_TIMEOUT, || {
+            let found = flotilla.run(&[&["pulls"], query].concat());
+            found.contains(APP) && found.contains("docker-hub/app")
+        });
+    }
+    assert!(!flotilla.run(&["pulls", "docker.io/other/"]).contains("docker-hub"));
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use flotilla_base::{RequestId, Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name, Tag};
+use flotilla_oci::{Digest, Manifest, Name, Tag, looks_like_host};
 use flotilla_registry::access::{Action, PrincipalArn};
 use flotilla_state::View;
 use ipnet::IpNet;
@@ -103,22 +103,20 @@ impl<'a> Filter<'a> {
         may_see: &'a dyn Fn(&Name) -> bool,
     ) -> Self {
         let is_plain = |text: &String| !text.contains(|c: char| c.is_control() || c == '"' || c == '\\');
+        let has_host = |prefix: &Name| prefix.as_str().split('/').next().is_some_and(looks_like_host);
+        let spellings = query.repository.as_ref().map(|name| view.rules.spellings(name)).unwrap_or_default();
         let needles = [
-            query.repository.as_ref().map(|name| match name.as_str().rsplit_once('/') {
+            query.repository.as_ref().map(|name| match outcome == PullOutcome::Failed || spellings.len() > 1 {
                 // Only the last segment is the same in all spellings, and without a mirrored registry.
-                split if outcome == PullOutcome::Failed => format!("{}\"", split.map_or(name.as_str(), |it| it.1)),
-                _ => format!("\"{name}\""),
+                true => format!("{}\"", name.as_str().rsplit_once('/').map_or(name.as_str(), |it| it.1)),
+                false => format!("\"{name}\""),
             }),
-            query.prefix.as_ref().map(|prefix| format!("\"{prefix}/")),
+            query.prefix.as_ref().filter(|prefix| !has_host(prefix)).map(|prefix| format!("\"{prefix}/")),
             query.tag.as_ref().filter(|_| outcome == PullOutcome::Served).map(|tag| format!("\"{tag}\"")),
             query.principal.clone().filter(is_plain),
             query.network.filter(|it| it.prefix_len() == it.max_prefix_len()).map(|it| it.addr().to_string()),
         ];
         let needles = needles.into_iter().flatten().collect();
-        let spellings = match &query.repository {
-            Some(name) if outcome == PullOutcome::Failed => view.rules.spellings(name),
-            name => Vec::from_iter(name.clone()),
-        };
         Self { query, view, may_see, spellings, needles, parts: HashMap::new(), repositories: HashMap::new() }
     }
 
@@ -173,20 +171,21 @@ impl<'a> Filter<'a> {
 
     fn has_wanted_members(&self, line: &Line<'_>) -> bool {
         let query = self.query;
-        let is_below =
-            |prefix: &Name| line.repository.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.starts_with('/'));
         let unmapped = line.failure.as_ref().and_then(|failure| Some((failure.namespace.as_deref()?, line.repository)));
         let is_unmapped = |name: &Name| unmapped.is_some() && name.as_str().split_once('/') == unmapped;
         let is_named = self.spellings.iter().any(|name| name.as_str() == line.repository);
         query.repository.as_ref().is_none_or(|name| is_named || is_unmapped(name))
-            && query.prefix.as_ref().is_none_or(is_below)
             && query.principal.as_ref().is_none_or(|text| line.principal.contains(text.as_str()))
             && query.network.is_none_or(|network| line.address.is_some_and(|address| network.contains(&address)))
     }
 
     fn wanted_digests(&self, repository: &str) -> Result<Option<Vec<String>>, StoreError> {
         let Ok(name) = repository.parse() else { return Ok(None) };
-        if !(self.may_see)(&name) {
+        let is_below = |prefix: &Name| {
+            let names = self.view.rules.upstream_names_like(&name, prefix.as_str());
+            names.iter().chain([&name]).any(|name| name.parents().any(|parent| parent == *prefix))
+        };
+        if !self.query.prefix.as_ref().is_none_or(is_below) || !(self.may_see)(&name) {
             return Ok(None);
         }
         let (mut digests, mut examined) = (Vec::from_iter(self.query.digest), 0);
