@@ -101,7 +101,8 @@ async fn list(name: &str, session: &Session) -> Result<Report, CliError> {
     let mut rows = Vec::new();
     for used in &found.uses {
         let row = |workload: String, state: String| {
-            let tags = if used.image_tags.is_empty() { "-".to_owned() } else { used.image_tags.join(",") };
+            let none = if used.deleted { "(deleted)" } else { "-" };
+            let tags = if used.image_tags.is_empty() { none.to_owned() } else { used.image_tags.join(",") };
             [tags, short_digest(&used.image_digest), used.cluster_name.clone(), workload, state]
         };
         for Workload { namespace, kind, name, running } in &used.workloads {

@@ -9,6 +9,7 @@ pub(crate) mod packages;
 pub(crate) mod search;
 pub(crate) mod status;
 mod unsearched;
+mod unstored;
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use flotilla_registry::{
     image::ImageRecord,
     scan::{INSTALL_HINT, Severity, unscannable_type},
 };
-use flotilla_runtime::{Clock, Published};
+use flotilla_runtime::{Blocking, Clock, Published};
 use flotilla_state::{Op, View};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -50,6 +51,7 @@ const SBOM_WAIT: Duration = Duration::from_secs(20);
 pub struct Scans {
     started: Instant,
     clock: Clock,
+    blocking: Blocking,
     view: Published<View>,
     health: Published<Health>,
     policy: Arc<PolicyEngine>,
@@ -72,7 +74,8 @@ pub enum NotStarted {
 impl Scans {
     pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
         let (clock, view, health) = (parts.host.clock.clone(), parts.view.clone(), parts.health.clone());
-        Self { started: Instant::now(), clock, view, health, policy, blobs, keys: parts.keys.clone(), proposer }
+        let (blocking, keys) = (parts.host.blocking, parts.keys.clone());
+        Self { started: Instant::now(), clock, blocking, view, health, policy, blobs, keys, proposer }
     }
 
     /// Starts the scan of an image, or of the images of an index. With enhanced scanning, only a failed scan can be

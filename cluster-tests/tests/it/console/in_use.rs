@@ -12,6 +12,8 @@ use crate::support::{
     push,
 };
 
+const UNSTORED: &str = "In use, but deleted or without a stored platform: 1 image.";
+
 fn used(workload: &str, image: &str, image_id: Option<String>) -> Value {
     let workloads = json!([{"namespace": "shop", "kind": "Deployment", "name": workload, "running": true}]);
     json!({"image": image, "imageId": image_id, "workloads": workloads})
@@ -85,6 +87,10 @@ fn lifecycle_rules_spare_a_running_image_whose_tag_has_moved_and_a_deletion_warn
 
     let deleted = run(&cluster, &format!("image delete app@{}", running.digest()));
     assert!(deleted.contains("is in use, and new pods may fail to pull it: prod: shop/Deployment/web"), "{deleted}");
+    assert_eq!(report(&reporter, true, &pod)["unknown"], 1);
+    let listed = run(&cluster, &format!("in-use list app@{}", running.digest()));
+    assert!(listed.contains("(deleted)") && listed.contains("running"), "{listed}");
+    assert!(run(&cluster, "image affected CVE-2023-4911").contains(UNSTORED));
     push::image(&node, "app", running.digest(), &running);
     push::image(&node, "app", "v2", &Image::oci(5, &[100]));
 
@@ -135,4 +141,21 @@ fn a_report_below_level_14_is_refused_with_the_cause() {
     let cluster = Builder::new(crate::FLOTILLA_PREVIOUS, 1).start();
     let refusal = cluster.aws(0).try_flotilla("ReportImagesInUse", &json!({"clusterName": "prod"})).unwrap_err();
     assert!(refusal.to_string().contains("from level 14 on"), "{refusal}");
+}
+
+#[test]
+fn a_search_counts_a_running_index_that_has_no_stored_platform() {
+    let (hub, index) = (Upstream::start(), Image::index(vec![Image::oci(6, &[100])]));
+    hub.put("library/app", "latest", &index);
+    let cluster = Builder::new(crate::FLOTILLA, 1).upstream(DOCKER_HUB, &hub).start();
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    run(&cluster, "rule update docker-hub --prefetch none");
+    assert_eq!(push::root(&cluster, 0).get(&format!("/v2/{APP}/manifests/latest")).status, 200);
+    wait_for("its mark", WAIT_TIMEOUT, || {
+        report(&cluster.aws(0), true, &[used("web", &format!("localhost/{APP}"), None)])["marked"] == 1
+    });
+    for (prefix, is_counted) in [("docker-hub", true), ("docker.io/library", true), ("docker.io/other", false)] {
+        let found = run(&cluster, &format!("image affected CVE-2023-4911 --prefix {prefix}"));
+        assert_eq!(found.contains(UNSTORED) && found.contains("1 image not searched"), is_counted, "{found}");
+    }
 }

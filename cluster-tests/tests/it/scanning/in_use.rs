@@ -29,6 +29,8 @@ fn a_finding_in_a_child_runs_where_its_index_runs() {
     let browser = node.with("Cookie", &cookie);
     let pages = ["?id=CVE-2023-4911", "/packages?package=libc6"].map(|rest| format!("/console/findings{rest}"));
     let commands = ["image show team/app", "image affected CVE-2023-4911", "image affected --package glibc --wait"];
+    assert!(fixture.must("image affected --package glibc --exact --wait").contains("libc6"), "a source's whole name");
+    assert!(!fixture.must("image affected --package glib --exact").contains("libc6"));
     let texts = commands.map(|line| fixture.must(line));
     for text in texts.into_iter().chain(pages.map(|path| browser.get(&path).text())) {
         assert!(text.contains("prod: shop/Deployment/web"), "{text}");

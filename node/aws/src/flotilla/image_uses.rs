@@ -102,6 +102,8 @@ shapes! {
         last_in_use_at: f64,
         /// Whether the cluster has stopped using the image. Retention still spares it for some days.
         ended: bool,
+        /// Whether the registry no longer has the image.
+        deleted: bool,
     }
 
     ListImageReportersInput {}

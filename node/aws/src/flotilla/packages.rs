@@ -65,7 +65,7 @@ shapes! {
     }
 
     FindImagesInput {
-        /// Whether `package` is a whole name, with or without its Maven group.
+        /// Whether `package` is the whole name of a package or its source, with or without its Maven group.
         exact: bool,
         /// Whether to answer within about 50 ms instead of two seconds.
         quick: bool,
@@ -107,6 +107,8 @@ shapes! {
         unchecked_jars: u64,
         /// The images, unsearched or outdated, whose scan is queued or running.
         pending: u64,
+        /// The images in use that were deleted, or are an index without a stored platform.
+        unstored: u64,
     }
 
     ScanImagesInput {
@@ -154,7 +156,7 @@ impl SearchCoverage {
 
     /// Returns whether `ScanImages` may improve the answer.
     pub fn needs_scans(&self) -> bool {
-        self.not_searched() + self.outdated > self.pending + self.unchecked_jars
+        self.not_searched() + self.outdated > self.pending + self.unchecked_jars + self.unstored
     }
 
     /// Describes the coverage in sentences. The first gives the totals, and the others give the causes.
@@ -165,11 +167,12 @@ impl SearchCoverage {
             (false, 0) => "an unknown number".to_owned(),
             (false, others) => format!("at least {}", images(others)),
         };
-        let unscanned = self.not_searched().saturating_sub(self.incomplete + self.unchecked_jars);
+        let unscanned = self.not_searched().saturating_sub(self.incomplete + self.unchecked_jars + self.unstored);
         let causes = [
             (unscanned, if self.percent < 100 { "Not reached or not scanned yet" } else { "Not scanned yet" }),
             (self.incomplete, "With a failed, partial or unreadable scan"),
             (self.unchecked_jars, "Searched only in part, because JARs need the Java index of enhanced scanning"),
+            (self.unstored, "In use, but deleted or without a stored platform"),
             (self.outdated, "Scanned with an older database that may lack this vulnerability"),
             (self.pending, "Queued for a scan"),
         ];

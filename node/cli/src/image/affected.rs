@@ -109,7 +109,8 @@ pub(super) async fn run(options: AffectedOptions, session: &Session) -> Result<R
     let AffectedOptions { id: vulnerability_id, package, version, exact, prefix, scan, wait } = options;
     let prefix = match prefix {
         Some(pulled) if pulled.split_once('/').is_some_and(|(host, _)| host.contains('.')) => {
-            Some(names::image(&pulled, session).await.map_or(pulled, |image| image.repository))
+            let resolved = names::image_for(names::Purpose::Cover, &pulled, session).await;
+            Some(resolved.map_or(pulled, |image| image.repository))
         }
         prefix => prefix,
     };

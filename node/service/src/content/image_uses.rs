@@ -46,6 +46,7 @@ pub struct FoundUse {
     pub tags: Vec<Tag>,
     pub mark: ImageMark,
     pub last_in_use_at: Timestamp,
+    pub is_deleted: bool,
 }
 
 pub struct UsePage {
@@ -93,10 +94,11 @@ impl ImageUses {
         let (policy, pull, permit, name) =
             (self.policy.clone(), self.pull.clone(), permit.into_owned(), cluster.clone());
         let compare = move || {
-            let (marks, unknown) = names::resolve(&view, &pull, &policy, permit.as_permit(), images)?;
-            let (reported, mut stored) = (Reported { marked: marks.len(), unknown }, changes::Marks::new());
+            let mut stored = changes::Marks::new();
             view.tables()
                 .visit_marks(&name, |repository, digest, mark| drop(stored.insert((repository, digest), mark)))?;
+            let (marks, unknown) = names::resolve(&view, &pull, &policy, permit.as_permit(), &stored, images)?;
+            let reported = Reported { marked: marks.len(), unknown };
             Ok::<_, ServiceError>((reported, changes::between(stored, marks, is_complete, now)))
         };
         let (reported, changes) = self.host.blocking.run(compare).await?;
@@ -209,10 +211,11 @@ fn uses(
                 return Ok(found);
             }
             // A mark outlives a deletion, so that it protects the image again if that returns.
-            if tables.image(repository, &digest)?.is_some() {
+            let is_deleted = tables.image(repository, &digest)?.is_none();
+            if !is_deleted || mark.ended_at.is_none() {
                 let (tags, last_in_use_at) =
                     (tables.known_tags(repository, &digest)?, mark.ended_at.unwrap_or(reported_at));
-                found.push(FoundUse { cluster: cluster.clone(), digest, tags, mark, last_in_use_at });
+                found.push(FoundUse { cluster: cluster.clone(), digest, tags, mark, last_in_use_at, is_deleted });
             }
         }
     }

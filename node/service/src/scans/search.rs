@@ -109,7 +109,11 @@ impl SearchPosition {
             Cursor::After((digest, _)) => first_byte(digest).unwrap_or_default() * 100 / 256,
             Cursor::End => 100,
         };
-        SearchCoverage { percent, total: self.tally.total.max(self.tally.searched + self.unknown), ..self.tally }
+        SearchCoverage {
+            percent,
+            total: self.tally.total.max(self.tally.searched + self.tally.unstored + self.unknown),
+            ..self.tally
+        }
     }
 }
 
@@ -143,7 +147,7 @@ impl Scans {
                 }
                 tokio::task::coop::consume_budget().await;
                 (position.scans, passed) = (Cursor::After((digest, repository.clone())), passed + 1);
-                if !covers(&query.prefix, &repository) {
+                if !covers(&view, &query.prefix, &repository) {
                     continue;
                 }
                 let image = view.tables().image(&repository, &digest)?.filter(|image| !image.media_type.is_index());
@@ -210,13 +214,15 @@ impl Scans {
 
 /// Returns whether a package or its source has the [`folded`] name `text` and one of the `versions`.
 fn is_sought(package: &ImagePackage, text: &str, is_exact: bool, versions: &Versions) -> bool {
-    if is_exact {
-        let name = folded(&package.name);
-        return (name == text || name.rsplit(':').next() == Some(text))
-            && versions.contains(&package.kind, &package.version);
-    }
-    mentions(package, text)
-        && package.source_version.iter().chain([&package.version]).any(|it| versions.contains(&package.kind, it))
+    let is_whole = |name: &String| {
+        let name = folded(name);
+        name == text || name.rsplit(':').next() == Some(text)
+    };
+    let is_named = match is_exact {
+        true => package.source_name.iter().chain([&package.name]).any(is_whole),
+        false => mentions(package, text),
+    };
+    is_named && package.source_version.iter().chain([&package.version]).any(|it| versions.contains(&package.kind, it))
 }
 
 /// Counts one image. `read` is its result, if the search could read that.

@@ -33,9 +33,10 @@ const TIME_PER_CALL: Duration = Duration::from_secs(5);
 /// A repository, and the last of its images that was examined.
 pub type QueuePosition = (Name, Option<Digest>);
 
-/// Returns whether a repository is below the prefix, or has it as its name.
-pub(super) fn covers(prefix: &Prefix, repository: &Name) -> bool {
-    prefix.rest(repository).is_some() || prefix.as_str() == repository.as_str()
+/// Returns whether a repository is below the prefix, or has it as its name, here or at its upstream.
+pub(super) fn covers(view: &View, prefix: &Prefix, repository: &Name) -> bool {
+    let is_covered = |name: &Name| prefix.rest(name).is_some() || prefix.as_str() == name.as_str();
+    is_covered(repository) || view.rules.upstream_names_like(repository, prefix.as_str()).iter().any(is_covered)
 }
 
 pub(super) fn newest_database(view: &View) -> Result<Option<Timestamp>, StoreError> {
@@ -57,7 +58,7 @@ impl Scans {
             let last = view.repository_names.visit(position.repositories.after(), PAGE_SIZE, |name, summary| {
                 let needed = if summary.policy.is_some() { Within::ByRepositoryPolicy } else { Within::Maybe };
                 visited += 1;
-                if summary.images > 0 && covers(prefix, name) && reach.of_name(name.as_str()) >= needed {
+                if summary.images > 0 && covers(&view, prefix, name) && reach.of_name(name.as_str()) >= needed {
                     candidates.push((name.clone(), summary.images));
                 }
             });
@@ -69,6 +70,10 @@ impl Scans {
                 }
             }
             position.repositories = last.filter(|_| visited == PAGE_SIZE).map_or(Cursor::End, Cursor::After);
+            if position.repositories.has_ended() {
+                position.tally.unstored = self.count_unstored(authorizer, prefix).await?;
+                position.tally.total += position.tally.unstored;
+            }
             // Below level 14, the state does not count images.
             position.tally.counted = position.repositories.has_ended() && view.meta.knows_teams();
             if Instant::now() > deadline {
@@ -105,7 +110,7 @@ impl Scans {
         while let Some((name, after)) = next.take_if(|_| start.elapsed() < TIME_PER_CALL && !done.queue_full) {
             tokio::task::yield_now().await;
             next = following(Some(&name));
-            let stored = if covers(prefix, &name) { view.tables().repository(&name)? } else { None };
+            let stored = if covers(&view, prefix, &name) { view.tables().repository(&name)? } else { None };
             let Some(stored) = stored else { continue };
             if !authorizer.is_allowed(START_SCAN, &stored)? {
                 done.denied_repositories += u64::from(authorizer.is_allowed(READ_FINDINGS, &stored)?);

@@ -93,6 +93,7 @@ pub(super) fn use_shape(found: FoundUse) -> ImageUse {
         more_workloads: found.mark.more_workloads,
         last_in_use_at: found.last_in_use_at.seconds(),
         ended: found.mark.ended_at.is_some(),
+        deleted: found.is_deleted,
     }
 }
 

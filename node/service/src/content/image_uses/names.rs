@@ -31,23 +31,27 @@ pub struct PodImageName {
 }
 
 /// Returns the marks for `images`, and the positions of the images that are not stored. An image in a repository on
-/// which the caller lacks the permit's action counts as not stored.
+/// which the caller lacks the permit's action counts as not stored. A deleted image keeps its mark while it runs.
 pub(super) fn resolve(
     view: &View,
     pull: &Pull,
     policy: &PolicyEngine,
     permit: Permit<'_>,
+    earlier: &Marks,
     images: Vec<PodImage>,
 ) -> Result<(Marks, Vec<usize>), ServiceError> {
     let (tables, authorizer) = (view.tables(), policy.authorizer(permit.caller())?);
     let migrations = tables.documents(Family::Migration, None, Family::Migration.limit())?;
     let migrations: Vec<_> = migrations.iter().filter_map(|it| Some(&Migration::of(&it.document)?.settings)).collect();
     // A name can stand for several images: one that a rule has cached, and the copies that migrations have made.
-    let find = |image: &PodImageName, reference: &Reference| -> Result<BTreeSet<(Name, Digest)>, ServiceError> {
+    let find = |image: &PodImageName, reference: &Reference, with_deleted: bool| -> Result<BTreeSet<_>, ServiceError> {
         let stored_in = |repository: Name| -> Result<Option<(Name, Digest)>, ServiceError> {
             let digest = match reference {
                 Reference::Tag(tag) => tables.tag(&repository, tag)?.map(|record| record.digest),
-                Reference::Digest(digest) => tables.image(&repository, digest)?.map(|record| record.digest),
+                Reference::Digest(digest) => {
+                    let is_marked = earlier.contains_key(&(repository.clone(), *digest));
+                    (is_marked && with_deleted || tables.image(&repository, digest)?.is_some()).then_some(*digest)
+                }
             };
             let (Some(digest), Some(stored)) = (digest, tables.repository(&repository)?) else { return Ok(None) };
             Ok(authorizer.is_allowed(permit.action(), &stored)?.then_some((repository, digest)))
@@ -89,20 +93,29 @@ pub(super) fn resolve(
     };
     let (mut marks, mut unknown) = (Marks::new(), Vec::new());
     for (at, PodImage { named, running, mut workloads, more_workloads }) in images.into_iter().enumerate() {
-        let mut found = BTreeSet::new();
-        // A runtime that has pulled one digest under several names may put any of them into the status.
-        for image in named.iter().chain(&running) {
-            if found.is_empty() {
-                found = find(image, &running.as_ref().unwrap_or(image).reference)?;
+        let find_used = |with_deleted| -> Result<BTreeSet<(Name, Digest)>, ServiceError> {
+            // A runtime that has pulled one digest under several names may put any of them into the status.
+            for image in named.iter().chain(&running) {
+                let found = find(image, &running.as_ref().unwrap_or(image).reference, with_deleted)?;
+                if !found.is_empty() {
+                    return Ok(found);
+                }
+            }
+            Ok(BTreeSet::new())
+        };
+        let mut found = find_used(false)?;
+        if found.is_empty() {
+            unknown.push(at);
+            for image in find_used(true)? {
+                add_workloads(marks.entry(image).or_default(), workloads.clone(), more_workloads);
             }
         }
-        unknown.extend(found.is_empty().then_some(at));
         // The workload's next pod would pull the name. That matters if it is pinned, or if what runs is not stored.
         if let Some(named) =
             named.filter(|named| running.is_some() && (found.is_empty() || named.reference.tag().is_none()))
         {
             workloads.iter_mut().for_each(|workload| workload.is_running &= !found.is_empty());
-            found.extend(find(&named, &named.reference)?);
+            found.extend(find(&named, &named.reference, false)?);
         }
         for image in found {
             add_workloads(marks.entry(image).or_default(), workloads.clone(), more_workloads);
