@@ -108,6 +108,17 @@ pub(crate) async fn scope(text: &str, session: &Session) -> Result<String, CliEr
     Ok(format!("{text}/"))
 }
 
+/// Returns whether a name has repositories below it, and can mean none itself.
+pub(crate) async fn is_only_prefix(text: &str, session: &Session) -> bool {
+    let Ok(typed) = TypedName::parse(text, session.client.endpoint().authority()) else { return false };
+    let is_prefix = |found: ResolvedImageName| found.prefix && !found.host_assumed && found.matches.is_empty();
+    let is_prefix = typed.name == text && typed.ask(Purpose::Read, session).await.is_ok_and(is_prefix);
+    if is_prefix {
+        note(&format!("{text} is the prefix {text}/"));
+    }
+    is_prefix
+}
+
 /// Reads `shop`, `shop/` or `shop/*` as `shop`.
 pub(crate) fn prefix(text: &str) -> Result<String, String> {
     let name = text.strip_suffix("/*").or_else(|| text.strip_suffix('/')).unwrap_or(text);

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use cluster_tests::{Image, cluster::Builder, wait_for};
+use cluster_tests::{Image, aws::Aws, cluster::Builder, wait_for};
 use serde_json::json;
 
 use super::{
@@ -91,5 +91,29 @@ fn pulls_are_found_in_both_spellings_and_below_a_prefix_at_their_upstream() {
             found.contains(APP) && found.contains("docker-hub/app")
         });
     }
+    assert!(flotilla.run(&["pulls", "docker-hub"]).contains(APP));
+    let session = flotilla.client().with("Cookie", &cookie(&sign_in(&flotilla.client(), &Aws::root(&flotilla))));
+    let (whole, short) = (&image.digest()[7..], &image.digest()[7..19]);
+    for (repository, image, is_found) in [
+        ("", whole, true),
+        (APP, short, true),
+        (APP, &format!("sha256:{short}"), true),
+        ("docker-hub/*", "", true),
+        (&format!("{APP}:latest"), "", true),
+        (&format!("{APP}:other"), "", false),
+    ] {
+        let page = session.get(&format!("/console/pulls?repository={repository}&image={image}")).text();
+        assert_eq!(page.contains("1 download"), is_found, "{repository} {image}: {page}");
+    }
+    assert!(session.get(&format!("/console/pulls?image={short}")).text().contains("needs its repository"));
     assert!(!flotilla.run(&["pulls", "docker.io/other/"]).contains("docker-hub"));
+}
+
+#[test]
+fn the_filter_of_rollouts_takes_a_short_name() {
+    let image = Image::oci(3, &[100]);
+    let (_hub, flotilla) = with_image(&image);
+    flotilla.run(&["cache", "warm", APP]);
+    let session = flotilla.client().with("Cookie", &cookie(&sign_in(&flotilla.client(), &Aws::root(&flotilla))));
+    assert!(session.get("/console/rollouts?name=app").text().contains(APP));
 }

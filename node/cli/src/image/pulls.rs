@@ -71,6 +71,11 @@ pub(crate) async fn run(mut options: PullsOptions, session: &Session) -> Result<
         let invalid = |why| CliError::Usage(format!("'{prefix}' is not a prefix: {why}"));
         options.prefix = Some(names::prefix(&prefix).map_err(invalid)?);
     }
+    if let Some(text) = options.image.as_deref().filter(|_| options.prefix.is_none())
+        && names::is_only_prefix(text, session).await
+    {
+        options.prefix = options.image.take();
+    }
     let (limit, only_failed, typed) = (options.limit, options.failed, options.image.clone());
     let input = input(options, session).await?;
     let served = if only_failed { ListPullsOutput::default() } else { search(input.clone(), limit, session).await? };

@@ -3,6 +3,7 @@
 pub(super) mod failures;
 
 use flotilla_base::Timestamp;
+use flotilla_oci::Digest;
 
 use super::{image, prelude::*, repositories};
 
@@ -11,25 +12,40 @@ const LEGEND: &str = "Newest first. One row counts a client's repeats within ten
 
 /// Number of failed pulls that are shown above the served ones.
 const LATEST_FAILURES: i64 = 5;
+/// Number of digits of a digest that the pages print.
+const SHORT_DIGEST_DIGITS: usize = 12;
 
 pub(crate) async fn list(cx: &Context<'_>) -> Reply {
-    let meant = other_meaning(cx).await;
+    let named = typed(cx, "repository").unwrap_or_default();
+    let (name, reference) = split_reference(named.strip_suffix('*').filter(|it| it.ends_with('/')).unwrap_or(&named));
+    let name = Some(name.to_owned()).filter(|name| !name.is_empty());
+    let meant = other_meaning(cx, name.clone()).await;
     let page = match &meant {
         Some(name) => Page::new("Pulls").intro(format!("These are the pulls of {name}.")),
         None => Page::new("Pulls"),
     };
-    let input = match meant.or_else(|| typed(cx, "repository")) {
+    let input = match meant.or(name) {
         Some(prefix) if prefix.ends_with('/') => ListPullsInput { prefix: Some(prefix), ..Default::default() },
         repository_name => ListPullsInput { repository_name, ..Default::default() },
     };
     let fields = vec![Field::text("repository", "Repository or prefix/"), Field::text("image", "Tag or digest")];
-    Ok(search(cx, page, fields, with_image(cx, input)).await.into())
+    let image = typed(cx, "image").or(reference.map(str::to_owned));
+    Ok(search(cx, page, fields, with_image(cx, image, input).await).await.into())
+}
+
+/// Splits `NAME:TAG` and `NAME@DIGEST`. As in a pull, a digest overrides the tag.
+fn split_reference(text: &str) -> (&str, Option<&str>) {
+    let (rest, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+    match rest.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')) {
+        Some((name, tag)) => (name, digest.or(Some(tag))),
+        None => (rest, digest),
+    }
 }
 
 /// Returns the repository or prefix for which the typed name stands, as `postgres` does for its cache. A name that has
 /// records of its own stands for itself, even if no such repository exists.
-async fn other_meaning(cx: &Context<'_>) -> Option<String> {
-    let name = typed(cx, "repository").filter(|name| !name.ends_with('/'))?;
+async fn other_meaning(cx: &Context<'_>, name: Option<String>) -> Option<String> {
+    let name = name.filter(|name| !name.ends_with('/'))?;
     let input = ResolveImageNameInput { name: name.clone(), ..Default::default() };
     let found = cx.call::<ResolveImageName>(&input).await.ok()?;
     let stored = found.matches.into_iter().next().map(|it| it.repository_name);
@@ -50,7 +66,8 @@ pub(crate) async fn of_repository(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
     let input = ListPullsInput { repository_name: Some(name.to_owned()), ..Default::default() };
     let fields = vec![Field::new("name", "", Control::Hidden), Field::text("image", "Tag or digest")];
-    Ok(search(cx, repositories::repository_page(cx, name), fields, with_image(cx, input)).await.into())
+    let input = with_image(cx, typed(cx, "image"), input).await;
+    Ok(search(cx, repositories::repository_page(cx, name), fields, input).await.into())
 }
 
 pub(crate) async fn of_image(cx: &Context<'_>) -> Reply {
@@ -62,14 +79,38 @@ pub(crate) async fn of_image(cx: &Context<'_>) -> Reply {
     };
     let digest = Field::new("digest", "", Control::Hidden).value(&image.image_digest);
     let fields = vec![Field::new("name", "", Control::Hidden), digest];
-    Ok(search(cx, image::image_page(cx, &image), fields, input).await.into())
+    Ok(search(cx, image::image_page(cx, &image), fields, Ok(input)).await.into())
 }
 
-fn with_image(cx: &Context<'_>, input: ListPullsInput) -> ListPullsInput {
-    match typed(cx, "image") {
-        Some(digest) if digest.contains(':') => ListPullsInput { image_digest: Some(digest), ..input },
-        image_tag => ListPullsInput { image_tag, ..input },
+/// Adds a tag, or a digest in any form that the pages print.
+async fn with_image(
+    cx: &Context<'_>,
+    image: Option<String>,
+    input: ListPullsInput,
+) -> Result<ListPullsInput, ApiError> {
+    let Some(image) = image else { return Ok(input) };
+    let digest = if image.contains(':') { image.clone() } else { format!("sha256:{image}") };
+    if digest.parse::<Digest>().is_ok() {
+        return Ok(ListPullsInput { image_digest: Some(digest), ..input });
     }
+    let may_be_short = digest.split_once(':').is_some_and(|(_, hex)| may_begin_digest(hex));
+    if let Some(name) = input.repository_name.clone().filter(|_| may_be_short) {
+        let asked = ResolveImageNameInput { name, image_digest: Some(digest), ..Default::default() };
+        let found = cx.call::<ResolveImageName>(&asked).await.unwrap_or_default().matches.into_iter().next();
+        if let Some(image_digest) = found.and_then(|it| it.image_digest) {
+            return Ok(ListPullsInput { image_digest: Some(image_digest), ..input });
+        }
+    }
+    if image.contains(':') {
+        let why = format!("'{image}' is no whole digest. A short one needs its repository, which must have the image.");
+        return Err(ApiError::new(ErrorCode::INVALID_PARAMETER, why));
+    }
+    // Many tags are the hash of a commit.
+    Ok(ListPullsInput { image_tag: Some(image), ..input })
+}
+
+fn may_begin_digest(text: &str) -> bool {
+    text.len() >= SHORT_DIGEST_DIGITS && text.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 fn typed(cx: &Context<'_>, field: &str) -> Option<String> {
@@ -77,7 +118,7 @@ fn typed(cx: &Context<'_>, field: &str) -> Option<String> {
 }
 
 /// Adds the filter and the matching pulls to `page`. `fields` and `input` select the images.
-async fn search(cx: &Context<'_>, page: Page, mut fields: Vec<Field>, input: ListPullsInput) -> Page {
+async fn search(cx: &Context<'_>, page: Page, mut fields: Vec<Field>, input: Result<ListPullsInput, ApiError>) -> Page {
     fields.extend([
         Field::text("principal", "Principal"),
         Field::text("address", "Address or network"),
@@ -94,7 +135,7 @@ async fn search(cx: &Context<'_>, page: Page, mut fields: Vec<Field>, input: Lis
     let page = page
         .add(filter(cx, fields, "Filter"))
         .add(choice("Result", [("All", ""), ("Failed only", "on")].map(to).into()));
-    match results(cx, input, only_failed).await {
+    match async { results(cx, input?, only_failed).await }.await {
         Ok(parts) => parts.into_iter().fold(page, |page, part| page.add(part)),
         Err(error) => page.failed(&error),
     }
@@ -116,6 +157,9 @@ async fn results(cx: &Context<'_>, input: ListPullsInput, only_failed: bool) -> 
     }
     let found = cx.call::<ListPulls>(if only_failed { &failed } else { &served }).await?;
     let none = match (&found.next_token, found.gaps.is_empty()) {
+        (None, _) if served.repository_name.is_none() && served.image_tag.as_deref().is_some_and(may_begin_digest) => {
+            "No recorded pull has this tag. A short digest needs its repository."
+        }
         (Some(_), _) => "No pull matches so far. The next page searches older records.",
         (None, false) => "No pull matches among the records that could be searched.",
         (None, true) => "No recorded pull matches.",

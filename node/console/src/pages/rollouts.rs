@@ -11,6 +11,10 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         .action(button(Tone::Accent, "Warm an image", &url("/rollouts/warm", &[])))
         .add(filter(cx, vec![Field::text("name", "Repository or prefix")], "Filter"));
     let repository_name = cx.query.optional("name").map(|name| name.trim_end_matches(['/', '*']).to_owned());
+    let repository_name = match repository_name {
+        Some(name) => Some(stored_name(cx, &name).await.unwrap_or(name)),
+        None => None,
+    };
     let found = match cx.call::<ListRollouts>(&ListRolloutsInput { repository_name }).await {
         Err(error) if error.code == ErrorCode::INVALID_PARAMETER => {
             let why = "Enter a repository or a prefix, such as shop/web or shop, without a tag.";
@@ -23,6 +27,13 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let none =
         "No downloads are reported. An image appears here when it is warmed, fetched or pulled through an agent.";
     Ok(page.add(found.rollouts.is_empty().then(|| card("", None, empty(none)))).add(jobs(cx, &found.warmings)).into())
+}
+
+/// Returns the repository for which a short name stands, as `nginx` does for its cache. A prefix stands for itself.
+async fn stored_name(cx: &Context<'_>, name: &str) -> Option<String> {
+    let input = ResolveImageNameInput { name: name.to_owned(), ..Default::default() };
+    let found = cx.call::<ResolveImageName>(&input).await.ok().filter(|found| !found.prefix)?;
+    found.matches.into_iter().next().map(|it| it.repository_name)
 }
 
 fn state_badge(state: RolloutState, word: &str) -> Html {
