@@ -82,6 +82,12 @@ impl Explain {
         {
             (checked, concerns) = (Err(refusal), format!("; this concerns the index's image {part}"));
         }
+        let visibility = self.access.visibility(permit)?;
+        if let Err(ServiceError::Blocked { what, .. }) = &mut checked
+            && let Some((_, digest)) = what.split_once('@').filter(|_| !visibility.shows_image(what))
+        {
+            *what = format!("{name}@{digest}");
+        }
         let decision = match checked {
             Err(ref blocked @ ServiceError::Blocked { ref what, .. }) => {
                 let hint = "`flotilla image unblock` removes the block";

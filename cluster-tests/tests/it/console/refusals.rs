@@ -1,4 +1,4 @@
-//! Tests over plain HTTP that a refused or outdated form destroys nothing.
+//! Tests over plain HTTP that a refused or outdated form destroys nothing, and that a refusal reveals nothing.
 
 use cluster_tests::{Client, Cluster, Image, aws::Aws, cluster::Builder};
 use serde_json::{Value, json};
@@ -89,4 +89,24 @@ fn after_a_refusal_a_new_credential_exists_only_if_a_rule_uses_it() {
     let rule = &root.ecr("DescribePullThroughCacheRules", &json!({}))["pullThroughCacheRules"][0];
     let used = root.secrets("DescribeSecret", &json!({"SecretId": rule["credentialArn"]}));
     assert_eq!(secrets(), [used["ARN"].clone()]);
+}
+
+#[test]
+fn a_block_names_another_repository_only_to_those_who_can_lift_it() {
+    let (cluster, image) = (Builder::new(crate::FLOTILLA, 1).start(), Image::oci(9, &[100]));
+    cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": "app"}));
+    push::image(&push::root(&cluster, 0), "app", "v1", &image);
+    cluster.node(0).run(&["image", "block", &format!("secret/db@{}", image.digest()), "--reason", "bad"]);
+    let reader = user(&cluster, "reader", &["ecr:*", "flotilla:Describe*", "flotilla:Get*"], "*");
+    for (key, is_named) in [(cluster.aws(0), true), (reader, false)] {
+        let page = session(&cluster, &key).get("/console/image?name=app&tag=v1").text();
+        assert!(page.contains("is blocked: bad") && page.contains("secret/db") == is_named, "{page}");
+    }
+    let denied = user(&cluster, "denied", &["*"], "*");
+    let deny = json!({"Effect": "Deny", "Action": "ecr:*", "Resource": "arn:aws:ecr:*:*:repository/secret/*"});
+    let policy = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&policy, json!({"Version": "2012-10-17", "Statement": [deny]}).to_string()).unwrap();
+    cluster.node(0).run(&["user", "policy", "put", "denied", "hide", policy.path().to_str().unwrap()]);
+    let explained = denied.flotilla("ExplainImage", &json!({"image": "app:v1"})).to_string();
+    assert!(explained.contains("is blocked: bad") && !explained.contains("secret/db"), "{explained}");
 }

@@ -131,7 +131,9 @@ impl Inspector {
         let (mut blobs, mut children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
         let decision = self.servable.gates.decide(repository, digest).await?;
         let block = match self.servable.check_manifest(repository, None, Some(digest)).await {
-            Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
+            Err(blocked @ ServiceError::Blocked { .. }) if rights.lifts_blocks => Some(blocked.to_string()),
+            // A digest may have been blocked in a repository that the caller must not know.
+            Err(ServiceError::Blocked { reason, .. }) => Some(format!("this image is blocked: {reason}")),
             checked => checked.map(|()| None)?,
         };
         let (hides_secrets, is_gated) = (block.is_some() && !rights.lifts_blocks, decision.refusal.is_some());
