@@ -97,5 +97,14 @@ fn a_prefix_gets_a_lifecycle_policy_after_its_preview() {
     run("lifecycle update --prefix shop/ --keep 3 --replace-own");
     assert_eq!(run("lifecycle show shop/"), run("lifecycle show shop/own"));
     Opened::new(&session, "/repositories/lifecycle/delete?prefix=shop").save(&[]);
-    assert!(words(&page(&session, "/repositories/lifecycle")).contains("No prefix has"));
+    assert!(words(&page(&session, "/repositories/lifecycle")).contains("No template has"));
+}
+
+#[test]
+fn removing_a_team_says_that_its_images_still_expire() {
+    let cluster = Builder::new(crate::FLOTILLA, 1).start();
+    cluster.node(0).run(&["team", "create", "shop"]);
+    cluster.node(0).run(&["lifecycle", "update", "--prefix", "shop", "--keep", "1"]);
+    let removed = cluster.node(0).command(&["team", "delete", "shop"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&removed.stderr).contains("lifecycle delete --prefix shop"), "{removed:?}");
 }

@@ -52,7 +52,11 @@ pub(super) async fn run(
             let input = DescribeRepositoryCreationTemplatesInput { prefixes: Some(vec![prefix]), ..Default::default() };
             let mut found = session.call::<DescribeRepositoryCreationTemplates>(&input).await?;
             let text = found.repository_creation_templates.pop().and_then(|template| template.lifecycle_policy);
-            let text = text.ok_or_else(|| CliError::Outcome(format!("the prefix {label} has no lifecycle policy")))?;
+            let none = format!(
+                "the prefix {label} has no lifecycle policy for new repositories; `flotilla lifecycle preview --prefix \
+                 {label}` shows what expires in the existing ones"
+            );
+            let text = text.ok_or(CliError::Outcome(none))?;
             Ok(session.report(&json!({"prefix": label, "lifecyclePolicyText": text}), || indented(&text)))
         }
         LifecycleCommand::Delete { .. } => {

@@ -53,9 +53,10 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         ])
     });
     let is_whole = found.next_token.is_none() && input.next_token.is_none();
-    let none = if is_whole { "No prefix has a lifecycle policy." } else { "No prefix on this page has a policy." };
+    let none = if is_whole { "No template has a lifecycle policy." } else { "No template on this page has a policy." };
     let about = "New repositories get these policies from the creation template of their prefix. Saving a policy here \
-                 gives it to the existing repositories too.";
+                 gives it to the existing repositories too. They keep their copies if you change or delete the template \
+                 itself, so images may expire below a prefix that is not listed.";
     let set = may_change.then(|| button(Tone::Plain, "Set a policy", &form_url("/edit", "")));
     let body = paragraph(about) + table(["Prefix", "Rules", "Actions"], rows, none);
     Ok(list_page(cx)

@@ -38,9 +38,16 @@ pub(super) async fn plan(call: Call<'_>, inventory: &Inventory, prefix: &str) ->
         delete_role(&mut plan, role)?;
     }
     match inventory.template(prefix) {
-        Part::Own(_) => plan.add::<DeleteRepositoryCreationTemplate>(&DeleteRepositoryCreationTemplateInput {
-            prefix: prefix.to_owned(),
-        })?,
+        Part::Own(template) => {
+            let input = DeleteRepositoryCreationTemplateInput { prefix: prefix.to_owned() };
+            plan.add::<DeleteRepositoryCreationTemplate>(&input)?;
+            plan.notes.extend(template.settings.lifecycle.as_ref().map(|_| {
+                format!(
+                    "the repositories keep their lifecycle policies, so their images still expire: `flotilla lifecycle \
+                     delete --prefix {prefix}` removes the prefix's policy"
+                )
+            }));
+        }
         Part::Foreign(_) => plan.notes.push(format!("the template {prefix} was not made for the team, and stays")),
         Part::Missing => {}
     }
