@@ -117,6 +117,8 @@ async fn list(name: &str, session: &Session) -> Result<Report, CliError> {
     }
     let mut report = session.report(&found, || table(["TAGS", "DIGEST", "CLUSTER", "WORKLOAD", "STATE"], rows));
     report.notes.extend(found.uses.is_empty().then(|| "only clusters that run a reporter are covered".to_owned()));
+    let outdated = outdated_uses_warning(found.outdated_clusters);
+    report.notes.extend(outdated.map(|text| format!("{WARNING}{text}")));
     Ok(report)
 }
 

@@ -1,6 +1,6 @@
 //! Tests images in use on one node: the mapping of names, retention, and what the console and the commands say.
 
-use cluster_tests::{Cluster, Image, Upstream, aws::Aws, cluster::Builder, wait_for};
+use cluster_tests::{Cluster, Image, Upstream, aws::Aws, clients::required, cluster::Builder, wait_for};
 use serde_json::{Value, json};
 
 use super::{
@@ -8,7 +8,8 @@ use super::{
     sessions::{cookie, sign_in},
 };
 use crate::support::{
-    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, client, create_rule, pull},
+    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, client, create_rule, find_faketime, pull},
+    damage::start_accepting_pushes,
     push,
 };
 
@@ -158,4 +159,33 @@ fn a_search_counts_a_running_index_that_has_no_stored_platform() {
         let found = run(&cluster, &format!("image affected CVE-2023-4911 --prefix {prefix}"));
         assert_eq!(found.contains(UNSTORED) && found.contains("1 image not searched"), is_counted, "{found}");
     }
+}
+
+#[test]
+fn answers_that_rest_on_an_outdated_reporter_say_so() {
+    let Some(faketime) = required(find_faketime(), "libfaketime") else { return };
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
+    push::image(&push::root(&cluster, 0), "app", "v1", &Image::oci(7, &[100]));
+    report(&cluster.aws(0), true, &[]);
+    let later =
+        [("LD_PRELOAD", faketime.to_str().unwrap()), ("FAKETIME", "+2h"), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
+    let run_with = |cluster: &Cluster, variables: &[(&str, &str)], line: &str| {
+        let output = cluster.node(0).command(&[]).args(line.split(' ')).envs(variables.iter().copied()).output();
+        String::from_utf8(output.unwrap().stderr).unwrap()
+    };
+    let warnings = |cluster: &Cluster, variables| {
+        let pages = ["image?name=app&tag=v1", "image/delete?name=app&tag=v1"];
+        let pages = pages.map(|path| page(cluster, &cluster.aws(0), &format!("/console/{path}")));
+        let commands = ["in-use list app", "image affected CVE-2023-4911"].map(|it| run_with(cluster, variables, it));
+        [pages, commands].concat().iter().filter(|text| text.contains("no complete report")).count()
+    };
+    assert_eq!(warnings(&cluster, &[]), 0);
+    cluster.kill(0);
+    later.iter().for_each(|(name, value)| cluster.node_mut(0).set_env(name, value));
+    cluster.restart(0);
+    // A registry answers none of the lists, so the report is incomplete.
+    let no_kubernetes = Upstream::start();
+    let said = run_with(&cluster, &later, &format!("in-use report prod --kubernetes {}", no_kubernetes.url()));
+    assert!(said.contains("the report is incomplete"), "{said}");
+    assert_eq!(warnings(&cluster, &later), 4);
 }

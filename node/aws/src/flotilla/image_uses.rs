@@ -85,6 +85,8 @@ shapes! {
 
     ListImageUsesOutput {
         uses: Vec<ImageUse>,
+        /// The number of Kubernetes clusters whose last complete report is over an hour old.
+        outdated_clusters: u64,
         + next_token: String,
     }
 
@@ -98,7 +100,7 @@ shapes! {
         workloads: Vec<Workload>,
         /// The number of further workloads that `workloads` leaves out.
         more_workloads: u32,
-        /// The time of the cluster's last report, or of the first one that lacked the image.
+        /// The time of the cluster's last complete report, or of the first one that lacked the image.
         last_in_use_at: f64,
         /// Whether the cluster has stopped using the image. Retention still spares it for some days.
         ended: bool,
@@ -129,6 +131,12 @@ shapes! {
     }
 
     DeleteImageReporterOutput {}
+}
+
+/// Returns a warning if any Kubernetes clusters are `outdated`.
+pub fn outdated_uses_warning(outdated: u64) -> Option<String> {
+    let clusters = flotilla_base::count(outdated, "Kubernetes cluster");
+    (outdated > 0).then(|| format!("For over an hour, {clusters} sent no complete report, so uses may be missing."))
 }
 
 impl ImageUse {

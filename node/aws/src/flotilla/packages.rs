@@ -109,6 +109,8 @@ shapes! {
         pending: u64,
         /// The images in use that were deleted, or are an index without a stored platform.
         unstored: u64,
+        /// The number of Kubernetes clusters whose last complete report is over an hour old.
+        outdated_clusters: u64,
     }
 
     ScanImagesInput {
@@ -178,7 +180,8 @@ impl SearchCoverage {
         ];
         let causes = causes.into_iter().filter(|(number, _)| *number > 0);
         let causes = causes.map(|(number, cause)| format!("{cause}: {}.", images(number)));
-        [format!("{} searched, {others} not searched.", images(self.searched))].into_iter().chain(causes).collect()
+        let totals = format!("{} searched, {others} not searched.", images(self.searched));
+        [totals].into_iter().chain(causes).chain(super::outdated_uses_warning(self.outdated_clusters)).collect()
     }
 }
 

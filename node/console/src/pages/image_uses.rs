@@ -16,7 +16,7 @@ async fn find(
     Ok(cx.call_if_allowed::<ListImageUses>(Scope::Repository(repository), &input).await?.unwrap_or_default())
 }
 
-/// Lists the workloads that use an image, its indexes or its children. Returns `None` if there are none.
+/// Lists the workloads that use an image, its indexes or its children. Returns `None` if there are surely none.
 pub(super) async fn of_image(cx: &Context<'_>, repository: &str, digest: &str) -> Result<Option<Html>, ApiError> {
     let found = find(cx, repository, Some(digest), false).await?;
     let mut rows = Vec::new();
@@ -39,8 +39,16 @@ pub(super) async fn of_image(cx: &Context<'_>, repository: &str, digest: &str) -
         }
     }
     let table = table(["Cluster", "Namespace", "Workload", "Used as", "State", "Reported"], rows, "");
-    let more = found.next_token.map(|_| paragraph("Only the first ones are listed."));
-    Ok((!found.uses.is_empty()).then(|| card("Where it runs", muted("Retention spares this image"), table + more)))
+    let more = found.next_token.as_ref().map(|_| paragraph("Only the first ones are listed."));
+    let outdated = outdated_notice(&found);
+    if found.uses.is_empty() {
+        return Ok(outdated.map(|notice| card("Where it runs", None, notice)));
+    }
+    Ok(Some(card("Where it runs", muted("Retention spares this image"), table + more + outdated)))
+}
+
+fn outdated_notice(found: &ListImageUsesOutput) -> Option<Html> {
+    outdated_uses_warning(found.outdated_clusters).map(|text| notice(Tone::Warning, text))
 }
 
 /// Describes the uses that have not ended, in a few lines.
@@ -62,10 +70,12 @@ pub(super) fn cell(uses: Option<&[ImageUse]>) -> Html {
 /// Warns before the deletion of an image that is in use. Without `digest`, any image of the repository counts.
 pub(super) async fn deletion_warning(cx: &Context<'_>, repository: &str, digest: Option<&str>) -> Option<Html> {
     // The deletion reports its own errors, such as a repository that is gone.
-    let places = summary(&find(cx, repository, digest, true).await.ok()?.uses).join("; ");
+    let found = find(cx, repository, digest, true).await.ok()?;
+    let places = summary(&found.uses).join("; ");
     let subject = if digest.is_some() { "This image" } else { "An image of this repository" };
     (!places.is_empty())
         .then(|| notice(Tone::Bad, format!("{subject} is in use, and new pods may fail to pull it: {places}.")))
+        .or_else(|| outdated_notice(&found))
 }
 
 /// Lists the Kubernetes clusters that report their images. Returns `None` if there are none.

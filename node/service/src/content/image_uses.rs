@@ -159,6 +159,14 @@ impl ImageUses {
         Ok(Some(uses(view.tables(), repository, Some(image), UsePage { after: None, limit, skips_ended: false })?))
     }
 
+    /// Returns the number of clusters whose marks may be outdated.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn outdated_clusters(&self, _: Permit<'_>) -> Result<u64, ServiceError> {
+        Ok(self.view.load().tables().reporters()?.iter().filter_map(problem).count() as u64)
+    }
+
     /// Returns each reporter, and why its marks may be outdated.
     ///
     /// # Errors
@@ -198,7 +206,7 @@ fn uses(
 ) -> Result<Vec<FoundUse>, StoreError> {
     let relatives = image.map(|image| tables.run_as(repository, image)).transpose()?;
     let mut found = Vec::new();
-    for Reporter { cluster, reported_at, .. } in tables.reporters()? {
+    for Reporter { cluster, complete_at, .. } in tables.reporters()? {
         let digests = match &relatives {
             Some(relatives) => relatives.iter().copied().collect(),
             None => tables.marked_images(&cluster, repository)?,
@@ -214,7 +222,7 @@ fn uses(
             let is_deleted = tables.image(repository, &digest)?.is_none();
             if !is_deleted || mark.ended_at.is_none() {
                 let (tags, last_in_use_at) =
-                    (tables.known_tags(repository, &digest)?, mark.ended_at.unwrap_or(reported_at));
+                    (tables.known_tags(repository, &digest)?, mark.ended_at.unwrap_or(complete_at));
                 found.push(FoundUse { cluster: cluster.clone(), digest, tags, mark, last_in_use_at, is_deleted });
             }
         }

@@ -77,7 +77,8 @@ async fn list_uses(call: Call<'_>, input: ListImageUsesInput) -> Result<ListImag
     let mut uses = call.services().image_uses.list(call.permit, &name, image.as_ref(), wanted).await?;
     let next_token =
         page.truncate::<ListImageUses, _>(call, &mut uses, |it| format!("{} {}", it.cluster, it.digest))?;
-    Ok(ListImageUsesOutput { uses: uses.into_iter().map(use_shape).collect(), next_token })
+    let outdated_clusters = call.services().image_uses.outdated_clusters(call.permit)?;
+    Ok(ListImageUsesOutput { uses: uses.into_iter().map(use_shape).collect(), outdated_clusters, next_token })
 }
 
 pub(super) fn use_shape(found: FoundUse) -> ImageUse {

@@ -65,9 +65,10 @@ impl Handle for FindImages {
         };
         let query = ImageQuery { sought, prefix: read_prefix(input.prefix.as_deref())?, is_quick: input.quick };
         let hits = call.services().scans.search(call.permit, &query, &mut position).await?;
+        let outdated_clusters = call.services().image_uses.outdated_clusters(call.permit)?;
         Ok(FindImagesOutput {
             images: hits.into_iter().map(|hit| image_shape(call, hit)).collect::<Result<_, _>>()?,
-            coverage: position.coverage(),
+            coverage: SearchCoverage { outdated_clusters, ..position.coverage() },
             next_token: token_of::<Self>(call, Some(position).filter(|position| !position.has_ended()))?,
         })
     }
