@@ -16,4 +16,5 @@ pub(crate) mod node_loss;
 pub(crate) mod push;
 pub(crate) mod push_clients;
 pub(crate) mod quorum;
+mod second_copies;
 pub(crate) mod upgrade;

@@ -2,13 +2,13 @@
 
 use std::{fs, net::UdpSocket, path::Path, process::Command, time::Duration};
 
-use cluster_tests::{Image, Upstream, clients::run, cluster::Builder, shaper::Link, wait_for, wait_for_some};
+use cluster_tests::{Image, Upstream, clients::run, cluster::Builder, wait_for, wait_for_some};
 use serde_json::json;
 
 use crate::support::{
     cluster::{cluster_with_hub, start_with_image, wait_until_all_recorded, wait_until_lost, with_image},
     common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
-    damage::{blob_file_in, is_intact, start_accepting_pushes},
+    damage::{blob_file_in, is_intact},
     push,
 };
 
@@ -303,65 +303,12 @@ fn a_leader_with_a_rolled_back_disk_rejoins_too() {
     });
 }
 
-#[test]
-fn a_leader_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
-    check_brief_rollback(true);
-}
-
-#[test]
-fn a_follower_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
-    check_brief_rollback(false);
-}
-
-/// Rolls back two of three disks, and starts one of those nodes. The third node admits it, because it has no leader.
-fn check_brief_rollback(of_leader: bool) {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(651));
-    let (earlier, pushed) = (tempfile::tempdir().unwrap(), Image::oci(651, &[MIB; 4]));
-    let node = (cluster.leader(0) + usize::from(!of_leader)) % 3;
-    let (intact, absent) = ((node + 2) % 3, (node + 1) % 3);
-    wait_until_settled_in(&cluster, node);
-    cluster.freeze(node);
-    copy(cluster.node(node).folder(), &earlier.path().join("data"));
-    cluster.thaw(node);
-    push::image(&push::root(&cluster, intact), "own/app", "v1", &pushed);
-    let has_all =
-        |node: &Path| pushed.blobs.iter().all(|blob| is_intact(&blob_file_in(node, blob), blob) == Some(true));
-    wait_for("all copies", WAIT_TIMEOUT, || (0..3).all(|node| has_all(cluster.node(node).folder())));
-    let folder = cluster.node(node).folder().to_owned();
-    cluster.kill(absent);
-    cluster.kill(node);
-    fs::remove_dir_all(&folder).unwrap();
-    copy(&earlier.path().join("data"), &folder);
-    cluster.shaper().set_all(Link::PERFECT.bits_per_second(16_000_000));
-    cluster.restart(node);
-    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(node).get("/readyz").status == 200);
-    assert!(has_all(&folder), "a ready node lacks a blob that has one other copy");
-}
-
-#[test]
-fn a_node_that_returns_does_not_wait_for_blobs_that_have_two_copies() {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(652));
-    let (leader, pushed) = (cluster.leader(0), Image::oci(652, &[32 * MIB]));
-    let node = (leader + 1) % 3;
-    wait_until_settled_in(&cluster, node);
-    cluster.kill(node);
-    push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
-    cluster.shaper().set_all(Link::PERFECT.bits_per_second(4_000_000));
-    cluster.restart(node);
-    assert_eq!(cluster.client(node).get("/readyz").status, 200);
-    assert!(!blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]).exists());
-}
-
-fn wait_until_settled_in(cluster: &cluster_tests::Cluster, node: usize) {
-    wait_for("the node to settle in", WAIT_TIMEOUT, || !cluster.node(node).folder().join("settling-in").exists());
-}
-
 fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {
     let nodes = cluster.nodes_seen_by(0).expect("an answer");
     let node = nodes.iter().find(|node| node["nodeName"] == name).expect("a node of that name");
     node["nodeId"].as_str().expect("an id").to_owned()
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }

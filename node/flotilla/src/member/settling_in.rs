@@ -2,8 +2,8 @@
 //! node.
 //!
 //! Kubernetes, like most tools that replace machines, takes the next one away as soon as the last one is ready. The
-//! node serves all requests meanwhile. A node that returns with its own blobs waits only if it has missed a blob's
-//! second copy, and a wait that has ended begins again only after a rollback.
+//! node serves all requests meanwhile. A node that returns with its own blobs waits only for the second copies
+//! that it has missed.
 
 use std::{
     collections::BTreeSet,
@@ -35,6 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const JOINING: &str = "this node serves, but waits until it is active and the cluster has its voters";
 const COPYING: &str = "this node serves, but waits until the pushed blobs of its region have their copies";
+const SECOND_COPIES: &str = "this node serves, but waits for pushed blobs that only one other node has";
 const ISOLATED: &str = "this node serves, but is isolated and lacks pushed blobs that a silent node may have";
 const ROLLED_BACK: &str = "this node serves, but its disk was rolled back and it must join again";
 
@@ -103,36 +104,37 @@ impl SettlingIn {
         });
     }
 
-    /// Waits if this node must, or if it lacks a second copy of the blobs after the entry `started_at`.
-    async fn settle(&self, mut must_wait: bool, started_at: LogIndex, host: &Host) -> Infallible {
-        let mut is_marked = self.is_marked;
-        if self.local.is_checking_missed_blobs() && self.has_missed_second_copy(started_at).await {
-            self.local.set_settling_in(Some(COPYING));
-            self.write_mark(host).await;
-            (must_wait, is_marked) = (true, true);
-        }
-        self.local.set_checking_missed_blobs(false);
+    /// Waits for all that a new node needs if it `must_wait`, and otherwise just for the second copies that it lacks.
+    async fn settle(&self, must_wait: bool, started_at: LogIndex, host: &Host) -> Infallible {
         if must_wait {
-            self.wait(is_marked).await;
+            self.wait(self.is_marked).await;
         }
-        if is_marked {
+        if self.is_marked {
             let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
             // A mark that stays only makes the next start count the copies again.
             let _may_fail = host.blocking.run(move || disk.remove(&mark)).await;
         }
         self.local.set_settling_in(None);
+        if self.local.is_checking_missed_blobs() {
+            self.wait_for_second_copies(started_at).await;
+        }
         pending().await
     }
 
     /// Checks the blobs once this node has caught up. A node that is isolated is ready meanwhile.
-    async fn has_missed_second_copy(&self, started_at: LogIndex) -> bool {
+    async fn wait_for_second_copies(&self, started_at: LogIndex) {
         let mut caught_up = self.consensus.caught_up();
+        let report = |must_wait: bool| {
+            self.local.set_settling_in(must_wait.then_some(SECOND_COPIES));
+            self.local.set_checking_missed_blobs(false);
+        };
         self.consensus.until_ready().await;
         if !*caught_up.load() {
-            self.local.set_checking_missed_blobs(false);
+            report(false);
         }
-        caught_up.wait_until(|caught_up| *caught_up).await.is_some()
-            && self.replicas.lacks_second_copy(started_at, &self.health.load()).await
+        if caught_up.wait_until(|caught_up| *caught_up).await.is_some() {
+            self.replicas.watch_second_copies(started_at, &self.health, report).await;
+        }
     }
 
     async fn write_mark(&self, host: &Host) {

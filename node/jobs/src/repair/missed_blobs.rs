@@ -1,79 +1,116 @@
-//! Finds out whether a node that has just caught up lacks a blob's second copy. Its disk may have been rolled back in a
-//! way that no other node could notice, so the node judges by the copies alone.
+//! Keeps a node that has started from being ready while it lacks a blob's second copy. Its disk may have been rolled
+//! back in a way that no other node could notice, so the node judges by the copies alone.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_peer::Health;
+use flotilla_runtime::Published;
 use flotilla_state::Placement;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    copy_check::{answering, are_neighbours},
+    copy_check::{MIN_COPIES, answering, are_neighbours},
     walk::PAGE_SIZE,
 };
-use crate::{Replicas, run_error::RunError};
+use crate::{RepairPhase, Replicas, run_error::RunError};
+
+/// How long a start waits for the walk through all blob records. The walk then continues behind a ready node.
+const WALK_PATIENCE: Duration = Duration::from_millis(250);
+/// The walk pauses while this many blobs lack their second copy.
+const MAX_OPEN: usize = 4_096;
+const RECOUNT_INTERVAL: Duration = Duration::from_millis(500);
+/// The watch ends if no blob has got its second copy for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The blobs that this node lacks and that have fewer than two copies, each with whether the node must wait for it.
+type Open = BTreeMap<Digest, bool>;
 
 impl Replicas {
-    /// Returns whether the entries after `since` have brought a durable blob that this node lacks, although it took the
-    /// push, or although a neighbour has the only copy within reach. Cancel safe.
-    pub async fn lacks_second_copy(&self, since: LogIndex, health: &Health) -> bool {
-        self.check_changed_blobs(since, health).await.unwrap_or_else(|error| {
+    /// Tells `report` whether this node must wait for a second copy, until no such wait can come. The blobs of the
+    /// entries after `since` are examined first. Cancel safe.
+    pub async fn watch_second_copies(&self, since: LogIndex, health: &Published<Health>, report: impl Fn(bool)) {
+        if let Err(error) = self.watch(since, health, &report).await {
             tracing::warn!(error = causes(&error), "failed to check the blobs that this node has missed");
-            true
-        })
+        }
+        report(false);
     }
 
-    async fn check_changed_blobs(&self, since: LogIndex, health: &Health) -> Result<bool, RunError> {
-        let view = self.view.load();
-        let (changed, mut nodes) = (view.recent_blobs.after(since), answering(&view.cluster, health));
-        drop(view);
-        if let Some(changed) = changed {
-            let changed = Vec::from_iter(BTreeSet::from_iter(changed));
-            return self.lacks_second_copy_among(&changed, &mut nodes).await;
-        }
-        // The view has forgotten which blobs were changed, so all are checked.
-        let mut after = None;
+    async fn watch(&self, since: LogIndex, health: &Published<Health>, report: impl Fn(bool)) -> Result<(), RunError> {
+        let reachable = || answering(&self.view.load().cluster, &health.load());
+        let changed = BTreeSet::from_iter(self.view.load().recent_blobs.after(since).into_iter().flatten());
+        let (mut nodes, mut after, mut has_walked) = (reachable(), None, false);
+        let mut open = self.open_among(changed, &mut nodes).await?;
+        let (mut impatient_at, mut progressed_at) = (Some(Instant::now() + WALK_PATIENCE), Instant::now());
         loop {
-            let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
-            let page = Vec::from_iter(page.into_iter().map(|(digest, _)| digest));
-            let Some(last) = page.last() else { return Ok(false) };
-            if self.lacks_second_copy_among(&page, &mut nodes).await? {
-                return Ok(true);
+            while !has_walked && open.len() < MAX_OPEN {
+                let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+                (after, has_walked) = (page.last().map(|it| it.0), page.len() < PAGE_SIZE);
+                open.extend(self.open_among(page.into_iter().map(|it| it.0), &mut nodes).await?);
+                let must_wait = open.values().any(|must_wait| *must_wait);
+                if must_wait || impatient_at.is_some_and(|at| at <= Instant::now()) {
+                    impatient_at = None;
+                    report(must_wait);
+                }
+                tokio::task::yield_now().await;
             }
-            after = Some(*last);
-            tokio::task::yield_now().await;
+            // No wait makes room, and the node can serve.
+            if open.is_empty() || self.progress().load().phase == RepairPhase::DiskFull {
+                return Ok(());
+            }
+            if progressed_at.elapsed() >= STALL_TIMEOUT {
+                tracing::warn!(blobs = open.len(), "some pushed blobs still lack their second copy");
+                return Ok(());
+            }
+            report(open.values().any(|must_wait| *must_wait));
+            sleep(RECOUNT_INTERVAL).await;
+            let before = open.len();
+            (nodes, impatient_at) = (reachable(), None);
+            open = self.open_among(open.into_keys(), &mut nodes).await?;
+            if open.len() < before {
+                progressed_at = Instant::now();
+            }
         }
     }
 
     /// Judges `digests`, and removes those of `nodes` that do not answer.
-    async fn lacks_second_copy_among(
+    ///
+    /// The node waits only for a copy that it can make. From another region it must also have had that blob before,
+    /// so that a backlog does not leave its own region without a ready node.
+    async fn open_among(
         &self,
-        digests: &[Digest],
+        digests: impl IntoIterator<Item = Digest>,
         nodes: &mut BTreeSet<NodeId>,
-    ) -> Result<bool, RunError> {
+    ) -> Result<Open, RunError> {
         let cluster = self.view.load().cluster.clone();
-        let mut lacked = Vec::new();
+        let (mut kept, mut had_before) = (Vec::new(), BTreeSet::new());
         for digest in digests {
-            let Some(record) = self.view.load().tables().blob(digest)? else { continue };
-            let Some((blob, is_owner)) = self.describe(&cluster.map, *digest, &record) else { continue };
+            let Some(record) = self.view.load().tables().blob(&digest)? else { continue };
+            let Some((blob, is_owner)) = self.describe(&cluster.map, digest, &record) else { continue };
             let took_push = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
-            let must_keep = took_push || is_owner && blob.is_durable;
-            if must_keep && !blob.has_object && !self.transfer.holds(digest).await? {
-                if took_push {
-                    return Ok(true);
-                }
-                lacked.push((*digest, Some(blob.len)));
+            if (took_push || is_owner && blob.is_durable) && !blob.has_object {
+                kept.push((digest, Some(blob.len)));
+                had_before.extend((took_push || record.placement == Placement::Placed).then_some(digest));
             }
         }
+        let here = self.transfer.census(&mut BTreeSet::from([self.node]), &kept).await;
+        let lacked = Vec::from_iter(kept.into_iter().zip(here).filter(|(_, here)| here.is_empty()).map(|it| it.0));
         // The neighbours are asked first, so that another region's outage rarely delays a start.
         let is_near = |node: &NodeId| are_neighbours(&cluster, self.node, *node);
         let (mut near, mut far): (BTreeSet<_>, BTreeSet<_>) = nodes.iter().copied().partition(is_near);
-        let holders = self.transfer.census(&mut near, &lacked).await;
-        let single: Vec<_> =
-            lacked.into_iter().zip(holders).filter(|(_, holders)| holders.len() == 1).map(|it| it.0).collect();
-        let elsewhere = self.transfer.census(&mut far, &single).await;
+        let near_holders = self.transfer.census(&mut near, &lacked).await;
+        let counted = lacked.into_iter().zip(near_holders.iter().map(Vec::len));
+        let (doubtful, near_copies): (Vec<_>, Vec<_>) = counted.filter(|(_, copies)| *copies < MIN_COPIES).unzip();
+        let far_holders = self.transfer.census(&mut far, &doubtful).await;
         nodes.retain(|node| near.contains(node) || far.contains(node));
-        Ok(elsewhere.iter().any(Vec::is_empty))
+        let judged = doubtful.into_iter().zip(near_copies).zip(far_holders).filter_map(|(((digest, _), near), far)| {
+            let must_wait = near == 1 || far.len() == 1 && had_before.contains(&digest);
+            (near + far.len() < MIN_COPIES).then_some((digest, must_wait))
+        });
+        Ok(judged.collect())
     }
 }

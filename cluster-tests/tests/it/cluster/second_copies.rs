@@ -1,0 +1,101 @@
+//! Tests that a node which starts with its own folder waits for the blobs that have one other copy, and for no others.
+
+use std::{fs, path::Path};
+
+use cluster_tests::{Cluster, Image, cluster::Builder, shaper::Link, wait_for};
+
+use super::admission::copy;
+use crate::support::{
+    common::{MIB, WAIT_TIMEOUT},
+    damage::{blob_file_in, is_intact, start_accepting_pushes},
+    push,
+};
+
+#[test]
+fn a_leader_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
+    check_brief_rollback(true);
+}
+
+#[test]
+fn a_follower_that_keeps_its_id_after_a_rollback_is_ready_only_with_its_second_copies() {
+    check_brief_rollback(false);
+}
+
+/// Rolls back two of three disks, and starts one of those nodes. The third node admits it, because it has no leader.
+fn check_brief_rollback(of_leader: bool) {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(651));
+    let (earlier, pushed) = (tempfile::tempdir().unwrap(), Image::oci(651, &[MIB; 4]));
+    let node = (cluster.leader(0) + usize::from(!of_leader)) % 3;
+    let (intact, absent) = ((node + 2) % 3, (node + 1) % 3);
+    wait_until_settled_in(&cluster, node);
+    cluster.freeze(node);
+    copy(cluster.node(node).folder(), &earlier.path().join("data"));
+    cluster.thaw(node);
+    push::image(&push::root(&cluster, intact), "own/app", "v1", &pushed);
+    let has_all =
+        |node: &Path| pushed.blobs.iter().all(|blob| is_intact(&blob_file_in(node, blob), blob) == Some(true));
+    wait_for("all copies", WAIT_TIMEOUT, || (0..3).all(|node| has_all(cluster.node(node).folder())));
+    let folder = cluster.node(node).folder().to_owned();
+    cluster.kill(absent);
+    cluster.kill(node);
+    fs::remove_dir_all(&folder).unwrap();
+    copy(&earlier.path().join("data"), &folder);
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(16_000_000));
+    cluster.restart(node);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(node).get("/readyz").status == 200);
+    assert!(has_all(&folder), "a ready node lacks a blob that has one other copy");
+}
+
+#[test]
+fn a_node_that_returns_does_not_wait_for_blobs_that_have_two_copies() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(652));
+    let (leader, pushed) = (cluster.leader(0), Image::oci(652, &[32 * MIB]));
+    let node = (leader + 1) % 3;
+    wait_until_settled_in(&cluster, node);
+    cluster.kill(node);
+    push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(4_000_000));
+    cluster.restart(node);
+    assert_eq!(cluster.client(node).get("/readyz").status, 200);
+    assert!(!blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]).exists());
+}
+
+/// A snapshot can hold a blob's record without its file.
+#[test]
+fn a_node_waits_for_a_blob_whose_record_it_already_had() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(653));
+    let (leader, pushed) = (cluster.leader(0), Image::oci(653, &[4 * MIB]));
+    let (node, absent) = ((leader + 1) % 3, (leader + 2) % 3);
+    wait_until_settled_in(&cluster, node);
+    push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
+    let files = [0, 1, 2].map(|node| blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]));
+    wait_for("all copies", WAIT_TIMEOUT, || files.iter().all(|file| file.exists()));
+    cluster.kill(absent);
+    cluster.kill(node);
+    fs::remove_file(&files[node]).unwrap();
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(8_000_000));
+    cluster.restart(node);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(node).get("/readyz").status == 200);
+    assert!(files[node].exists(), "a ready node lacks a blob that has one other copy");
+}
+
+#[test]
+fn a_node_that_has_its_second_copies_does_not_wait_for_a_dead_voter() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 4).shaped(654));
+    let leader = cluster.leader(0);
+    let nodes = cluster.nodes_seen_by(leader).unwrap();
+    let votes = |at: &usize| nodes.iter().any(|it| it["nodeName"] == cluster.name(*at) && it["role"] != "LEARNER");
+    let (learner, voter) =
+        ((0..4).find(|at| !votes(at)).unwrap(), (0..4).filter(votes).find(|at| *at != leader).unwrap());
+    wait_until_settled_in(&cluster, learner);
+    cluster.kill(learner);
+    push::image(&push::root(&cluster, leader), "own/app", "v1", &Image::oci(654, &[MIB / 4; 16]));
+    cluster.kill(voter);
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(4_000_000));
+    cluster.restart(learner);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(learner).get("/readyz").status == 200);
+}
+
+fn wait_until_settled_in(cluster: &Cluster, node: usize) {
+    wait_for("the node to settle in", WAIT_TIMEOUT, || !cluster.node(node).folder().join("settling-in").exists());
+}
