@@ -152,10 +152,11 @@ fn a_warmed_image_counts_as_reused_on_every_node_that_has_it() {
 
 #[test]
 fn warming_fails_if_later_images_have_displaced_an_earlier_one() {
-    for mode in [None, Some("--background")] {
+    // Images of 9.5 MiB fit at first, but pass the high watermark.
+    for (mode, len) in [(None, 19 * MIB / 2), (Some("--background"), 12 * MIB)] {
         let (fixture, flotilla) = SmallCache::start();
         let names = [373, 374].map(|seed| {
-            fixture.hub.put("library/app", &seed.to_string(), &Image::oci(seed, &[12 * MIB]));
+            fixture.hub.put("library/app", &seed.to_string(), &Image::oci(seed, &[len]));
             format!("{APP}:{seed}")
         });
         let output = flotilla.command(&["cache", "warm", &names[0], &names[1]]).args(mode).output().unwrap();

@@ -12,7 +12,7 @@ mod progress;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::{RequestId, Timestamp, codec};
-use flotilla_oci::{Name, Platform, Reference};
+use flotilla_oci::{Digest, Name, Platform, Reference};
 use flotilla_registry::{
     Refusal,
     access::{Action, Resource},
@@ -48,11 +48,11 @@ pub struct BackgroundWarmer {
     access: Arc<Access>,
     warm: Arc<Warmer>,
     proposer: Proposer,
-    /// The complete images of each unfinished job, with their bytes. A new leader does not know the earlier ones.
+    /// The complete images of each unfinished job, with their digests and bytes. A new leader does not know the earlier ones.
     held: Mutex<BTreeMap<String, HeldImages>>,
 }
 
-type HeldImages = BTreeMap<(Name, Reference), u64>;
+type HeldImages = BTreeMap<(Name, Reference), (Digest, u64)>;
 
 /// A request to start a background warming job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -254,14 +254,15 @@ impl BackgroundWarmer {
     async fn fail_evicted(&self, warming: &mut Warming) -> Result<(), ServiceError> {
         let (held, caller) = (self.held.lock().get(&warming.id).cloned().unwrap_or_default(), self.caller_of(warming));
         let (platforms, everywhere) = (platforms_of(warming)?, warming.everywhere);
-        for ((repository, reference), bytes) in held {
+        for ((repository, typed), (digest, bytes)) in held {
             let allowed = self.access.allow(&caller, WARM, &Resource::Repository(repository.clone())).await;
+            let reference = Reference::Digest(digest);
             let request = WarmRequest { repository, reference, platforms: platforms.clone(), everywhere };
             // An error, such as a rate limit, does not show that the image has gone.
             if let Ok(permit) = allowed
                 && matches!(self.warm.is_held(permit, &request).await, Ok(false))
             {
-                progress::fail_evicted(warming, request.repository, request.reference, bytes);
+                progress::fail_evicted(warming, request.repository, typed, bytes);
             }
         }
         Ok(())

@@ -243,7 +243,12 @@ async fn warm(
 
 /// Fails an image that the other images have displaced.
 async fn check_again(warmed: &mut WarmResult, options: &WarmOptions, session: &Session) {
-    let (image, platforms, all_nodes) = (warmed.image.clone(), options.platforms.clone(), options.all_nodes);
+    // The tag may have moved meanwhile.
+    let image = match &warmed.output.image_digest {
+        Some(digest) if !warmed.image.contains('@') => format!("{}@{digest}", warmed.image),
+        _ => warmed.image.clone(),
+    };
+    let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
     let input = WarmImageInput { image, platforms, all_nodes, wait_seconds: None, check_only: Some(true) };
     // An error, such as a rate limit, does not show that the image has gone.
     if session.call::<WarmImage>(&input).await.is_ok_and(|output| !output.done) {

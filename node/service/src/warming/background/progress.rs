@@ -7,6 +7,7 @@ use flotilla_base::{Timestamp, causes, codec};
 use flotilla_oci::{Name, Reference};
 use flotilla_registry::document::{FailedImage, MAX_BYTES, Warming, WarmingEnd, WarmingImage};
 
+use super::HeldImages;
 use crate::{ServiceError, WarmProgress};
 
 /// Number of consecutive attempts without progress after which an image is given up.
@@ -121,14 +122,14 @@ fn stored_bytes(warmed: &WarmProgress) -> u64 {
     warmed.nodes.iter().fold(0, |sum, node| sum.saturating_add(node.stored_bytes))
 }
 
-/// Returns the images that [`advance`] will count as held, each with its bytes.
+/// Returns the images that [`advance`] will count as held, each with its digest and its bytes.
 pub(super) fn completed(
     warming: &Warming,
     fetched: &BTreeMap<usize, Result<WarmProgress, ServiceError>>,
-) -> Vec<((Name, Reference), u64)> {
+) -> HeldImages {
     let held = warming.waiting.iter().enumerate().filter_map(|(at, image)| {
         let warmed = fetched.get(&at)?.as_ref().ok().filter(|it| it.is_done && it.skipped_attestation.is_none())?;
-        Some(((image.repository.clone(), image.reference.clone()), stored_bytes(warmed)))
+        Some(((image.repository.clone(), image.reference.clone()), (warmed.digest?, stored_bytes(warmed))))
     });
     held.collect()
 }
