@@ -100,6 +100,11 @@ fn lifecycle_rules_spare_a_running_image_whose_tag_has_moved_and_a_deletion_warn
     assert!(!preview().contains(running.digest()), "an ended mark must still spare the image");
     run(&cluster, "in-use forget prod");
     assert!(preview().contains(running.digest()));
+
+    report(&reporter, true, &pod);
+    run(&cluster, "repository delete app --force");
+    report(&reporter, true, &pod);
+    assert!(run(&cluster, "image affected CVE-2023-4911").contains(UNSTORED));
 }
 
 #[test]

@@ -92,10 +92,23 @@ impl Authorizer<'_> {
     /// Returns whether `action` is allowed on `repository`. The record is used as passed, so it may contain a new
     /// policy that is not stored yet.
     pub fn is_allowed(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
-        let on = Resource::Repository(repository.name.clone());
-        let about = self.repository_facts(&repository.name, Some(repository));
-        let policy_result = self.evaluate(action.0, &about, &NO_KEYS).decision;
-        self.with_requester(Some(&repository.name), |requester| {
+        self.is_allowed_on_record(action, &repository.name, Some(repository))
+    }
+
+    /// Returns whether `action` is allowed on the repository `name`, which need not exist.
+    pub fn is_allowed_on_name(&self, action: Action, name: &Name) -> Result<bool, StoreError> {
+        self.is_allowed_on_record(action, name, self.view.tables().repository(name)?.as_ref())
+    }
+
+    fn is_allowed_on_record(
+        &self,
+        action: Action,
+        name: &Name,
+        record: Option<&Repository>,
+    ) -> Result<bool, StoreError> {
+        let on = Resource::Repository(name.clone());
+        let policy_result = self.evaluate(action.0, &self.repository_facts(name, record), &NO_KEYS).decision;
+        self.with_requester(Some(name), |requester| {
             decide(requester, &policy_result, &self.access_request(action.0, Cause::Call, &on)).is_ok()
         })
     }

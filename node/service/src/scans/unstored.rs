@@ -15,9 +15,7 @@ impl Scans {
     pub(super) async fn count_unstored(&self, authorizer: &Authorizer<'_>, prefix: &Prefix) -> Result<u64, StoreError> {
         let (view, prefix, mut all) = (self.view.load(), prefix.clone(), 0);
         for (name, images) in self.blocking.run(move || unstored(&view, &prefix)).await? {
-            if let Some(stored) = self.view.load().tables().repository(&name)?
-                && authorizer.is_allowed(READ_FINDINGS, &stored)?
-            {
+            if authorizer.is_allowed_on_name(READ_FINDINGS, &name)? {
                 all += images;
             }
         }

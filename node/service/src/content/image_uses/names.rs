@@ -44,23 +44,24 @@ pub(super) fn resolve(
     let migrations = tables.documents(Family::Migration, None, Family::Migration.limit())?;
     let migrations: Vec<_> = migrations.iter().filter_map(|it| Some(&Migration::of(&it.document)?.settings)).collect();
     // A name can stand for several images: one that a rule has cached, and the copies that migrations have made.
-    let find = |image: &PodImageName, reference: &Reference, with_deleted: bool| -> Result<BTreeSet<_>, ServiceError> {
+    let find = |image: &PodImageName, reference: &Reference, by_mark: bool| -> Result<BTreeSet<_>, ServiceError> {
         let stored_in = |repository: Name| -> Result<Option<(Name, Digest)>, ServiceError> {
             let digest = match reference {
-                Reference::Tag(tag) => tables.tag(&repository, tag)?.map(|record| record.digest),
-                Reference::Digest(digest) => {
-                    let is_marked = earlier.contains_key(&(repository.clone(), *digest));
-                    (is_marked && with_deleted || tables.image(&repository, digest)?.is_some()).then_some(*digest)
+                _ if by_mark => {
+                    reference.digest().copied().filter(|it| earlier.contains_key(&(repository.clone(), *it)))
                 }
+                Reference::Tag(tag) => tables.tag(&repository, tag)?.map(|record| record.digest),
+                Reference::Digest(digest) => tables.image(&repository, digest)?.map(|record| record.digest),
             };
-            let (Some(digest), Some(stored)) = (digest, tables.repository(&repository)?) else { return Ok(None) };
-            Ok(authorizer.is_allowed(permit.action(), &stored)?.then_some((repository, digest)))
+            let Some(digest) = digest else { return Ok(None) };
+            Ok(authorizer.is_allowed_on_name(permit.action(), &repository)?.then_some((repository, digest)))
         };
         let namespace = match &image.host {
             Some(host) if pull.is_other_registry(host, &image.name)? => Namespace::Other(host),
             _ => Namespace::Own,
         };
-        let mut found = BTreeSet::new();
+        // Once its repository is deleted, a name with an unknown host no longer counts as this registry's.
+        let mut found = BTreeSet::from_iter(if by_mark { stored_in(image.name.clone())? } else { None });
         match pull.map(namespace, &image.name) {
             Err(ServiceError::Unmapped(_)) => {}
             target => found.extend(
@@ -93,10 +94,10 @@ pub(super) fn resolve(
     };
     let (mut marks, mut unknown) = (Marks::new(), Vec::new());
     for (at, PodImage { named, running, mut workloads, more_workloads }) in images.into_iter().enumerate() {
-        let find_used = |with_deleted| -> Result<BTreeSet<(Name, Digest)>, ServiceError> {
+        let find_used = |by_mark| -> Result<BTreeSet<(Name, Digest)>, ServiceError> {
             // A runtime that has pulled one digest under several names may put any of them into the status.
             for image in named.iter().chain(&running) {
-                let found = find(image, &running.as_ref().unwrap_or(image).reference, with_deleted)?;
+                let found = find(image, &running.as_ref().unwrap_or(image).reference, by_mark)?;
                 if !found.is_empty() {
                     return Ok(found);
                 }
