@@ -249,10 +249,14 @@ impl CacheRules {
         names.flat_map(|name| hosts.iter().filter_map(move |host| format!("{host}/{name}").parse().ok())).collect()
     }
 
-    /// Returns the names of a cached repository at its upstream that have the host with which `typed` begins.
-    pub fn upstream_names_like(&self, repository: &Name, typed: &str) -> Vec<Name> {
-        let Some(first) = typed.split('/').next().filter(|first| looks_like_host(first)) else { return Vec::new() };
-        self.upstream_names(repository, |host| host == first)
+    /// Returns a repository's names that a search below `prefix` may mean: its spellings here, and its names at its
+    /// upstream if the prefix begins with that host.
+    pub fn names_for_search(&self, repository: &Name, prefix: &str) -> Vec<Name> {
+        let mut names = self.spellings(repository);
+        if let Some(first) = prefix.split('/').next().filter(|first| looks_like_host(first)) {
+            names.extend(self.upstream_names(repository, |host| host == first));
+        }
+        names
     }
 
     /// Returns the repositories that cache `name`, if it begins with the host of an upstream.

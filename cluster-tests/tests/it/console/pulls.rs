@@ -85,7 +85,7 @@ fn pulls_are_found_in_both_spellings_and_below_a_prefix_at_their_upstream() {
     for name in [APP, "docker-hub/app"] {
         pull(&client(&flotilla), name, "latest", &image);
     }
-    for query in [&["docker.io/"][..], &["--prefix", "docker.io/library"], &[APP]] {
+    for query in [&["docker.io/"][..], &["--prefix", "docker.io/library"], &["docker-hub/library/"], &[APP]] {
         wait_for(query[0], WAIT_TIMEOUT, || {
             let found = flotilla.run(&[&["pulls"], query].concat());
             found.contains(APP) && found.contains("docker-hub/app")
@@ -106,6 +106,8 @@ fn pulls_are_found_in_both_spellings_and_below_a_prefix_at_their_upstream() {
         assert_eq!(page.contains("1 download"), is_found, "{repository} {image}: {page}");
     }
     assert!(session.get(&format!("/console/pulls?image={short}")).text().contains("needs its repository"));
+    assert_eq!(client(&flotilla).get("/v2/org/x/manifests/1?ns=unknown.example").status, 404);
+    assert!(flotilla.run(&["pulls", "--failed", "unknown.example/"]).contains("org/x"));
     assert!(!flotilla.run(&["pulls", "docker.io/other/"]).contains("docker-hub"));
 }
 

@@ -103,7 +103,8 @@ impl<'a> Filter<'a> {
         may_see: &'a dyn Fn(&Name) -> bool,
     ) -> Self {
         let is_plain = |text: &String| !text.contains(|c: char| c.is_control() || c == '"' || c == '\\');
-        let has_host = |prefix: &Name| prefix.as_str().split('/').next().is_some_and(looks_like_host);
+        // All spellings begin alike, except with an upstream's host, or below a rule for Docker Hub at `ROOT`.
+        let folder = query.prefix.as_ref().and_then(|prefix| prefix.as_str().split('/').next());
         let spellings = query.repository.as_ref().map(|name| view.rules.spellings(name)).unwrap_or_default();
         let needles = [
             query.repository.as_ref().map(|name| match outcome == PullOutcome::Failed || spellings.len() > 1 {
@@ -111,7 +112,7 @@ impl<'a> Filter<'a> {
                 true => format!("{}\"", name.as_str().rsplit_once('/').map_or(name.as_str(), |it| it.1)),
                 false => format!("\"{name}\""),
             }),
-            query.prefix.as_ref().filter(|prefix| !has_host(prefix)).map(|prefix| format!("\"{prefix}/")),
+            folder.filter(|it| !looks_like_host(it) && *it != "library").map(|folder| format!("\"{folder}/")),
             query.tag.as_ref().filter(|_| outcome == PullOutcome::Served).map(|tag| format!("\"{tag}\"")),
             query.principal.clone().filter(is_plain),
             query.network.filter(|it| it.prefix_len() == it.max_prefix_len()).map(|it| it.addr().to_string()),
@@ -174,18 +175,22 @@ impl<'a> Filter<'a> {
         let unmapped = line.failure.as_ref().and_then(|failure| Some((failure.namespace.as_deref()?, line.repository)));
         let is_unmapped = |name: &Name| unmapped.is_some() && name.as_str().split_once('/') == unmapped;
         let is_named = self.spellings.iter().any(|name| name.as_str() == line.repository);
+        let is_below = |prefix: &Name| {
+            let begins = |name: &str| name.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.starts_with('/'));
+            let others = |name: Name| self.view.rules.names_for_search(&name, prefix.as_str());
+            begins(line.repository)
+                || unmapped.is_some_and(|(host, name)| begins(&format!("{host}/{name}")))
+                || line.repository.parse().is_ok_and(|name| others(name).iter().any(|it| begins(it.as_str())))
+        };
         query.repository.as_ref().is_none_or(|name| is_named || is_unmapped(name))
+            && query.prefix.as_ref().is_none_or(is_below)
             && query.principal.as_ref().is_none_or(|text| line.principal.contains(text.as_str()))
             && query.network.is_none_or(|network| line.address.is_some_and(|address| network.contains(&address)))
     }
 
     fn wanted_digests(&self, repository: &str) -> Result<Option<Vec<String>>, StoreError> {
         let Ok(name) = repository.parse() else { return Ok(None) };
-        let is_below = |prefix: &Name| {
-            let names = self.view.rules.upstream_names_like(&name, prefix.as_str());
-            names.iter().chain([&name]).any(|name| name.parents().any(|parent| parent == *prefix))
-        };
-        if !self.query.prefix.as_ref().is_none_or(is_below) || !(self.may_see)(&name) {
+        if !(self.may_see)(&name) {
             return Ok(None);
         }
         let (mut digests, mut examined) = (Vec::from_iter(self.query.digest), 0);

@@ -33,10 +33,10 @@ const TIME_PER_CALL: Duration = Duration::from_secs(5);
 /// A repository, and the last of its images that was examined.
 pub type QueuePosition = (Name, Option<Digest>);
 
-/// Returns whether a repository is below the prefix, or has it as its name, here or at its upstream.
+/// Returns whether a repository is below the prefix, or has it as its name, in any spelling.
 pub(super) fn covers(view: &View, prefix: &Prefix, repository: &Name) -> bool {
     let is_covered = |name: &Name| prefix.rest(name).is_some() || prefix.as_str() == name.as_str();
-    is_covered(repository) || view.rules.upstream_names_like(repository, prefix.as_str()).iter().any(is_covered)
+    is_covered(repository) || view.rules.names_for_search(repository, prefix.as_str()).iter().any(is_covered)
 }
 
 pub(super) fn newest_database(view: &View) -> Result<Option<Timestamp>, StoreError> {
