@@ -63,13 +63,24 @@ fn a_node_that_returns_does_not_wait_for_blobs_that_have_two_copies() {
 /// A snapshot can hold a blob's record without its file.
 #[test]
 fn a_node_waits_for_a_blob_whose_record_it_already_had() {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).shaped(653));
+    check_lost_file(&["us-east-1"]);
+}
+
+#[test]
+fn a_node_waits_for_a_blob_whose_other_copy_is_in_another_region() {
+    check_lost_file(&["us-east-1", "eu-west-1", "ap-south-1"]);
+}
+
+fn check_lost_file(regions: &[&str]) {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3).regions(regions).shaped(653));
     let (leader, pushed) = (cluster.leader(0), Image::oci(653, &[4 * MIB]));
-    let (node, absent) = ((leader + 1) % 3, (leader + 2) % 3);
-    wait_until_settled_in(&cluster, node);
+    (0..3).for_each(|node| wait_until_settled_in(&cluster, node));
     push::image(&push::root(&cluster, leader), "own/app", "v1", &pushed);
     let files = [0, 1, 2].map(|node| blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]));
-    wait_for("all copies", WAIT_TIMEOUT, || files.iter().all(|file| file.exists()));
+    let node = (0..3).find(|node| *node != leader && files[*node].exists()).expect("a push has two copies");
+    let absent = 3 - leader - node;
+    // A store that has lost all its files would count as new.
+    fs::write(files[node].with_extension("kept"), "").unwrap();
     cluster.kill(absent);
     cluster.kill(node);
     fs::remove_file(&files[node]).unwrap();

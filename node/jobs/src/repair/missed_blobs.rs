@@ -27,7 +27,8 @@ const RECOUNT_INTERVAL: Duration = Duration::from_millis(500);
 /// The watch ends if no blob has got its second copy for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The blobs that this node lacks and that have fewer than two copies, each with whether the node must wait for it.
+/// The blobs that this node lacks and that have fewer than two copies, each with whether it has one. The node waits
+/// only for those, because it cannot copy the others until a silent node returns.
 type Open = BTreeMap<Digest, bool>;
 
 impl Replicas {
@@ -78,23 +79,19 @@ impl Replicas {
     }
 
     /// Judges `digests`, and removes those of `nodes` that do not answer.
-    ///
-    /// The node waits only for a copy that it can make. From another region it must also have had that blob before,
-    /// so that a backlog does not leave its own region without a ready node.
     async fn open_among(
         &self,
         digests: impl IntoIterator<Item = Digest>,
         nodes: &mut BTreeSet<NodeId>,
     ) -> Result<Open, RunError> {
         let cluster = self.view.load().cluster.clone();
-        let (mut kept, mut had_before) = (Vec::new(), BTreeSet::new());
+        let mut kept = Vec::new();
         for digest in digests {
             let Some(record) = self.view.load().tables().blob(&digest)? else { continue };
             let Some((blob, is_owner)) = self.describe(&cluster.map, digest, &record) else { continue };
             let took_push = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
             if (took_push || is_owner && blob.is_durable) && !blob.has_object {
                 kept.push((digest, Some(blob.len)));
-                had_before.extend((took_push || record.placement == Placement::Placed).then_some(digest));
             }
         }
         let here = self.transfer.census(&mut BTreeSet::from([self.node]), &kept).await;
@@ -108,8 +105,8 @@ impl Replicas {
         let far_holders = self.transfer.census(&mut far, &doubtful).await;
         nodes.retain(|node| near.contains(node) || far.contains(node));
         let judged = doubtful.into_iter().zip(near_copies).zip(far_holders).filter_map(|(((digest, _), near), far)| {
-            let must_wait = near == 1 || far.len() == 1 && had_before.contains(&digest);
-            (near + far.len() < MIN_COPIES).then_some((digest, must_wait))
+            let copies = near + far.len();
+            (copies < MIN_COPIES).then_some((digest, copies > 0))
         });
         Ok(judged.collect())
     }
