@@ -137,10 +137,12 @@ fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt<
 fn uses(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
     let name = REPOSITORIES[repository].name;
     let listed = node.flotilla("ListImageUses", &json!({"repositoryName": name}))?;
-    let found: BTreeSet<_> =
-        listed["uses"].as_array().unwrap().iter().filter_map(|it| it["imageDigest"].as_str()).collect();
-    let marked = model.state.marked.iter().filter(|(of, item)| *of == repository && model.state.holds(*of, *item));
-    let expected: BTreeSet<_> = marked.map(|(_, item)| model.catalogue.items[*item].image.digest()).collect();
+    let uses = listed["uses"].as_array().unwrap().iter();
+    let found = BTreeSet::from_iter(uses.map(|it| (it["imageDigest"].as_str().unwrap(), it["deleted"] == true)));
+    let marked = model.state.marked.iter().filter(|(of, _)| *of == repository);
+    let expected: BTreeSet<_> = marked
+        .map(|(of, item)| (model.catalogue.items[*item].image.digest(), !model.state.holds(*of, *item)))
+        .collect();
     ensure(found == expected, || format!("in {name}, {found:?} are in use, not {expected:?}"))
 }
 
