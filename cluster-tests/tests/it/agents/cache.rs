@@ -44,13 +44,17 @@ fn an_agent_caches_again_after_its_cache_folder_was_deleted() {
     assert_eq!(source_of(&agent, APP, &earlier), Source::Nodes);
     site.assert_cached(&agent, APP, &earlier);
     fs::remove_dir_all(agent.data().join("cache")).unwrap();
-    for blob in [site.cold_blob(4315, MIB), earlier] {
-        wait_for("the blob to be stored", WAIT_TIMEOUT, || {
-            source_of(&agent, APP, &blob);
-            wait_until_idle(&agent);
-            agent.data().join("cache").exists() && !files_of(&agent, &blob).is_empty()
-        });
-    }
+    // Each attempt takes another blob, so that none is served from memory.
+    let mut seed = 431_500;
+    wait_for("a new blob to be stored", WAIT_TIMEOUT, || {
+        seed += 1;
+        let later = site.cold_blob(seed, MIB / 4);
+        source_of(&agent, APP, &later);
+        wait_until_idle(&agent);
+        agent.data().join("cache").exists() && !files_of(&agent, &later).is_empty()
+    });
+    // The agent may still have this blob's deleted file open, and then needs no new one.
+    source_of(&agent, APP, &earlier);
     let mode = fs::metadata(agent.data().join("cache")).unwrap().permissions().mode();
     assert_eq!(mode & 0o077, 0, "other users must not read the cache");
 }

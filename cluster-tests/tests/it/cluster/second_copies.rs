@@ -79,8 +79,6 @@ fn check_lost_file(regions: &[&str]) {
     let files = [0, 1, 2].map(|node| blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]));
     let node = (0..3).find(|node| *node != leader && files[*node].exists()).expect("a push has two copies");
     let absent = 3 - leader - node;
-    // A store that has lost all its files would count as new.
-    fs::write(files[node].with_extension("kept"), "").unwrap();
     cluster.kill(absent);
     cluster.kill(node);
     fs::remove_file(&files[node]).unwrap();

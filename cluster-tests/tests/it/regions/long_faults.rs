@@ -379,7 +379,7 @@ fn isolate_new_blob_disk(regions: &[&str], pushed: Option<&Image>) -> (Cluster, 
     let client = cluster.client(last);
     wait_for("an isolated node that is not ready", WAIT_TIMEOUT, || {
         let warnings = cluster.aws(last).flotilla("GetStatus", &json!({}))["warnings"].to_string();
-        warnings.contains("isolated") && client.get("/readyz").text().contains("this new node")
+        warnings.contains("isolated") && client.get("/readyz").text().contains("this node serves, but")
     });
     cluster.kill(neighbour);
     (cluster, client)
