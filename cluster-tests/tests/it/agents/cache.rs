@@ -44,7 +44,7 @@ fn an_agent_caches_again_after_its_cache_folder_was_deleted() {
     assert_eq!(source_of(&agent, APP, &earlier), Source::Nodes);
     site.assert_cached(&agent, APP, &earlier);
     fs::remove_dir_all(agent.data().join("cache")).unwrap();
-    // Each attempt takes another blob, so that none is served from memory.
+    // Each attempt takes another blob. One that arrives just as the folder returns is kept as parts, not as a file.
     let mut seed = 431_500;
     wait_for("a new blob to be stored", WAIT_TIMEOUT, || {
         seed += 1;
