@@ -50,17 +50,9 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
     if !blobs.is_above_high_watermark().await? {
         return Ok(EvictionEnd::Reached);
     }
-    let goal = EvictionGoal::Percent(blobs.watermarks().low_percent);
     let (mut evicted_blobs, mut edge_bytes, mut replica_bytes) = (0, 0u64, 0u64);
     loop {
-        let eviction = EvictionRequest {
-            goal,
-            selection: None,
-            is_dry_run: false,
-            prefers_used_once: true,
-            time_limit: EVICTION_TIME_LIMIT,
-        };
-        let evicted = blobs.evict(eviction).await?;
+        let evicted = blobs.evict_to_low_watermark(EVICTION_TIME_LIMIT).await?;
         let EvictionOutcome { edge_copies, replicas, end } = evicted;
         evicted_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);

@@ -11,6 +11,7 @@ mod layout;
 mod open_blob;
 mod queries;
 mod read;
+mod removal;
 mod space;
 mod startup_scan;
 mod store;

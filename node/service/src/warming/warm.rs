@@ -17,7 +17,7 @@ use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
-use flotilla_storage::{BlobStore, EvictionGoal, EvictionRequest, StorageError};
+use flotilla_storage::{BlobStore, StorageError};
 use flotilla_transfer::{LISTED_FOR, StoreOutcome, Transfer};
 use flotilla_upstream::UpstreamError;
 use futures_util::{StreamExt, stream};
@@ -246,14 +246,7 @@ impl Warmer {
         if self.blobs.is_above_high_watermark().await.map_err(storage)? {
             let warmed_at = self.recent.lock().first().map(|(_, at)| *at);
             sleep_until(warmed_at.map_or_else(Instant::now, |at| at + EVICTABLE_AFTER)).await;
-            let eviction = EvictionRequest {
-                goal: EvictionGoal::Percent(self.blobs.watermarks().low_percent),
-                selection: None,
-                is_dry_run: false,
-                prefers_used_once: true,
-                time_limit: MIN_TIME_PER_CALL,
-            };
-            self.blobs.evict(eviction).await.map_err(storage)?;
+            self.blobs.evict_to_low_watermark(MIN_TIME_PER_CALL).await.map_err(storage)?;
         }
         Ok(())
     }

@@ -154,6 +154,16 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.is_above_high_watermark()).await
     }
 
+    /// Evicts down to the low watermark, for at most `time_limit`.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub async fn evict_to_low_watermark(&self, time_limit: Duration) -> Result<EvictionOutcome, StorageError> {
+        let goal = EvictionGoal::Percent(self.watermarks().low_percent);
+        self.evict(EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: true, time_limit })
+            .await
+    }
+
     /// Returns whether `len` more bytes fit below the high watermark, so that storing them causes no eviction.
     ///
     /// # Errors
