@@ -101,7 +101,7 @@ impl Core {
     /// Records an origin's failure, for later requests and for the upstream's status.
     pub(crate) fn remember_failure(&self, digest: &Digest, origin: &Origin, error: &TransferError) {
         if error.is_mismatch() {
-            self.fetch.note_wrong_bytes(origin);
+            self.fetch.note_digest_check(origin, false);
         }
         self.failures.remember(digest, origin, error);
     }

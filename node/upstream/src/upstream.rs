@@ -221,9 +221,12 @@ impl Upstream {
         site.ranges.outwait_limit(open).await.inspect_err(|error| site.contact.note_error(Content::Blob, error))
     }
 
-    /// Records that a downloaded blob did not match its digest, which only the caller can find out.
-    pub fn note_wrong_bytes(&self) {
-        self.session.site.contact.note_undelivered(Content::Blob, Duration::ZERO);
+    /// Records whether a downloaded blob has matched its digest, which only the caller can find out.
+    pub fn note_digest_check(&self, has_matched: bool) {
+        match has_matched {
+            true => self.session.site.contact.note_delivered(Content::VerifiedBlob),
+            false => self.session.site.contact.note_undelivered(Content::VerifiedBlob, Duration::ZERO),
+        }
     }
 
     /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.

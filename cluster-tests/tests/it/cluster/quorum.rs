@@ -21,6 +21,7 @@ fn one_node_of_three_serves_and_refuses_to_write() {
     let root = cluster.aws(0);
     let contact = |operation| root.flotilla(operation, &json!({}))["upstreams"][0]["lastRequest"].take();
     assert_eq!([contact("GetStatus"), contact("DescribeUpstreams")], ["NONE", "ANSWERED"]);
+    assert!(!cluster.node(0).run(&["status"]).contains("not contacted yet"), "the table must describe all nodes");
     pull(&cluster.client(1), APP, "latest", &image);
     pull(&cluster.client(0), APP, "latest", &image);
     wait_until_all_recorded(&cluster);

@@ -229,11 +229,17 @@ fn status_and_metrics_show_an_upstream_that_answers_but_does_not_deliver() {
         wait_for(&format!("a warning: {name}"), WAIT_TIMEOUT, warns);
         let errors = || flotilla.metrics().sum("flotilla_pulls_total", &["result=\"error\""]);
         wait_for(&format!("a counted error: {name}"), WAIT_TIMEOUT, || errors() >= Some(1.0));
+        let doctor = flotilla.command(&["doctor", "--data"]).arg(flotilla.folder()).output().unwrap();
+        assert!(String::from_utf8(doctor.stdout).unwrap().contains("last request to"), "{name}");
         if name == "wrong bytes" {
+            let other = Image::oci(seed + 100, &[100]);
+            hub.put("library/app", "other", &other);
+            flotilla.run(&["explain", &format!("{APP}:other"), "--live"]);
+            assert!(warns(), "bytes that nobody has checked must not end the warning");
             hub.heal();
             let is_served = || client(&flotilla).fetch(&blob_path(APP, layer), &[]).matches(layer);
             wait_for("the right bytes", WAIT_TIMEOUT, is_served);
-            assert!(!warns());
+            wait_for("the end of the warning", Duration::from_secs(10), || !warns());
         }
     };
     std::thread::scope(|scope| {

@@ -40,7 +40,7 @@ shapes! {
         /// The answering node's disk.
         storage: StorageStatus,
         counts: Counts,
-        /// The upstreams that this node has contacted since it started.
+        /// What this node has seen of each rule's upstream. With `attention`, the worst that any node has seen.
         upstreams: Vec<UpstreamStatus>,
         /// The number of fills running on this node.
         fills_in_flight: u64,

@@ -146,6 +146,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_clock_of_a_silent_node_is_not_called_good() {
+        let status = r#"{"nodes": [{"nodeName": "n2", "suspect": true, "clockOffsetMilliseconds": 0.0}]}"#;
+        let (node, folder) = (FakeNode::start(&[(200, status)]).await, tempfile::tempdir().unwrap());
+        let text = execute_line(&node, &["doctor", "--data", folder.path().to_str().unwrap()]).await.unwrap().text;
+        assert!(text.lines().any(|line| line.starts_with("clock of n2") && line.contains("skipped")), "{text}");
+    }
+
+    #[tokio::test]
     async fn node_checks_are_skipped_if_no_node_answers() {
         let node = FakeNode::start(&[]).await;
         let folder = tempfile::tempdir().unwrap();

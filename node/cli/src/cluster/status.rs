@@ -14,6 +14,7 @@ use flotilla_aws::flotilla::{
 };
 use flotilla_base::{ByteLen, Timestamp, count};
 
+pub(super) use self::check::concerns;
 use crate::{
     cluster::{agents, durability, node::nodes_table, scrub},
     error::CliError,
@@ -219,7 +220,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         text.push('\n');
         text += &crate::registry::replication::remotes_table(&status.remotes, session.now);
     }
-    let concerns = check::concerns(status);
+    let concerns = concerns(status);
     if !concerns.is_empty() {
         text.push('\n');
     }

@@ -253,6 +253,9 @@ impl<'a> FillTask<'a> {
             Err(StorageError::Mismatch { .. }) => return Ok(Some(Event::Mismatch)),
             Err(error) => return Err(self.on_store_error(error)),
         }
+        if let Source::Origin(origin) = &read.source {
+            self.core.fetch.note_digest_check(origin, true);
+        }
         Ok(None)
     }
 

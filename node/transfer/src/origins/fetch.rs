@@ -35,8 +35,8 @@ pub trait Fetch: Send + Sync + 'static {
         shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
-    /// Records that `origin` has sent bytes that do not match their digest.
-    fn note_wrong_bytes(&self, _origin: &Origin) {}
+    /// Records whether a blob from `origin` has matched its digest.
+    fn note_digest_check(&self, _origin: &Origin, _has_matched: bool) {}
 
     /// Returns whether the upstream's word is enough as a proof. It is not for an operator-added host.
     fn is_trusted(&self, origin: &Origin) -> bool;
@@ -90,8 +90,8 @@ impl Fetch for Origins {
         })
     }
 
-    fn note_wrong_bytes(&self, origin: &Origin) {
-        self.resolve(origin).into_iter().for_each(|resolved| resolved.upstream.note_wrong_bytes());
+    fn note_digest_check(&self, origin: &Origin, has_matched: bool) {
+        self.resolve(origin).into_iter().for_each(|resolved| resolved.upstream.note_digest_check(has_matched));
     }
 
     fn is_trusted(&self, origin: &Origin) -> bool {

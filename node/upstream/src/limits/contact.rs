@@ -28,6 +28,8 @@ pub enum Reachability {
 pub(crate) enum Content {
     Manifest,
     Blob,
+    /// A blob that matches its digest. Only the caller of a download can tell, and not every caller checks.
+    VerifiedBlob,
 }
 
 #[derive(Default)]
@@ -37,7 +39,7 @@ pub(crate) struct Contact(Mutex<State>);
 struct State {
     latest: Reachability,
     /// For each kind of [`Content`], the time until which the failure of its latest request counts.
-    undelivered_until: [Option<Instant>; 2],
+    undelivered_until: [Option<Instant>; 3],
 }
 
 impl Contact {

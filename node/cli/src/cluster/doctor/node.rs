@@ -1,10 +1,15 @@
 //! Checks based on the status that a node reports for itself and its cluster.
 
-use flotilla_aws::flotilla::{BackupStatus, ClusterNode, GetStatus, GetStatusInput, GetStatusOutput, ScanningStatus};
+use flotilla_aws::flotilla::{
+    BackupStatus, ClusterNode, Concern, ConcernTopic, GetStatus, GetStatusInput, GetStatusOutput, ScanningStatus,
+};
 
 use super::{Check, CheckStatus};
 use crate::{
-    cluster::{durability::last_backup, status::scanning_fact},
+    cluster::{
+        durability::last_backup,
+        status::{concerns, scanning_fact},
+    },
     error::CliError,
     output::duration,
     session::Session,
@@ -22,7 +27,7 @@ const CLOCK_WARNING_MS: f64 = 1_000.0;
 const MAX_CLOCK_OFFSET_MS: f64 = 5_000.0;
 
 pub(super) async fn examine(session: &Session) -> Vec<Check> {
-    let status = match session.call::<GetStatus>(&GetStatusInput::default()).await {
+    let status = match session.call::<GetStatus>(&GetStatusInput { largest: false, attention: true }).await {
         Ok(status) => status,
         // An unreachable node is not a failure, because a machine may be checked before its node runs.
         Err(error) if error.code() == 3 => return vec![Check::new("node", CheckStatus::Skipped, error.chain())],
@@ -34,8 +39,10 @@ pub(super) async fn examine(session: &Session) -> Vec<Check> {
     checks.extend(status.nodes.iter().filter_map(clock));
     checks.extend(status.scanning.iter().map(|status| scanning(status, session)));
     checks.extend(status.backups.iter().map(|status| backups(status, session)));
-    let warnings = status.warnings.iter();
-    checks.extend(warnings.map(|warning| Check::new("cluster", CheckStatus::Warning, warning.clone())));
+    // Backups have their own check, and findings are no fault of the cluster.
+    let is_listed = |concern: &Concern| !matches!(concern.topic, ConcernTopic::Backups | ConcernTopic::Findings);
+    let warnings = concerns(&status).into_iter().filter(is_listed);
+    checks.extend(warnings.map(|concern| Check::new("cluster", CheckStatus::Warning, concern.message)));
     checks
 }
 
@@ -99,6 +106,9 @@ fn certificate(node: &ClusterNode, now_s: f64) -> Option<Check> {
 fn clock(node: &ClusterNode) -> Option<Check> {
     let offset_ms = node.clock_offset_milliseconds?;
     let name = format!("clock of {}", node.node_name);
+    if node.suspect {
+        return Some(Check::new(name, CheckStatus::Skipped, "the node does not answer"));
+    }
     let found = match offset_ms.abs() {
         offset if offset < 50.0 => "same as on the node that was asked".to_owned(),
         _ => format!("{:+.1} s from the node that was asked", offset_ms / 1000.0),

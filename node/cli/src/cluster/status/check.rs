@@ -38,7 +38,7 @@ impl From<Topic> for ConcernTopic {
 }
 
 /// Returns all that needs attention. A node of an older release reports only its warnings.
-pub(super) fn concerns(status: &GetStatusOutput) -> Vec<Concern> {
+pub(crate) fn concerns(status: &GetStatusOutput) -> Vec<Concern> {
     let fault = |message: &String| Concern { topic: ConcernTopic::Cluster, message: message.clone() };
     status.attention.clone().unwrap_or_else(|| status.warnings.iter().map(fault).collect())
 }

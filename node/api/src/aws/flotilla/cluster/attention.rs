@@ -24,12 +24,10 @@ const NAMED_REPOSITORIES: usize = 3;
 /// The first level that knows each repository's worst finding.
 const FINDINGS_LEVEL: u64 = 14;
 
-/// Returns all that needs attention. `upstreams` has what all nodes have seen. `is_fresh` forbids reusing the
-/// last look at the backups.
+/// Returns all that needs attention. `is_fresh` forbids reusing the last look at the backups.
 pub(super) async fn concerns(
     call: Call<'_>,
     status: &GetStatusOutput,
-    upstreams: &[UpstreamStatus],
     is_fresh: bool,
 ) -> Result<Vec<Concern>, Failure> {
     let now = call.app.host.clock.now().seconds();
@@ -40,7 +38,7 @@ pub(super) async fn concerns(
     let reachable =
         Vec::from_iter(status.nodes.iter().filter(|it| it.report.is_some()).map(|it| it.node_name.as_str()));
     concerns.extend(about(ConcernTopic::Backups, call.admin().backups.disagreements(call.permit, &reachable).await));
-    concerns.extend(about(ConcernTopic::Upstreams, upstreams.iter().flat_map(upstream)));
+    concerns.extend(about(ConcernTopic::Upstreams, status.upstreams.iter().flat_map(upstream)));
     concerns.extend(about(ConcernTopic::Replication, regions.iter().flat_map(|region| replication(region, now))));
     let failing = call.services().migrations.failing(call.permit)?.into_iter();
     let failing = failing.map(|it| format!("the repeating migration {} cannot copy all of its source", it.id));

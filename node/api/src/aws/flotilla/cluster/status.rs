@@ -125,8 +125,8 @@ impl Handle for GetStatus {
             last_day: None,
         };
         if input.attention {
-            let upstreams = Vec::from_iter(admin.reports.upstreams(call.permit).await.into_iter().map(upstream_shape));
-            output.attention = Some(attention::concerns(call, &output, &upstreams, input.largest).await?);
+            output.upstreams = admin.reports.upstreams(call.permit).await.into_iter().map(upstream_shape).collect();
+            output.attention = Some(attention::concerns(call, &output, input.largest).await?);
             output.last_day = traffic::last_day(call)?;
         }
         Ok(output)
