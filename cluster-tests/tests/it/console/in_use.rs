@@ -181,8 +181,10 @@ fn answers_that_rest_on_an_outdated_reporter_say_so() {
     let warnings = |cluster: &Cluster, variables| {
         let pages = ["image?name=app&tag=v1", "image/delete?name=app&tag=v1"];
         let pages = pages.map(|path| page(cluster, &cluster.aws(0), &format!("/console/{path}")));
-        let commands = ["in-use list app", "image affected CVE-2023-4911"].map(|it| run_with(cluster, variables, it));
-        [pages, commands].concat().iter().filter(|text| text.contains("no complete report")).count()
+        let previews = ["lifecycle preview app --keep 1", "lifecycle preview ROOT --keep 1"];
+        let commands = [["in-use list app", "image affected CVE-2023-4911"], previews].concat();
+        let commands = commands.into_iter().map(|it| run_with(cluster, variables, it));
+        commands.chain(pages).filter(|text| text.contains("no complete report")).count()
     };
     assert_eq!(warnings(&cluster, &[]), 0);
     cluster.kill(0);
@@ -192,5 +194,5 @@ fn answers_that_rest_on_an_outdated_reporter_say_so() {
     let no_kubernetes = Upstream::start();
     let said = run_with(&cluster, &later, &format!("in-use report prod --kubernetes {}", no_kubernetes.url()));
     assert!(said.contains("the report is incomplete"), "{said}");
-    assert_eq!(warnings(&cluster, &later), 4);
+    assert_eq!(warnings(&cluster, &later), 6);
 }

@@ -12,7 +12,10 @@ use flotilla_aws::{
         LifecyclePolicyPreviewResult, PutLifecyclePolicy, PutLifecyclePolicyInput, RepositoryInput,
         StartLifecyclePolicyPreview, StartLifecyclePolicyPreviewInput,
     },
-    flotilla::{OwnPolicies, RunLifecycle, RunLifecycleInput, simple_lifecycle_policy},
+    flotilla::{
+        ListImageUses, ListImageUsesInput, OwnPolicies, RunLifecycle, RunLifecycleInput, outdated_uses_warning,
+        simple_lifecycle_policy,
+    },
 };
 use flotilla_base::Timestamp;
 use serde_json::Value;
@@ -22,7 +25,7 @@ use crate::{
     files::input,
     names,
     output::{age, plain_lines, short_digest, table},
-    session::{Report, Session, paged},
+    session::{Report, Session, WARNING, paged},
     settings::Environment,
     time_arg,
 };
@@ -209,14 +212,16 @@ async fn run_on_repository(
                 ..Default::default()
             };
             let started = session.call::<StartLifecyclePolicyPreview>(&start).await?;
-            let input = GetLifecyclePolicyPreviewInput { repository_name: repository, ..Default::default() };
+            let input = GetLifecyclePolicyPreviewInput { repository_name: repository.clone(), ..Default::default() };
             let output = session.call_all::<GetLifecyclePolicyPreview>(input).await?;
             if output.lifecycle_policy_text != started.lifecycle_policy_text {
                 return Err(CliError::Outcome(
                     "another preview of the repository has replaced this one: try again".into(),
                 ));
             }
-            Ok(session.report(&output, || list(&output.preview_results, session.now)))
+            let mut report = session.report(&output, || list(&output.preview_results, session.now));
+            report.notes.extend(outdated_uses(repository, session).await);
+            Ok(report)
         }
         LifecycleCommand::Run { .. } => {
             let output =
@@ -224,6 +229,13 @@ async fn run_on_repository(
             Ok(session.report(&output, || format!("expired {}, archived {}\n", output.expired, output.archived)))
         }
     }
+}
+
+/// Warns if the preview may list images that run. A caller that may not list uses, or an older node, gives no warning.
+async fn outdated_uses(repository_name: String, session: &Session) -> Option<String> {
+    let input = ListImageUsesInput { repository_name, current_only: true, ..Default::default() };
+    let outdated = session.call::<ListImageUses>(&input).await.ok()?.outdated_clusters;
+    outdated_uses_warning(outdated).map(|text| format!("{WARNING}{text}"))
 }
 
 fn indented(policy: &str) -> String {

@@ -51,6 +51,11 @@ fn outdated_notice(found: &ListImageUsesOutput) -> Option<Html> {
     outdated_uses_warning(found.outdated_clusters).map(|text| notice(Tone::Warning, text))
 }
 
+/// Warns that a lifecycle preview may list images that run.
+pub(super) async fn preview_warning(cx: &Context<'_>, repository: &str) -> Result<Option<Html>, ApiError> {
+    Ok(outdated_notice(&find(cx, repository, None, true).await?))
+}
+
 /// Describes the uses that have not ended, in a few lines.
 fn summary(uses: &[ImageUse]) -> Vec<String> {
     let current: Vec<&ImageUse> = uses.iter().filter(|used| !used.ended).collect();

@@ -4,7 +4,7 @@ pub(crate) mod prefixes;
 mod rule;
 pub(crate) mod rules;
 
-use super::{prelude::*, repositories};
+use super::{image_uses, prelude::*, repositories};
 
 /// The paths of the list of rules and of the JSON editor, below `/repository`.
 const RULES_PATH: &str = "/lifecycle/rules";
@@ -93,7 +93,8 @@ async fn preview(cx: &Context<'_>, name: &str, policy: &str) -> Result<Html, Api
     let expired = count(found.summary.expiring_image_total_count, "image");
     let totals = muted(format!("{expired} would expire, and {} would be archived", number(archived)));
     let table = table(["Image", "Tags", "Added", "Action"], rows, "This policy would not change anything now.");
-    Ok(card("Preview", totals, table + found.next_token.map(|_| paragraph("Only the first images are listed."))))
+    let more = found.next_token.map(|_| paragraph("Only the first images are listed."));
+    Ok(card("Preview", totals, table + more + image_uses::preview_warning(cx, name).await?))
 }
 
 pub(crate) async fn delete(cx: &Context<'_>) -> Reply {

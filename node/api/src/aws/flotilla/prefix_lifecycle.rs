@@ -12,7 +12,7 @@ use flotilla_aws::{
     flotilla::{
         AffectedRepository, DeletePrefixLifecycleInput, DeletePrefixLifecyclePolicy, OWN_POLICIES_EXIST, OwnPolicies,
         PrefixLifecycleInput, PrefixLifecycleOutput, PrefixLifecyclePreview, PreviewPrefixLifecycleInput,
-        PreviewPrefixLifecyclePolicy, PutPrefixLifecyclePolicy,
+        PreviewPrefixLifecyclePolicy, PutPrefixLifecyclePolicy, outdated_uses_warning,
     },
     validate::InvalidParameter,
 };
@@ -111,8 +111,10 @@ impl Handle for PreviewPrefixLifecyclePolicy {
             let changed_repositories = if plan.policy.text.is_some() { plan.changed } else { 0 };
             PrefixLifecycleOutput { changed_repositories, ..shape(&plan) }
         });
+        let mut change = change.unwrap_or_default();
+        change.warnings.extend(outdated_uses_warning(call.services().image_uses.outdated_clusters(call.permit)?));
         Ok(PrefixLifecyclePreview {
-            change: change.unwrap_or_default(),
+            change,
             expired: effect.counts.expired,
             archived: effect.counts.archived,
             freed_bytes: effect.freed_bytes,
