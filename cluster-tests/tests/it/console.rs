@@ -1,6 +1,7 @@
 //! Tests the web console, in Chromium and over plain HTTP. The browser's part of each test is a script in
 //! `cluster-tests/browser`.
 
+mod blocks;
 mod browser;
 mod demo;
 mod fixture;

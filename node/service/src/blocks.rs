@@ -228,7 +228,7 @@ impl BlockedSet {
 }
 
 /// Returns whether no image is blocked. That is the usual case, in which a pull can skip all further checks.
-fn is_empty(view: &View) -> bool {
+pub(crate) fn is_empty(view: &View) -> bool {
     view.documents.all::<Block>().next().is_none()
 }
 

@@ -15,7 +15,10 @@ use flotilla_state::View;
 use flotilla_transfer::Transfer;
 
 pub(crate) use self::copies::{DR_SYNC_TIMEOUT, refuse_unreadable, wait_for_dr_sync};
-use crate::{DataKeys, Gates, Parts, ServiceError, blocks::Blocks};
+use crate::{
+    DataKeys, Gates, Parts, ServiceError,
+    blocks::{self, Blocks},
+};
 
 const NAMED_LINKS_CAPACITY: usize = 16_384;
 const NAMED_LINKS_TTL: Duration = Duration::from_secs(3600);
@@ -90,6 +93,13 @@ impl Servable {
         self.blocks.check_digest(repository, digest, true)
     }
 
+    pub(crate) fn is_image_blocked(&self, repository: &Name, digest: &Digest) -> Result<bool, ServiceError> {
+        match self.blocks.check(repository, None, Some(digest)) {
+            Err(ServiceError::Blocked { .. }) => Ok(true),
+            checked => checked.map(|()| false),
+        }
+    }
+
     /// Returns the first blocked manifest that an image lists at any depth, or that is among `listed`, with its refusal.
     pub(crate) fn blocked_part(
         &self,
@@ -97,6 +107,9 @@ impl Servable {
         image: Option<&Digest>,
         listed: &[Digest],
     ) -> Result<Option<(Digest, ServiceError)>, StoreError> {
+        if blocks::is_empty(&self.view.load()) {
+            return Ok(None);
+        }
         let stored = image.map(|image| self.view.load().tables().with_parts(name, *image)).transpose()?;
         let mut parts = stored.into_iter().flatten().skip(1).chain(listed.iter().copied());
         Ok(parts.find_map(|part| Some((part, self.blocks.check(name, None, Some(&part)).err()?))))

@@ -83,6 +83,8 @@ shapes! {
         image_digest: String,
         /// Whether the repository has this image's manifest.
         stored: bool,
+        /// Whether a block refuses its pulls.
+        blocked: bool,
         + /// The platform that the index gives, such as `linux/arm64/v8`.
         platform: String,
         + /// The size of its layers; absent if it is not stored.

@@ -45,7 +45,11 @@ impl Relations {
             indexes.extend(is_index(image.image_manifest_media_type).then_some(image.image_digest));
         }
         for page in indexes.chunks(MAX_CHECKED_IMAGES) {
-            let input = CheckImagesInput { repository_name: repository.to_owned(), image_digests: page.to_vec() };
+            let input = CheckImagesInput {
+                blocks_only: None,
+                repository_name: repository.to_owned(),
+                image_digests: page.to_vec(),
+            };
             for (index, listed) in session.call::<CheckImages>(&input).await?.children {
                 let listed = listed.iter().filter_map(|child| child.image_digest.parse().ok()).collect();
                 found.children.extend(index.parse().ok().zip(Some(listed)));

@@ -46,7 +46,7 @@ pub(super) async fn run(repository: String, session: &Session) -> Result<Report,
     let (mut complete, mut children) = (Vec::with_capacity(details.len()), Children::new());
     for page in details.chunks(MAX_CHECKED_IMAGES) {
         let image_digests = page.iter().map(|image| image.image_digest.clone()).collect();
-        let input = CheckImagesInput { repository_name: repository.clone(), image_digests };
+        let input = CheckImagesInput { repository_name: repository.clone(), image_digests, blocks_only: None };
         // Ignore errors, because older releases do not have this call. The images are then listed without saying
         // whether they are complete, or which index lists them.
         let Ok(checked) = session.call::<CheckImages>(&input).await else { break };

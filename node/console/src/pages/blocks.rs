@@ -16,20 +16,23 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     Ok(repositories::list_page(cx).add(card("", None, table)).add(pager(cx, found.next_token.as_deref())).into())
 }
 
-/// Returns the names of the blocks, as far as the user may see them and they fit on one page.
-pub(super) async fn names(cx: &Context<'_>) -> Result<Vec<String>, ApiError> {
-    let input = ListBlockedImagesInput { next_token: None, max_results: Some(1_000) };
-    let found = cx.call_if_allowed::<ListBlockedImages>(Scope::Registry, &input).await?.unwrap_or_default();
-    Ok(found.blocked_images.into_iter().map(|block| block.image).collect())
+/// Asks which of a page's images are blocked.
+pub(super) async fn check(
+    cx: &Context<'_>,
+    repository: &str,
+    images: &[ImageDetail],
+) -> Result<CheckImagesOutput, ApiError> {
+    if images.is_empty() {
+        return Ok(CheckImagesOutput::default());
+    }
+    let image_digests = images.iter().map(|image| image.image_digest.clone()).collect();
+    let input = CheckImagesInput { repository_name: repository.to_owned(), image_digests, blocks_only: Some(true) };
+    Ok(cx.call_if_allowed::<CheckImages>(Scope::Repository(repository), &input).await?.unwrap_or_default())
 }
 
-/// Returns whether the block with this name applies to an image. A blocked digest applies in every repository.
-pub(super) fn covers(block: &str, image: &ImageDetail) -> bool {
-    match (block.split_once('@'), block.split_once(':')) {
-        (Some((_, digest)), _) => digest == image.image_digest,
-        (None, Some((name, tag))) => name == image.repository_name && image::tags(image).iter().any(|it| it == tag),
-        (None, None) => block == image.repository_name,
-    }
+pub(super) fn badge_of(checked: &CheckImagesOutput, digest: &String) -> Option<Html> {
+    let partly = || checked.partly_blocked.contains(digest).then(|| badge(Tone::Warning, "Partly blocked"));
+    checked.blocked.contains(digest).then(|| badge(Tone::Bad, "Blocked")).or_else(partly)
 }
 
 pub(crate) async fn block(cx: &Context<'_>) -> Reply {

@@ -134,7 +134,11 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
 
 async fn summary(cx: &Context<'_>, image: &ImageDetail, content: &ImageContent) -> Result<Html, ApiError> {
     let (repository, digest) = (&image.repository_name, &image.image_digest);
-    let check = CheckImagesInput { repository_name: repository.clone(), image_digests: vec![digest.clone()] };
+    let check = CheckImagesInput {
+        blocks_only: None,
+        repository_name: repository.clone(),
+        image_digests: vec![digest.clone()],
+    };
     let stored = match cx.call::<CheckImages>(&check).await?.complete.first() {
         _ if is_archived(image) => badge(Tone::Plain, "Archived"),
         Some(true) => badge(Tone::Good, "Complete") + detail("It needs no upstream."),
@@ -158,12 +162,16 @@ async fn summary(cx: &Context<'_>, image: &ImageDetail, content: &ImageContent) 
 }
 
 fn platforms(repository: &str, children: &[ChildImage]) -> Option<Html> {
-    let rows = children.iter().map(|ChildImage { image_digest: digest, stored, platform, size_bytes }| {
+    let rows = children.iter().map(|ChildImage { image_digest: digest, stored, blocked, platform, size_bytes }| {
         let (platform, href) = (platform.as_deref().unwrap_or("unknown"), image_url("", repository, digest));
         [
             if *stored { link(platform, &href) } else { text(platform) },
             code(short_digest(digest)),
-            if *stored { badge(Tone::Good, "Stored") } else { badge(Tone::Plain, "Not pulled yet") },
+            match (blocked, stored) {
+                (true, _) => badge(Tone::Bad, "Blocked"),
+                (false, true) => badge(Tone::Good, "Stored"),
+                (false, false) => badge(Tone::Plain, "Not pulled yet"),
+            },
             size_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
         ]
     });

@@ -46,8 +46,9 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         false => next_token.map(|token| format!("0.{token}")),
     };
 
-    let (mut rows, blocks) = (Vec::new(), blocks::names(cx).await?);
-    for image in images.iter().skip(skipped).take(ROWS) {
+    let images = Vec::from_iter(images.into_iter().skip(skipped).take(ROWS));
+    let (mut rows, blocks) = (Vec::new(), blocks::check(cx, name, &images).await?);
+    for image in &images {
         rows.push(row(cx, image, &blocks).await?);
     }
     let page = repositories::repository_page(cx, name).live();
@@ -83,7 +84,7 @@ async fn find_named(cx: &Context<'_>, repository: &str, search: &str) -> Result<
     Ok(cx.find::<DescribeImages>(&image::one_image(repository, id)).await?.and_then(|mut it| it.image_details.pop()))
 }
 
-async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &[String]) -> Result<[Html; 7], ApiError> {
+async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &CheckImagesOutput) -> Result<[Html; 7], ApiError> {
     let (digest, tags) = (&image.image_digest, image::tags(image));
     let href = image_url("", &image.repository_name, digest);
     let name = match tags.split_at_checked(MAX_TAGS) {
@@ -92,7 +93,7 @@ async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &[String]) -> Result
         _ => link(tags.join(", "), &href),
     };
     Ok([
-        name + blocks.iter().any(|block| blocks::covers(block, image)).then(|| badge(Tone::Bad, "Blocked"))
+        name + blocks::badge_of(blocks, digest)
             + (!tags.is_empty()).then(|| detail(short_digest(digest)))
             + image.subject_manifest_digest.as_ref().map(|subject| detail(format!("For {}", short_digest(subject)))),
         text(image::kind(image)) + image::is_archived(image).then(|| badge(Tone::Plain, "Archived")),

@@ -40,12 +40,12 @@ pub(crate) fn unmatched(view: &View, scope: &str) -> Result<Option<String>, Stor
         is_matched |= view.tables().repository(&name)?.is_some()
             || start.zip(next).is_some_and(|(start, next)| next.name.as_str().starts_with(start));
     }
-    Ok((!is_matched).then(|| {
-        format!(
-            "No repository matches '{scope}' yet. A mirrored name begins with its host, and only a gate's \
-             prefix ends in a slash."
-        )
-    }))
+    let official = format!("docker.io/library/{scope}").parse::<Name>().ok().filter(|_| !scope.contains('/'));
+    let advice = match official.filter(|name| !view.rules.caches_of(name).is_empty()) {
+        Some(name) => format!("Docker Hub's image is not covered: its name here is {name}."),
+        None => "A mirrored name begins with its host, and only a gate's prefix ends in a slash.".to_owned(),
+    };
+    Ok((!is_matched).then(|| format!("No repository matches '{scope}' yet. {advice}")))
 }
 
 /// Describes a way in which the image of a block can still be pulled.

@@ -87,6 +87,7 @@ pub struct InspectedChild {
     pub platform: Option<Platform>,
     /// The size of the child's blobs, or `None` if the repository does not have its manifest.
     pub size: Option<ByteLen>,
+    pub is_blocked: bool,
 }
 
 impl InspectedImage {
@@ -157,7 +158,7 @@ impl Inspector {
             image.annotations = shortened(annotations);
         }
         children.truncate(MAX_ENTRIES);
-        image.children = describe_children(&view, repository, &bytes, children)?;
+        image.children = self.describe_children(&view, repository, &bytes, children)?;
 
         // A manifest can name any blob. Only a link shows that the blob is not another repository's (invariant 6).
         blobs.truncate(MAX_ENTRIES);
@@ -204,11 +205,53 @@ impl Inspector {
                 && let Some(bytes) = view.tables().manifest_bytes(digest)?
                 && let Ok(index) = Manifest::parse(Some(&record.media_type.0), &bytes)
             {
-                indexes.push((*digest, describe_children(&view, repository, &bytes, index.children)?));
+                indexes.push((*digest, self.describe_children(&view, repository, &bytes, index.children)?));
             }
             tokio::task::yield_now().await;
         }
         Ok(indexes)
+    }
+
+    /// Returns those of `images` that are blocked, and the others that list a blocked image.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn blocked(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        images: &[Digest],
+    ) -> Result<(Vec<Digest>, Vec<Digest>), ServiceError> {
+        let (mut wholly, mut partly) = (Vec::new(), Vec::new());
+        for digest in images {
+            // The caller must not learn of blocks in other repositories.
+            if self.view.load().tables().image(repository, digest)?.is_none() {
+                continue;
+            }
+            if self.servable.is_image_blocked(repository, digest)? {
+                wholly.push(*digest);
+            } else if self.servable.blocked_part(repository, Some(digest), &[])?.is_some() {
+                partly.push(*digest);
+            }
+        }
+        Ok((wholly, partly))
+    }
+
+    /// Describes the first of the `children` that the manifest `index` lists.
+    fn describe_children(
+        &self,
+        view: &View,
+        repository: &Name,
+        index: &[u8],
+        children: Vec<Descriptor>,
+    ) -> Result<Vec<InspectedChild>, ServiceError> {
+        let platforms: BTreeMap<Digest, Platform> = Platform::of_index(index).into_iter().collect();
+        let describe = |Descriptor { digest, .. }| {
+            let size = view.tables().image(repository, &digest)?.map(|child| child.size);
+            let is_blocked = self.servable.is_image_blocked(repository, &digest)?;
+            Ok(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size, is_blocked })
+        };
+        children.into_iter().map(describe).collect()
     }
 
     /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores. Also
@@ -274,21 +317,6 @@ impl Inspector {
         }
         Some(bytes)
     }
-}
-
-/// Describes the first of the `children` that the manifest `index` lists.
-fn describe_children(
-    view: &View,
-    repository: &Name,
-    index: &[u8],
-    children: Vec<Descriptor>,
-) -> Result<Vec<InspectedChild>, ServiceError> {
-    let platforms: BTreeMap<Digest, Platform> = Platform::of_index(index).into_iter().collect();
-    let describe = |Descriptor { digest, .. }| {
-        let size = view.tables().image(repository, &digest)?.map(|child| child.size);
-        Ok(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size })
-    };
-    children.into_iter().map(describe).collect()
 }
 
 /// Returns the platform unless one of its parts is empty, very long or has unusual characters.

@@ -41,6 +41,7 @@ pub(super) fn child_shape(child: InspectedChild) -> ChildImage {
     ChildImage {
         image_digest: child.digest.to_string(),
         stored: child.size.is_some(),
+        blocked: child.is_blocked,
         platform: child.platform.map(|platform| platform.to_string()),
         size_bytes: child.size.map(|size| size.0),
     }

@@ -22,10 +22,16 @@ impl Handle for CheckImages {
         let name = repository("repositoryName", &input.repository_name)?;
         let digests: Result<Vec<Digest>, _> = input.image_digests.iter().map(|digest| digest.parse()).collect();
         let digests = digests.map_err(|_| InvalidParameter::new("imageDigests", "must all be digests"))?;
+        let (blocked, partly_blocked) = call.services().inspector.blocked(call.permit, &name, &digests)?;
+        let [blocked, partly_blocked] = [blocked, partly_blocked].map(|it| it.iter().map(Digest::to_string).collect());
+        let output = CheckImagesOutput { blocked, partly_blocked, ..Default::default() };
+        if input.blocks_only == Some(true) {
+            return Ok(output);
+        }
         let complete = call.services().prefetch.are_complete(call.permit, &name, &digests).await?;
         let indexes = call.services().inspector.children(call.permit, &name, &digests).await?.into_iter();
         let children =
             indexes.map(|(index, listed)| (index.to_string(), listed.into_iter().map(child_shape).collect()));
-        Ok(CheckImagesOutput { complete, children: children.collect() })
+        Ok(CheckImagesOutput { complete, children: children.collect(), ..output })
     }
 }
