@@ -1,11 +1,15 @@
 //! Pull through cache rules, and the mapping from a repository's name to its upstream.
 
-use std::{collections::BTreeMap, time::Duration};
+mod supplier;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Name, looks_like_host};
 use serde::{Deserialize, Serialize};
 
+use self::supplier::FormerSuppliers;
+pub use self::supplier::Supplier;
 use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
 
 /// A pull through cache rule.
@@ -171,12 +175,13 @@ pub struct CacheRules {
     pub(crate) rules: BTreeMap<Prefix, CacheRule>,
     options: BTreeMap<Prefix, CacheRuleOptions>,
     pub(crate) mirrors: Mirrors,
+    former: Arc<FormerSuppliers>,
 }
 
 impl FromIterator<CacheRule> for CacheRules {
     fn from_iter<I: IntoIterator<Item = CacheRule>>(rules: I) -> Self {
         let rules = rules.into_iter().map(|rule| (rule.prefix.clone(), rule)).collect();
-        Self { rules, options: BTreeMap::new(), mirrors: Mirrors::default() }
+        Self { rules, ..Self::default() }
     }
 }
 
@@ -192,6 +197,16 @@ impl CacheRules {
         let is_mirror = |rule: &&CacheRule| options.get(&rule.prefix).is_some_and(|options| options.mirror);
         let mirrors = self.rules.values().filter(is_mirror).collect();
         Self { options, mirrors, ..self }
+    }
+
+    /// Notes a repository's supplier, so that the repository keeps its names under rules that map it differently.
+    /// Copies the rules only if that changes them.
+    pub fn note_supplier(rules: &mut Arc<Self>, repository: &Name, supplier: Option<Supplier>) {
+        let present = rules.rule_of(repository).and_then(|rule| Supplier::of(rule, repository));
+        let former = supplier.filter(|it| Some(it) != present.as_ref());
+        if rules.former.of(repository) != former.as_ref() {
+            Arc::make_mut(&mut Arc::make_mut(rules).former).set(repository, former);
+        }
     }
 
     /// Returns a rule's options, or the defaults if none were set.
@@ -226,7 +241,7 @@ impl CacheRules {
     /// Both names must belong to the same cache rule, and that rule's filters must allow the repository. Otherwise
     /// returns `None`.
     pub fn alias_of(&self, repository: &Name) -> Option<Name> {
-        self.other_spelling(repository).filter(|_| self.resolve(repository).origin.is_some())
+        self.present_spelling(repository).filter(|_| self.resolve(repository).origin.is_some())
     }
 
     /// Returns the repository's name, followed by its other spelling if it has one, whatever the rule's filters allow.
@@ -234,19 +249,26 @@ impl CacheRules {
         [repository.clone()].into_iter().chain(self.other_spelling(repository)).collect()
     }
 
-    /// Returns the names of a cached repository at its upstream, each with a host that `is_wanted`.
+    /// Returns the names of a cached repository at its upstream and at the one that has filled it, each with a host that
+    /// `is_wanted`.
     pub fn upstream_names(&self, repository: &Name, is_wanted: impl Fn(&str) -> bool) -> Vec<Name> {
-        let Some(host) = self.covering(repository).map(|(rule, _)| rule.upstream_host.as_str()) else {
-            return Vec::new();
+        let names_at = |host: &str, name: &dyn Fn() -> Option<Name>| -> Vec<Name> {
+            let aliases =
+                ["docker.io", "index.docker.io"].into_iter().filter(|it| upstream::canonical_host(it) == host);
+            let hosts = Vec::from_iter(aliases.chain([host]).filter(|host| is_wanted(host)));
+            let Some(name) = hosts.first().and_then(|_| name()) else { return Vec::new() };
+            let short =
+                name.as_str().strip_prefix("library/").filter(|it| upstream::full_name(host, it) == name.as_str());
+            let names = short.into_iter().chain([name.as_str()]);
+            names.flat_map(|name| hosts.iter().filter_map(move |host| format!("{host}/{name}").parse().ok())).collect()
         };
-        let aliases = ["docker.io", "index.docker.io"].into_iter().filter(|it| upstream::canonical_host(it) == host);
-        let hosts = Vec::from_iter(aliases.chain([host]).filter(|host| is_wanted(host)));
-        let Some(Origin { name, .. }) = hosts.first().and_then(|_| self.origin_of(repository)) else {
-            return Vec::new();
-        };
-        let short = name.as_str().strip_prefix("library/").filter(|it| upstream::full_name(host, it) == name.as_str());
-        let names = short.into_iter().chain([name.as_str()]);
-        names.flat_map(|name| hosts.iter().filter_map(move |host| format!("{host}/{name}").parse().ok())).collect()
+        let present =
+            self.rule_of(repository).map(|rule| names_at(&rule.upstream_host, &|| rule.upstream_name(repository)));
+        let mut names = present.unwrap_or_default();
+        if let Some(former) = self.former.of(repository) {
+            names.extend(names_at(&former.host, &|| Some(former.name.clone())));
+        }
+        names
     }
 
     /// Returns a repository's names that a search below `prefix` may mean: its spellings here, and its names at its
@@ -270,13 +292,18 @@ impl CacheRules {
         };
         let caches = self.rules.values().filter(|rule| rule.upstream_host == host).filter_map(cache);
         caches
+            .chain(self.former.caches_of(host, &full))
             .filter(|it| self.upstream_names(it, |_| true).contains(name))
             .flat_map(|it| self.spellings(&it))
             .collect()
     }
 
-    /// Like [`CacheRules::alias_of`], whatever the rule's filters allow.
+    /// Like [`CacheRules::alias_of`], whatever the rule's filters allow, and even if the rule has gone.
     pub fn other_spelling(&self, repository: &Name) -> Option<Name> {
+        self.present_spelling(repository).or_else(|| self.former.other_spelling(repository))
+    }
+
+    fn present_spelling(&self, repository: &Name) -> Option<Name> {
         let (rule, rest) = self.covering(repository)?;
         let short = rest.strip_prefix("library/").unwrap_or(rest);
         if !upstream::is_docker_hub(&rule.upstream_host) || short.contains('/') {

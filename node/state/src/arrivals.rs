@@ -2,11 +2,14 @@
 
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name, Reference, Tag};
-use flotilla_registry::replica::{History, ImageTimes};
+use flotilla_registry::{
+    image::Provenance,
+    replica::{History, ImageTimes},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Tables,
+    Meta, Tables,
     format::{ARRIVALS, MIGRATED, TAG_ARRIVALS, TAG_SOURCES, digest_key, repository_prefix, tag_key},
 };
 
@@ -87,8 +90,20 @@ impl Tables<'_> {
     }
 
     /// Returns whether a migration from `host` may move a tag that has the image `current`. It must have been the
-    /// last to set the tag.
-    pub fn follows_source(&self, name: &Name, tag: &Tag, current: &Digest, host: &str) -> Result<bool, StoreError> {
+    /// last to set the tag, unless the tag is only cached.
+    pub fn follows_source(
+        &self,
+        meta: &Meta,
+        name: &Name,
+        tag: &Tag,
+        current: &Digest,
+        host: &str,
+    ) -> Result<bool, StoreError> {
+        if meta.migrates_cached_tags()
+            && self.image(name, current)?.is_some_and(|it| it.provenance == Provenance::Cached)
+        {
+            return Ok(true);
+        }
         Ok(self.migrated(name, &Reference::Tag(tag.clone()))? == Some(*current)
             && self.tag_arrival(name, tag, current)?.is_some_and(|arrival| arrival.is_migrated_from(host)))
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 31;
+pub const MAX_LEVEL: u16 = 32;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -244,6 +244,16 @@ impl Meta {
     /// Whether a tag keeps its origin when it is restored or returned, and a cancelled backfill keeps earlier records.
     pub fn remembers_origins(&self) -> bool {
         self.level >= 31
+    }
+
+    /// Whether caches that were filled before level 30 have a supplier too.
+    pub(crate) fn knows_all_suppliers(&self) -> bool {
+        self.level >= 32
+    }
+
+    /// Whether a migration takes over the tags that pulls have cached.
+    pub fn migrates_cached_tags(&self) -> bool {
+        self.level >= 32
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

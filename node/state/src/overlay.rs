@@ -18,8 +18,8 @@ use crate::{
     format::{
         self, ARCHIVED_IMAGES, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, IMAGES,
         KEY_APPLIED, KEY_CONSENSUS, KEY_HASH, MEMBERS, NODES, PULL_COUNTS, REMOTE_DELETIONS, REPLICATION_QUEUE,
-        REPOSITORIES, REPOSITORY_USAGE, RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS, TAGS_BY_DIGEST, TEMPLATES,
-        VOTERS,
+        REPOSITORIES, REPOSITORY_USAGE, RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS, SUPPLIERS, TAGS_BY_DIGEST,
+        TEMPLATES, VOTERS,
     },
 };
 
@@ -64,6 +64,8 @@ pub struct Changes {
     pub repositories: bool,
     /// The changed rows from which the summaries of repositories are made. Repository records sort first.
     pub summaries: BTreeSet<(Table, Vec<u8>)>,
+    /// The repositories whose supplier has changed.
+    pub suppliers: BTreeSet<Vec<u8>>,
     pub events: bool,
     /// Whether a replication queue, a backfill, a remote, its deletions or the replication rules changed.
     pub replication: bool,
@@ -140,6 +142,7 @@ impl<'a> Overlay<'a> {
         }
         match table {
             CACHE_RULES | RULE_OPTIONS => self.changes.rules = true,
+            SUPPLIERS => drop(self.changes.suppliers.insert(key.clone())),
             TEMPLATES => self.changes.templates = true,
             SETTINGS => self.changes.settings = true,
             DOCUMENTS => {

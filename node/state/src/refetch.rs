@@ -1,38 +1,20 @@
 //! Decides whether a repository's cached content could be fetched again. Eviction, retention, drains, backups and
 //! drills all ask here, so that none gives up what another counts on.
 
-use flotilla_base::store::StoreError;
+use std::sync::Arc;
+
+use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Prefix, Settings,
-    cache_rule::{CacheRule, CacheRules},
+    Settings,
+    cache_rule::{CacheRules, Supplier},
     document::{CacheRuleContent, Documents},
 };
-use serde::{Deserialize, Serialize};
 
-use crate::{Tables, View, format::SUPPLIERS};
-
-/// The rule and the upstream repository that have last supplied content to a repository.
-///
-/// A new supplier stands for the earlier content too. Otherwise a cache that was moved to a mirror would stay full.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Supplier {
-    rule: Prefix,
-    host: String,
-    name: Name,
-}
-
-impl Supplier {
-    pub(crate) fn of(rule: &CacheRule, repository: &Name) -> Option<Self> {
-        let name = rule.upstream_name(repository)?;
-        Some(Self { rule: rule.prefix.clone(), host: rule.upstream_host.clone(), name })
-    }
-
-    /// Returns whether `other` is meant to supply the same content. A rule that merely matches the name is not.
-    fn is_continued_by(&self, other: &Self) -> bool {
-        self.rule == other.rule || (&self.host, &self.name) == (&other.host, &other.name)
-    }
-}
+use crate::{
+    Tables, View,
+    format::{SUPPLIERS, decode_row},
+};
 
 /// The parts of a node's or a backup's state on which a refetch depends.
 pub struct RefetchInputs<'a> {
@@ -70,6 +52,27 @@ impl RefetchInputs<'_> {
             recorded => recorded,
         };
         Ok(supplier.zip(Supplier::of(rule, repository)).is_some_and(|(last, present)| last.is_continued_by(&present)))
+    }
+}
+
+impl Tables<'_> {
+    /// Returns the rules, together with the names that repositories keep from earlier ones.
+    pub(crate) fn rules_with_suppliers(&self) -> Result<Arc<CacheRules>, StoreError> {
+        let (mut rules, mut page) = (Arc::new(self.rules()?), self.scan_prefix(SUPPLIERS, &[], None, PAGE_ROWS)?);
+        while let Some((last, _)) = page.last() {
+            for (key, row) in &page {
+                note_supplier(&mut rules, key, Some(decode_row(SUPPLIERS, row)?));
+            }
+            page = self.scan_prefix(SUPPLIERS, &[], Some(last), PAGE_ROWS)?;
+        }
+        Ok(rules)
+    }
+}
+
+/// Lets `rules` follow one row of [`SUPPLIERS`].
+pub(crate) fn note_supplier(rules: &mut Arc<CacheRules>, key: &[u8], supplier: Option<Supplier>) {
+    if let Some(repository) = str::from_utf8(key).ok().and_then(|name| name.parse().ok()) {
+        CacheRules::note_supplier(rules, &repository, supplier);
     }
 }
 

@@ -14,7 +14,8 @@ use flotilla_registry::{
 };
 
 use crate::{
-    Changes, Cluster, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, payloads::replication::wanted_regions,
+    Changes, Cluster, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, format::SUPPLIERS,
+    payloads::replication::wanted_regions, refetch::note_supplier,
 };
 
 /// This node's view of the replicated state. A new view is published each time log entries have been applied.
@@ -84,7 +85,7 @@ impl View {
             scans_since: tables.applied()?.unwrap_or_default(),
             trust_since: tables.applied()?.unwrap_or_default(),
             meta: tables.meta()?,
-            rules: Arc::new(tables.rules()?),
+            rules: tables.rules_with_suppliers()?,
             templates: Arc::new(tables.templates()?),
             settings: Arc::new(tables.settings()?),
             cluster: Arc::new(tables.cluster(&Cluster::default())?),
@@ -116,7 +117,10 @@ impl View {
         let tables = self.tables();
         let mut next = Self { applied, meta: tables.meta()?, ..self.clone() };
         if changes.rules {
-            next.rules = Arc::new(tables.rules()?);
+            next.rules = tables.rules_with_suppliers()?;
+        }
+        for key in &changes.suppliers {
+            note_supplier(&mut next.rules, key, tables.row(SUPPLIERS, key)?);
         }
         if changes.templates {
             next.templates = Arc::new(tables.templates()?);

@@ -115,6 +115,9 @@ impl Visit<'_> {
         {
             return Ok(Vec::new());
         }
+        if mode == RunMode::Copy && !self.is_still_at_remote(reference, digest, sets_tag).await? {
+            return Ok(Vec::new());
+        }
         let is_settled = self.seen.contains(&digest) && (mode != RunMode::Copy || !(sets_tag || revives));
         let parts = if is_settled { Parts::new() } else { self.read_parts(digest, fetched).await? };
         if mode == RunMode::Compare {
@@ -153,7 +156,10 @@ impl Visit<'_> {
         let view = self.run.migrations.view.load();
         let here = view.tables().tag(self.here, tag)?.map(|record| record.digest);
         let migrated = match here {
-            Some(here) => view.tables().follows_source(self.here, tag, &here, &self.run.settings.host)?.then_some(here),
+            Some(here) => view
+                .tables()
+                .follows_source(&view.meta, self.here, tag, &here, &self.run.settings.host)?
+                .then_some(here),
             None => view.tables().migrated(self.here, &Reference::Tag(tag.clone()))?,
         };
         let repository = view.tables().repository(self.here)?;
@@ -176,6 +182,27 @@ impl Visit<'_> {
             }
         }
         Ok(false)
+    }
+
+    /// Asks a source that is also a remote for something that is missing here. A deletion here may have reached it since
+    /// the run has listed it.
+    async fn is_still_at_remote(&self, reference: &Reference, digest: Digest, sets_tag: bool) -> Result<bool, Trouble> {
+        let view = self.run.migrations.view.load();
+        let is_remote = view.documents.all::<Remote>().any(|(_, it)| it.host == self.run.settings.host);
+        // An archived image answers like a deleted one.
+        if !is_remote || self.listing.image(&digest).is_archived {
+            return Ok(true);
+        }
+        match reference {
+            Reference::Tag(tag) if sets_tag => match self.run.source.resolve(self.name, tag).await {
+                Err(Trouble::Absent(_)) => Ok(false),
+                resolved => resolved.map(|_| true),
+            },
+            Reference::Digest(_) if view.tables().image(self.here, &digest)?.is_none() => {
+                self.run.source.has(Content::Manifest, self.name, &digest).await
+            }
+            _ => Ok(true),
+        }
     }
 
     fn was_deleted(&self, digest: Digest) -> Result<bool, Trouble> {

@@ -50,7 +50,9 @@ impl Applier<'_, '_> {
             && let Some(stored) = stored.as_ref().filter(|stored| stored.digest != digest)
         {
             let may_move = match arrival {
-                Arrival::Migrated { host, .. } => self.tables().follows_source(&name, tag, &stored.digest, host)?,
+                Arrival::Migrated { host, .. } => {
+                    self.tables().follows_source(&self.meta, &name, tag, &stored.digest, host)?
+                }
                 Arrival::Replica { .. } => tagged_at.is_none_or(|at| (at, digest) > (stored.moved_at, stored.digest)),
             };
             if !may_move || mutability.is_immutable(tag) {
@@ -59,6 +61,12 @@ impl Applier<'_, '_> {
         }
         let tag = push.tag.clone();
         let is_new = self.tables().image(&name, &digest)?.is_none_or(|image| image.provenance == Provenance::Cached);
+        // The tags of a new image are cached ones. They stop following their upstream, so they must follow the source.
+        let cached_tags = if is_new && self.meta.migrates_cached_tags() {
+            self.tables().tags_of(&name, &digest)?
+        } else {
+            Vec::new()
+        };
         let outcome = self.push_image(push, Some(arrival))?;
         self.adopt_times(&name, &digest, arrival, history.times, is_new)?;
         if is_new && history.image_returns {
@@ -93,7 +101,8 @@ impl Applier<'_, '_> {
                 self.emit(EventKind::Received { repository: name, digest, tag, account_id, region })?;
             }
             Arrival::Migrated { .. } => {
-                for reference in [Reference::Digest(digest)].into_iter().chain(tag.map(Reference::Tag)) {
+                let tags = tag.into_iter().chain(cached_tags).map(Reference::Tag);
+                for reference in [Reference::Digest(digest)].into_iter().chain(tags) {
                     self.remember_migrated(&name, &reference, &digest)?;
                 }
             }

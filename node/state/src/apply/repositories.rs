@@ -6,8 +6,9 @@ use flotilla_base::store::{StoreError, Table};
 use flotilla_oci::Name;
 use flotilla_registry::{
     Prefix, Quota, Refusal, Repository,
-    cache_rule::CacheRule,
+    cache_rule::{CacheRule, Supplier},
     document::{DocumentId, LifecyclePreview},
+    image::Provenance,
     repository::RepositorySettings,
     template::Scenario,
 };
@@ -21,7 +22,6 @@ use crate::{
         read_digest, read_tag, repository_prefix,
     },
     policy_hash,
-    refetch::Supplier,
 };
 
 /// Maximum number of resource tags on one resource, the same as in AWS.
@@ -94,6 +94,28 @@ impl Applier<'_, '_> {
         match rule.filter(|_| self.meta.knows_suppliers()).and_then(|rule| Supplier::of(rule, name)) {
             Some(supplier) => self.put(SUPPLIERS, name.as_str().as_bytes().to_vec(), &supplier),
             None => Ok(()),
+        }
+    }
+
+    /// Records the supplier of each cache that has fetched nothing since level 30, while its rule still tells it.
+    pub(super) fn migrate_to_level_32(&mut self) -> Result<(), StoreError> {
+        let (rules, mut after) = (self.tables().rules()?, None);
+        loop {
+            let page = self.tables().repositories(after.as_ref(), ROWS_PER_PAGE)?;
+            let Some(last) = page.last() else { return Ok(()) };
+            after = Some(last.name.clone());
+            for Repository { name, cached_by, .. } in &page {
+                let Some(rule) = cached_by.as_ref().map_or_else(|| rules.rule_of(name), |it| rules.get(it)) else {
+                    continue;
+                };
+                if self.tables().raw_row(SUPPLIERS, name.as_str().as_bytes())?.is_some() {
+                    continue;
+                }
+                let images = || self.tables().images(name, None, ROWS_PER_PAGE);
+                if cached_by.is_some() || images()?.iter().any(|image| image.provenance == Provenance::Cached) {
+                    self.record_supplier(name, Some(rule))?;
+                }
+            }
         }
     }
 

@@ -313,8 +313,10 @@ fn record_encodings_match_the_stored_fixtures() {
         fixtures.operation(&op);
     }
     fixtures.record("last-tag", &crate::DeletionCause::LastTag);
-    fixtures
-        .record("supplier", &crate::refetch::Supplier::of(&crate::tests::support::rule("a"), &name("a/b/c")).unwrap());
+    fixtures.record(
+        "supplier",
+        &flotilla_registry::cache_rule::Supplier::of(&crate::tests::support::rule("a"), &name("a/b/c")).unwrap(),
+    );
     fixtures
         .record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, remote_source: Some("a".into()) }]);
     fixtures.operation(&receive_with_source());
