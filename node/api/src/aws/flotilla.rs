@@ -36,8 +36,8 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_oci::Tag;
-use flotilla_registry::{mapping::Namespace, upstream};
-use flotilla_service::{Refreshed, Validation};
+use flotilla_registry::{access::Resource, mapping::Namespace, upstream};
+use flotilla_service::{Demand, Need, PULL, Refreshed, Validation};
 
 use super::{Call, Failure, calls, image_name::ImageName, repository};
 
@@ -54,6 +54,14 @@ async fn refresh_image(call: Call<'_>, input: RefreshImageInput) -> Result<Refre
     let tag: Option<Tag> = input.image_tag.as_ref().map(|tag| tag.parse()).transpose().map_err(|_| {
         InvalidParameter::new("imageTag", "must satisfy regular expression '[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}'")
     })?;
+    // A refresh imports as a pull does.
+    let [_, import, create] = PULL;
+    let mut demand = Demand::new(call.permit.action(), Resource::Repository(name.clone()));
+    demand.also(Need::NotDenied, import.0);
+    if !call.services().images.has_repository(call.permit, &name)? {
+        demand.also(Need::NotDenied, create.0);
+    }
+    call.require(&demand)?;
     let pull = &call.services().pull;
     let refreshed = pull.refresh(call.permit, &pull.target(&name), tag.as_ref()).await?;
     Ok(RefreshImageOutput { refreshed: refreshed.into_iter().map(refreshed_shape).collect() })

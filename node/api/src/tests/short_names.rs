@@ -1,6 +1,9 @@
 //! Tests that `hub/app` and `hub/library/app` serve each other's cached content while Docker Hub is unavailable.
 
-use flotilla_aws::ecr::*;
+use flotilla_aws::{
+    Service::{Ecr, Flotilla},
+    ecr::*,
+};
 use flotilla_oci::{Digest, MediaType, Name, Reference};
 use flotilla_registry::{
     Settings,
@@ -13,6 +16,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{
+    policies::{policy_set, user},
     upstream::digest_of,
     world::{DOCKER_HUB, World},
 };
@@ -174,4 +178,65 @@ async fn a_block_on_either_name_prevents_the_fallback() {
         }
     }))
     .await;
+}
+
+#[tokio::test]
+async fn blocks_gates_and_denies_of_cached_images_outlast_their_rule() {
+    let gate = json!({"repositoryName": "docker.io/library/app", "severity": "HIGH", "refuseUnchecked": true});
+    let block = |name: &str| json!({"repositoryName": name, "imageTag": "v1", "reason": "bad"});
+    let refusals = [
+        Some(("BlockImage", block("docker.io/app"))),
+        Some(("BlockImage", block(SHORT))),
+        Some(("PutScanGate", gate)),
+        None,
+    ];
+    join_all(refusals.map(async |refusal| {
+        let (world, image) = node_with_cached_image(LONG).await;
+        match &refusal {
+            Some((operation, input)) => drop(world.json(Flotilla, operation, input.clone()).await),
+            None => deny_reads(&world, "Resource", SHORT).await,
+        }
+        let assert_refused = async |when: &str| {
+            for reference in ["v1".to_owned(), image.to_string()] {
+                let status = world.get(&format!("/v2/{LONG}/manifests/{reference}"), &[]).await.status;
+                assert!([401, 403].contains(&status), "{refusal:?} {when}: {status}");
+            }
+        };
+        assert_refused("with the rule").await;
+        world.json(Ecr, "DeletePullThroughCacheRule", json!({"ecrRepositoryPrefix": "hub"})).await;
+        assert_refused("without the rule").await;
+        let other = json!({"ecrRepositoryPrefix": "hub", "upstreamRegistryUrl": "quay.io"});
+        world.json(Ecr, "CreatePullThroughCacheRule", other).await;
+        assert_refused("with a rule for another upstream").await;
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn a_deny_on_a_repository_covers_its_gate_under_every_name_and_a_refresh_that_would_import() {
+    let (world, _) = node_with_cached_image(LONG).await;
+    world.upstream.put_image("library/new", "v1", b"layer");
+    let caller = async |name: &str, action: &str, repository: &str| {
+        let allow = json!({"Effect": "Allow", "Action": "flotilla:*", "Resource": "*"});
+        let deny =
+            json!({"Effect": "Deny", "Action": action, "Resource": format!("arn:aws:ecr:*:*:repository/{repository}")});
+        user(&world, name, policy_set(&json!({"Statement": [allow, deny]}).to_string(), &[])).await
+    };
+    let denied = caller("gates", "flotilla:*ScanGate", LONG).await;
+    for scope in [SHORT, "docker.io/library/app"] {
+        let gate = json!({"repositoryName": scope, "severity": "HIGH"});
+        world.json(Flotilla, "PutScanGate", gate.clone()).await;
+        for (operation, input) in [("PutScanGate", gate), ("DeleteScanGate", json!({"repositoryName": scope}))] {
+            let refusal = world.json_as(denied.pair(), Flotilla, operation, input).await.unwrap_err();
+            assert_eq!(refusal, "AccessDeniedException", "{operation} {scope}");
+        }
+    }
+    for (action, refreshes_stored) in [("BatchImportUpstreamImage", false), ("CreateRepository", true)] {
+        let denied = caller(action, &format!("ecr:{action}"), "hub/*").await;
+        for (name, is_allowed) in [("hub/library/new", false), (LONG, refreshes_stored)] {
+            let input = json!({"repositoryName": name, "imageTag": "v1"});
+            let refreshed = world.json_as(denied.pair(), Flotilla, "RefreshImage", input).await;
+            assert_eq!(refreshed.is_ok(), is_allowed, "{action} {name}: {refreshed:?}");
+        }
+    }
 }

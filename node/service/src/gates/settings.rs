@@ -66,6 +66,11 @@ impl Gates {
         gates
     }
 
+    /// Returns the repositories that a gate for `name` covers.
+    pub fn repositories_of(&self, _: Permit<'_>, name: &Name) -> Vec<Name> {
+        crate::blocks::coverage::repositories_of(&self.view.load(), name).into_iter().collect()
+    }
+
     /// Returns why the cluster cannot scan at all, if that is so.
     pub fn missing_scanner(&self, _: Permit<'_>) -> Option<String> {
         missing_scanner(&self.view.load()).ok().flatten()

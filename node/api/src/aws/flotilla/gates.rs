@@ -16,7 +16,7 @@ use flotilla_registry::{
     document::{Acceptance, FindingsCondition, Gate, GateCondition, ScanType, Vex},
     scan::Severity,
 };
-use flotilla_service::ObjectionKind;
+use flotilla_service::{Demand, Need, ObjectionKind};
 
 use crate::aws::{
     Call, Failure, Handle, OpenTo, calls, ecr::findings::scan_not_found, page::Page, repository, repository_resource,
@@ -36,6 +36,16 @@ fn scope_resource(scope: &str) -> Result<Resource, InvalidParameter> {
     if ScanGate::is_prefix(scope) { Ok(Resource::Registry) } else { repository_resource(scope) }
 }
 
+/// Refuses a change of a gate if it is denied on any repository that the gate covers under another name.
+fn require_covered(call: Call<'_>, action: Action, scope: &str) -> Result<(), Failure> {
+    let Resource::Repository(name) = scope_resource(scope)? else { return Ok(()) };
+    let mut demand = Demand::new(action, Resource::Repository(name.clone()));
+    for covered in call.services().gates.repositories_of(call.permit, &name) {
+        demand.also_on(Need::NotDenied, action.0, Resource::Repository(covered));
+    }
+    call.require(&demand)
+}
+
 impl Handle for PutScanGate {
     const ACTION: Action = Action("flotilla:PutScanGate");
 
@@ -44,6 +54,7 @@ impl Handle for PutScanGate {
     }
 
     async fn handle(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
+        require_covered(call, Self::ACTION, &input.repository_name)?;
         let change = |stored| changed_gate(call, &input, stored);
         with_warnings(call, call.services().gates.update(call.permit, &input.repository_name, &change).await?)
     }
@@ -129,6 +140,7 @@ impl Handle for DeleteScanGate {
     }
 
     async fn handle(call: Call<'_>, input: DeleteScanGateInput) -> Result<ScanGate, Failure> {
+        require_covered(call, Self::ACTION, &input.repository_name)?;
         let including_signatures = input.including_signatures == Some(true);
         let deleted = call.services().gates.delete(call.permit, &input.repository_name, including_signatures).await?;
         Ok(split_hidden(call, deleted)?.0)
