@@ -107,6 +107,10 @@ impl On {
         Self { method: None, needs_range: false, path: Path::Contains("/referrers/".into()) }
     }
 
+    pub fn referrers_of(digest: &str) -> Self {
+        Self { method: None, needs_range: false, path: Path::Ends(format!("/referrers/{digest}")) }
+    }
+
     pub fn token() -> Self {
         Self { method: None, needs_range: false, path: Path::Ends("/token".into()) }
     }

@@ -60,4 +60,9 @@ impl LifecyclePolicy {
     pub fn rule_count(&self) -> usize {
         self.rules.len()
     }
+
+    /// Returns whether a newer image can make an older one go.
+    pub fn counts_images(&self) -> bool {
+        self.rules.iter().any(|rule| matches!(rule.threshold, Threshold::CountMoreThan(_)))
+    }
 }

@@ -24,6 +24,7 @@ mod source;
 mod target;
 mod trouble;
 mod window;
+mod withdrawn;
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,9 @@
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    mem::{Discriminant, discriminant},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
@@ -11,8 +16,8 @@ use prometheus_client::{
 use rustls::ClientConfig;
 
 use crate::{
-    Account, AwsConfig, AwsIdentity, AwsRole, Hosts, KeyService, Upstream, UpstreamConfig, UpstreamConfigError,
-    Webhooks, Writer,
+    Account, AwsConfig, AwsIdentity, AwsRole, Credential, Hosts, KeyService, Upstream, UpstreamConfig,
+    UpstreamConfigError, Webhooks, Writer,
     auth::ecr::EcrEndpoint,
     aws::fetch::Fetcher,
     config::canonical,
@@ -92,6 +97,8 @@ pub(crate) struct AccountKey {
     /// The user name and a hash of the password. A hash is enough to tell credentials apart, and avoids keeping another
     /// copy of the password in memory.
     credential: Option<(String, Vec<u8>)>,
+    /// An access key serves as a password too, but only its other form opens ECR's API.
+    kind: Option<Discriminant<Credential>>,
 }
 
 impl AccountKey {
@@ -105,7 +112,7 @@ impl AccountKey {
             }
             (user.to_owned(), hash.finish().as_ref().to_vec())
         });
-        Self { host: canonical(&account.host), credential }
+        Self { host: canonical(&account.host), credential, kind: account.credential.as_ref().map(discriminant) }
     }
 
     /// Returns a number that identifies this account in [`UpstreamPause::account`]. It is a hash of the host and

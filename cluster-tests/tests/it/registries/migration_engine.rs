@@ -1,6 +1,7 @@
 //! The runs of migrations against scripted registries.
 
 mod access;
+mod changes_here;
 mod outages;
 
 use cluster_tests::{

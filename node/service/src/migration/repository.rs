@@ -45,8 +45,8 @@ pub(super) struct Visit<'a> {
     /// The deleted or archived manifests that this run brings back.
     pub(super) revived: DigestSet,
     pub(super) image_locks: DigestLocks,
-    /// Held while the repository here is created or closed.
-    pub(super) preparing: tokio::sync::Mutex<()>,
+    /// The incarnation of the repository here, once there is one. Held while that repository is created or closed.
+    pub(super) incarnation: tokio::sync::Mutex<Option<u64>>,
 }
 
 /// A place at which the walk starts.
@@ -92,7 +92,7 @@ impl<'a> Visit<'a> {
             planned: Mutex::default(),
             revived: DigestSet::default(),
             image_locks: DigestLocks::default(),
-            preparing: tokio::sync::Mutex::default(),
+            incarnation: run.migrations.view.load().tables().repository(here)?.map(|it| it.incarnation).into(),
         };
         let failures_before = walk.count(|counts| counts.failures);
         let walked = walk.images().await;
@@ -102,7 +102,8 @@ impl<'a> Visit<'a> {
             let all_arrived = walked.is_ok() && walk.count(|counts| counts.failures) == failures_before;
             run.bring_settings(scope, || bringer.after_images(job, name, here, all_arrived)).await?;
         }
-        walked
+        walked?;
+        walk.note_withdrawn_images().await
     }
 
     pub(super) fn count<T>(&self, change: impl FnOnce(&mut RunCounts) -> T) -> T {
@@ -125,7 +126,7 @@ impl<'a> Visit<'a> {
     }
 
     /// Notes a trouble that concerns only `reference`, and returns any other.
-    fn contain(&self, reference: &Reference, trouble: Trouble) -> Result<(), Trouble> {
+    pub(super) fn contain(&self, reference: &Reference, trouble: Trouble) -> Result<(), Trouble> {
         if matches!(trouble, Trouble::Repository(_) | Trouble::Run(_)) {
             return Err(trouble);
         }
@@ -293,7 +294,9 @@ impl<'a> Visit<'a> {
             return Ok(Vec::new());
         }
         // Any other 404 may concern this manifest alone, so it says nothing about the next one.
-        Ok(source.referrers(self.name, subject).await?.unwrap_or_default())
+        let listed = source.referrers(self.name, subject).await?;
+        self.run.referrers.lock().record(self.name, self.here, listed.is_some());
+        Ok(listed.unwrap_or_default())
     }
 
     /// Takes over the pulls that clients have made at the source since an image was brought. Otherwise a lifecycle

@@ -1,6 +1,10 @@
 //! One run of a migration: lists the source's repositories, and walks several of them at a time.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_aws::flotilla::{MigrationMode, MigrationNoteKind};
 use flotilla_base::RequestId;
@@ -38,6 +42,8 @@ const MAX_DOWNLOADS: usize = 24;
 const RECENT_BLOBS: usize = 1024;
 /// Maximum bytes of a listed name that are kept. Every valid name is shorter.
 const MAX_NAME_BYTES: usize = 300;
+/// Maximum number of repositories that get a note about their referrers.
+const MAX_REFUSING_REPOSITORIES: usize = 100;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Run<'a> {
@@ -55,6 +61,24 @@ pub(super) struct Run<'a> {
     /// The blobs that a dry run has counted.
     pub(super) counted_blobs: DigestSet,
     pub(super) planned: Arc<Planned>,
+    pub(super) referrers: Mutex<ReferrerAnswers>,
+}
+
+/// How a source has answered the requests for referrers. One refusal looks like a source without that API.
+#[derive(Default)]
+pub(super) struct ReferrerAnswers {
+    has_listed: bool,
+    /// The first repositories with a refusal, each with its name here.
+    refused: BTreeMap<Name, Name>,
+}
+
+impl ReferrerAnswers {
+    pub(super) fn record(&mut self, name: &Name, here: &Name, is_listed: bool) {
+        self.has_listed |= is_listed;
+        if !is_listed && self.refused.len() < MAX_REFUSING_REPOSITORIES {
+            self.refused.insert(name.clone(), here.clone());
+        }
+    }
 }
 
 /// The means to bring the settings of a source that has ECR's API.
@@ -86,6 +110,7 @@ impl<'a> Run<'a> {
             recent_blobs: TtlCache::new(RECENT_BLOBS),
             counted_blobs: DigestSet::default(),
             planned: Arc::default(),
+            referrers: Mutex::default(),
             settings,
         }
     }
@@ -128,6 +153,7 @@ impl<'a> Run<'a> {
 
     async fn walk_repositories(&self) -> Result<(), Trouble> {
         let settings = self.source.patiently(Content::Manifest, || std::future::ready(self.source_settings())).await?;
+        self.source.greet().await?;
         let (mut names, idle_patterns) = self.repositories().await?;
         self.journal.lock().skip_finished(&mut names);
         let mut window = Window::new(MAX_REPOSITORIES);
@@ -136,6 +162,7 @@ impl<'a> Run<'a> {
             window.add(self.walk_repository(name, settings.as_ref())).await?;
         }
         window.finish().await?;
+        self.note_unlisted_referrers();
         for pattern in idle_patterns {
             let idle = Trouble::Unsupported("the pattern matches no repository of the source".to_owned());
             self.note_trouble(Scope::default(), pattern, idle);
@@ -144,6 +171,19 @@ impl<'a> Run<'a> {
             self.bring_settings(Scope::default(), || bringer.registry(job)).await?;
         }
         Ok(())
+    }
+
+    fn note_unlisted_referrers(&self) {
+        let ReferrerAnswers { has_listed, refused } = std::mem::take(&mut *self.referrers.lock());
+        for (name, here) in refused.iter().filter(|_| has_listed) {
+            let reason =
+                "the source has listed referrers only for other images, so signatures may be missing; migrate again";
+            self.note_trouble(
+                Scope { listed: None, here: Some(here) },
+                name.to_string(),
+                Trouble::Unsupported(reason.to_owned()),
+            );
+        }
     }
 
     /// Returns the sorted names of the source's repositories that pass the filters, and the patterns that include none.

@@ -1,12 +1,18 @@
 //! Asks the source, and waits out its outages and those of this cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::document::Login;
-use flotilla_runtime::Backoff;
+use flotilla_runtime::{Backoff, BoxFuture};
 use flotilla_transfer::Origins;
-use flotilla_upstream::{FetchedManifest, Priority, Upstream};
+use flotilla_upstream::{FetchedManifest, Priority, Upstream, UpstreamError};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
@@ -96,12 +102,14 @@ pub(super) struct Source {
     limited_gets: tokio::sync::Mutex<()>,
     /// The latest manifest and the latest blob that the source has sent, by [`Content`].
     served: Mutex<[Option<(Name, Digest)>; 2]>,
+    /// Whether the source has answered as a registry at the run's start.
+    was_registry: AtomicBool,
 }
 
 impl Source {
     pub(super) fn new(origins: Arc<Origins>, host: String, login: Login) -> Self {
         let (patience, limited_gets) = (Patience::default(), tokio::sync::Mutex::default());
-        Self { origins, host, login, patience, limited_gets, served: Mutex::default() }
+        Self { origins, host, login, patience, limited_gets, served: Mutex::default(), was_registry: false.into() }
     }
 
     /// Returns a client with the current value of the secret, which may be rotated during a run.
@@ -118,9 +126,38 @@ impl Source {
     pub(super) async fn patiently<T, A: Future<Output = Result<T, Trouble>>>(
         &self,
         content: Content,
-        attempt: impl FnMut() -> A,
+        mut attempt: impl FnMut() -> A,
     ) -> Result<T, Trouble> {
-        self.patience.repeat(attempt, || self.health(content)).await
+        let confirmed = || {
+            let attempt = attempt();
+            async move {
+                match attempt.await {
+                    Err(Trouble::Absent(reason)) => Err(self.confirm_absence(reason).await),
+                    outcome => outcome,
+                }
+            }
+        };
+        self.patience.repeat(confirmed, || self.health(content)).await
+    }
+
+    /// Notes whether the source answers at `/v2/`, which some registries never do.
+    pub(super) async fn greet(&self) -> Result<(), Trouble> {
+        let answer = self.client()?.probe().await;
+        self.was_registry.store(!matches!(answer, Err(UpstreamError::NotARegistry { .. })), Relaxed);
+        Ok(())
+    }
+
+    /// Tells a registry's 404 from that of a proxy, which answers so to everything while its registry is down.
+    fn confirm_absence(&self, reason: String) -> BoxFuture<'_, Trouble> {
+        Box::pin(async move {
+            if self.was_registry.load(Relaxed)
+                && let Ok(client) = self.client()
+                && let Err(UpstreamError::NotARegistry { .. }) = client.probe().await
+            {
+                return Trouble::outage(format!("{} no longer answers as a registry", self.host), None);
+            }
+            Trouble::Absent(reason)
+        })
     }
 
     pub(super) fn record_served(&self, content: Content, name: &Name, digest: Digest) {
@@ -184,11 +221,14 @@ impl Source {
                 Content::Blob => client.blob_head(name, digest).await.map(drop),
             };
             match answer {
-                Err(error) if error.is_definite_absence() => Ok(false),
-                answer => answer.map(|()| true).map_err(Trouble::from),
+                Err(error) if error.is_definite_absence() => Err(Trouble::Absent(error.to_string())),
+                answer => answer.map_err(Trouble::from),
             }
         };
-        self.patiently(content, head).await
+        match self.patiently(content, head).await {
+            Err(Trouble::Absent(_)) => Ok(false),
+            answer => answer.map(|()| true),
+        }
     }
 
     /// Lists the referrers of a manifest. Returns `None` if the source has no referrers API.

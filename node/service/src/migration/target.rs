@@ -59,9 +59,13 @@ impl Visit<'_> {
         }
         let permit = services.access.allow(&run.caller, PUT_IMAGE, &on).await?;
         let writes = run.settings.mode == RunMode::Copy;
-        let preparing = self.preparing.lock().await;
+        let mut known = self.incarnation.lock().await;
         let stored = migrations.view.load().tables().repository(name)?;
         run.check_undeleted(name)?;
+        // A new repository would lack the earlier images, and the settings that came before them.
+        if known.is_some() && *known != stored.as_ref().map(|it| it.incarnation) {
+            return Err(Trouble::Repository("the repository was deleted here during the run".to_owned()));
+        }
         let incarnation = match stored {
             Some(repository) => repository.incarnation,
             None => {
@@ -69,6 +73,7 @@ impl Visit<'_> {
                 self.create(permit).await?
             }
         };
+        *known = writes.then_some(incarnation);
         if run.settings.login != Login::Anonymous && !run.settings.anonymous_allowed {
             let is_private = migrations.view.load().tables().is_private(name)?;
             // Closing a repository that anonymous callers already use would break their pulls. A cache rule can also
@@ -82,7 +87,7 @@ impl Visit<'_> {
                 migrations.proposer.propose_without_key(permit, Op::MakePrivate { repository: name.clone() }).await?;
             }
         }
-        drop(preparing);
+        drop(known);
         services.servable.check_open(name).await?;
         Ok((permit, incarnation))
     }

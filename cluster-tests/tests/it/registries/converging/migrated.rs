@@ -148,3 +148,29 @@ fn a_migrated_tag_replaces_an_unknown_image_at_another_registry_unless_it_is_lat
         assert!(has(&sites.clients()[2], name, "latest", if is_late { &unknown } else { &migrated }), "{name}");
     }
 }
+
+#[test]
+fn a_migration_notes_the_withdrawn_images_that_a_count_rule_would_keep() {
+    let Some(Sites { main, standby: source, .. }) = &Sites::start() else { return };
+    let all @ [expired, _, withdrawn] = &images();
+    all.iter().enumerate().for_each(|(at, image)| source.push(APP, &format!("v{at}"), image));
+    source.run(&format!("lifecycle update {APP} --keep 5"));
+    let (keys, file) = (source.aws(), main.cluster.node(0).folder().join("secret"));
+    fs::write(&file, keys.secret).unwrap();
+    main.set_rules(&[]);
+    let migrate = |options: &str| {
+        let login = format!("{} --password-file {}", keys.access_key_id, file.display());
+        let output = main.command(&format!("migrate standby.example.com {options} {login}")).output().unwrap();
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
+    };
+    // The same key as a password must not make the later runs forget ECR's API.
+    migrate("--dry-run --username");
+    assert!(migrate("--aws-access-key-id").0);
+    assert!(main.run(&format!("lifecycle show {APP}")).contains("imageCountMoreThan"));
+
+    source.delete(APP, expired.digest());
+    assert!(migrate("--compare --aws-access-key-id").0, "an older image displaces nothing");
+    source.delete(APP, withdrawn.digest());
+    let (is_equal, said) = migrate("--compare --aws-access-key-id");
+    assert!(!is_equal && said.contains("the source has deleted"), "{said}");
+}

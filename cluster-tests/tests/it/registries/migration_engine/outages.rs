@@ -78,3 +78,33 @@ fn a_run_outlasts_outages_of_the_source_and_of_the_majority_and_fails_only_a_bro
     let root = push::root(&cluster, leader);
     images.iter().filter(|(tag, _)| tag != "v150").for_each(|(tag, image)| pull(&root, "app", tag, image));
 }
+
+#[test]
+fn the_404_of_a_proxy_is_an_outage() {
+    let (source, image) = (Upstream::start(), Image::oci(1, &[500]));
+    source.put("app", "v1", &image);
+    // The outage begins after the run's first request.
+    source.fault(On::any(), Times::Once, Fault::DelayHead(std::time::Duration::ZERO));
+    source.fault(On::any(), Times::Always, Fault::status(404));
+    let (node, aws, _) = node_for(&source);
+    let migration = start(&aws, &json!({"host": SOURCE, "repositories": ["app"]}));
+    until(&aws, &migration, "the run to wait for the registry", |now| waits(now, "no longer answers as a registry"));
+    source.heal();
+    assert_outcome(&aws, &ended(&aws, &migration), "COMPLETE", &[]);
+    pull(&client(&node), "app", "v1", &image);
+}
+
+#[test]
+fn referrers_that_a_source_lists_only_for_other_images_get_a_note() {
+    let (source, images) = (Upstream::start(), [1, 2].map(|seed| Image::oci(seed, &[500])));
+    ["a", "b"].iter().zip(&images).for_each(|(name, image)| source.put(name, "v1", image));
+    let content = Content::from_bytes(json!({"schemaVersion": 2, "manifests": []}).to_string());
+    source.fault(On::referrers_of(images[0].digest()), Times::Always, Fault::status(405));
+    source.fault(On::referrers(), Times::Always, Fault::OtherContent { after_bytes: content.len(), content });
+    let (_node, aws, _) = node_for(&source);
+    let input = json!({"host": SOURCE, "repositories": ["a", "b"]});
+    let first = run(&aws, &input);
+    assert!(notes(&aws, &first).concat().contains("signatures may be missing"), "{first}");
+    source.heal();
+    assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
+}
