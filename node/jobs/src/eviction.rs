@@ -4,12 +4,10 @@
 
 use std::time::Duration;
 
-use flotilla_base::ByteLen;
-use flotilla_registry::Prefix;
 use flotilla_runtime::{Drain, Host, Period, Periodic, Published};
-use flotilla_service::{blobs_of, budget_of};
+use flotilla_service::enforce_budgets;
 use flotilla_state::View;
-use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, StorageError};
+use flotilla_storage::{BlobStore, EvictionEnd, EvictionOutcome, StorageError};
 use tokio::time::Instant;
 
 /// How often to check whether the disk is full enough to start evicting. Little can change between two checks: even
@@ -83,7 +81,7 @@ pub fn spawn_budget_eviction(host: &Host, blobs: BlobStore, view: Published<View
         let mut job = Periodic::begin(&host, "budgets", Period::of(BUDGET_CHECK_INTERVAL));
         while drain.unless_begun(job.due()).await.is_some() {
             let began = Instant::now();
-            if let Err(error) = job.run(trim_rules(&blobs, &view, &drain)).await {
+            if let Err(error) = job.run(enforce_budgets(&blobs, &view, &drain, Instant::now())).await {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     "failed to enforce the budgets of cache rules"
@@ -92,39 +90,4 @@ pub fn spawn_budget_eviction(host: &Host, blobs: BlobStore, view: Published<View
             drain.unless_begun(tokio::time::sleep(began.elapsed() * PAUSE_FACTOR)).await;
         }
     });
-}
-
-async fn trim_rules(blobs: &BlobStore, view: &Published<View>, drain: &Drain) -> Result<(), StorageError> {
-    let now = view.load();
-    let budgets = now.rules.iter().filter_map(|rule| Some((rule.prefix.clone(), budget_of(&now, &rule.prefix)?)));
-    let budgets: Vec<(Prefix, ByteLen)> = budgets.collect();
-    drop(now);
-    for (rule, budget) in budgets {
-        let among = blobs_of(view.clone(), rule.clone());
-        let held = blobs.count(among.clone()).await;
-        if held.bytes <= budget.0 {
-            continue;
-        }
-        let target_bytes = budget.0 / 100 * u64::from(blobs.watermarks().low_percent);
-        let (mut excess_bytes, mut evicted_blobs) = (held.bytes - target_bytes, 0);
-        while excess_bytes > 0 && !drain.is_begun() {
-            let goal = EvictionGoal::Freed(ByteLen(excess_bytes));
-            let selection = Some(among.clone());
-            let eviction = EvictionRequest {
-                goal,
-                selection,
-                is_dry_run: false,
-                prefers_used_once: false,
-                time_limit: EVICTION_TIME_LIMIT,
-            };
-            let evicted = blobs.evict(eviction).await?;
-            excess_bytes = excess_bytes.saturating_sub(evicted.bytes());
-            evicted_blobs += evicted.blobs();
-            if evicted.end != EvictionEnd::OutOfTime {
-                break;
-            }
-        }
-        tracing::info!(%rule, %budget, held = held.bytes, blobs = evicted_blobs, "evicted blobs of a cache rule that exceeded its budget");
-    }
-    Ok(())
 }

@@ -104,7 +104,7 @@ pub use settings::{
     remotes::{NewRemote, RemoteView, Remotes, unserved_destinations},
     rules::{
         CacheRuleContentUpdate, CacheRuleOptionsUpdate, NameResolution, NewCacheRule, Rules, RulesConfig,
-        budget::{blobs_of, budget_of},
+        budget::{blobs_of, budget_of, enforce_budgets},
     },
     secrets::{DecryptedSecret, NewSecret, SecretUpdate, Secrets},
     stacks::{StackSummary, Stacks, StoredStack},

@@ -170,7 +170,7 @@ impl Services {
 
     /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
-        let router = self.pull_log.mount(router);
+        let router = self.warm.mount(self.pull_log.mount(router));
         self.audit.mount(self.push.mount(self.pull.mount(self.agents.mount(self.rollouts.mount(router)))))
     }
 }

@@ -170,3 +170,25 @@ fn warming_fails_if_later_images_have_displaced_an_earlier_one() {
         assert!(said.contains("evicted again") && output.status.success() == mode.is_some(), "{said}");
     }
 }
+
+#[test]
+fn warming_fails_for_an_image_that_another_node_or_a_budget_is_about_to_evict() {
+    let (hub, image) = (Upstream::start(), Image::oci(375, &[19 * MIB / 2, 19 * MIB / 2]));
+    hub.put("library/app", "latest", &image);
+    let check = |small_node: bool| {
+        let mut cluster = cluster_with_hub(&hub, 1).start();
+        create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+        if small_node {
+            let token = cluster.token(&json!({}));
+            let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "20 MiB").start();
+            cluster.adopt(small);
+            cluster.wait_until_healthy();
+        } else {
+            cluster.node(0).run(&["cache", "update", "docker-hub", "--budget", "15MiB"]);
+        }
+        let output = cluster.node(0).command(&["cache", "warm", APP, "--all-nodes"]).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.contains("evicted again") && !output.status.success(), "{small_node}: {said}");
+    };
+    std::thread::scope(|scope| [true, false].map(|small_node| drop(scope.spawn(move || check(small_node)))));
+}

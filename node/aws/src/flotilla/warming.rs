@@ -39,7 +39,7 @@ operation!(
 );
 
 /// The failure of an image that was complete, but no longer is at the end of its warming.
-pub const EVICTED_AGAIN: &str = "it was evicted again: warm fewer images at once, or enlarge the cache";
+pub const EVICTED_AGAIN: &str = "it was evicted again: warm fewer images at once, or enlarge the cache or its budget";
 
 /// The state of a warming job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

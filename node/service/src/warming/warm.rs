@@ -13,11 +13,11 @@ use std::{
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, Manifest, Name, Platform, Reference, Walk};
-use flotilla_peer::Health;
+use flotilla_peer::{Health, Router};
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Published, panics};
 use flotilla_state::View;
-use flotilla_storage::{BlobStore, StorageError};
+use flotilla_storage::BlobStore;
 use flotilla_transfer::{LISTED_FOR, StoreOutcome, Transfer};
 use flotilla_upstream::UpstreamError;
 use futures_util::{StreamExt, stream};
@@ -25,9 +25,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, timeout_at},
 };
 
+use super::due_eviction::DueEviction;
 use crate::{
     Access, Caller, PULL, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, attestations,
     gates::SignatureFetch, pull::Occasion, served::wait_until_stored,
@@ -43,8 +44,6 @@ const MAX_CONCURRENT_FILLS: usize = 4;
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Maximum number of concurrent copies to other nodes.
 const MAX_CONCURRENT_COPIES: usize = 8;
-/// The store evicts no blob within five seconds of its last use, which it rounds to seconds.
-const EVICTABLE_AFTER: Duration = Duration::from_secs(6);
 /// Maximum number of images whose last progress is kept for the list of rollouts.
 const MAX_RECENT: usize = 32;
 
@@ -59,8 +58,7 @@ pub struct Warmer {
     pull: Arc<Pull>,
     /// The newest comes first.
     recent: Mutex<Vec<(RecentWarming, Instant)>>,
-    /// Evictions at the same time would each free the whole excess.
-    eviction_turn: tokio::sync::Mutex<()>,
+    due_eviction: Arc<DueEviction>,
 }
 
 /// The progress of an image after the last call that warmed it.
@@ -135,7 +133,7 @@ impl Warmer {
             access,
             pull,
             recent: Mutex::default(),
-            eviction_turn: ().into(),
+            due_eviction: Arc::new(DueEviction::new(parts)),
         }
     }
 
@@ -226,7 +224,8 @@ impl Warmer {
     pub async fn is_held(&self, permit: Permit<'_>, request: &WarmRequest) -> Result<bool, ServiceError> {
         let (permit, target) = self.authorize(permit.caller(), request).await?;
         let image = self.pull.manifest_within(permit, &target, &request.reference, Duration::ZERO).await?;
-        self.evict_what_is_due().await?;
+        let warmed_at = self.recent.lock().first().map(|(_, at)| *at);
+        self.due_eviction.everywhere(warmed_at).await;
         let mut contents = Contents::new();
         self.collect_blobs(permit, &target, image, &request.platforms, &mut contents).await?;
         if !request.everywhere {
@@ -239,16 +238,8 @@ impl Warmer {
             && others.iter().all(|node| node.stored_bytes >= bytes))
     }
 
-    /// Runs the eviction that would follow in a moment, so that a check does not count blobs that are about to go.
-    async fn evict_what_is_due(&self) -> Result<(), ServiceError> {
-        let _turn = self.eviction_turn.lock().await;
-        let storage = |error: StorageError| ServiceError::Transfer(error.into());
-        if self.blobs.is_above_high_watermark().await.map_err(storage)? {
-            let warmed_at = self.recent.lock().first().map(|(_, at)| *at);
-            sleep_until(warmed_at.map_or_else(Instant::now, |at| at + EVICTABLE_AFTER)).await;
-            self.blobs.evict_to_low_watermark(MIN_TIME_PER_CALL).await.map_err(storage)?;
-        }
-        Ok(())
+    pub(crate) fn mount(&self, router: Router) -> Router {
+        self.due_eviction.mount(router)
     }
 
     fn remember(&self, warming: RecentWarming) {

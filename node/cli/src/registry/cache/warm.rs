@@ -178,10 +178,8 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
         .buffered(IMAGES_AT_ONCE)
         .collect::<Vec<_>>()
         .await;
-    if warmed.len() > 1 {
-        let held = stream::iter(warmed.iter_mut().filter(|image| image.failure.is_none()));
-        held.for_each_concurrent(IMAGES_AT_ONCE, |image| check_again(image, options, session)).await;
-    }
+    let held = stream::iter(warmed.iter_mut().filter(|image| image.failure.is_none()));
+    held.for_each_concurrent(IMAGES_AT_ONCE, |image| check_again(image, options, session)).await;
     bar.into_inner().progress.end();
     let failures = warmed.iter().filter(|image| image.failure.is_some()).count();
     let warmed = WarmedImages { images: warmed };
@@ -241,7 +239,7 @@ async fn warm(
     WarmResult { image: input.image, output: last, failure }
 }
 
-/// Fails an image that the other images have displaced.
+/// Fails an image that has no room to stay.
 async fn check_again(warmed: &mut WarmResult, options: &WarmOptions, session: &Session) {
     // The tag may have moved meanwhile.
     let image = match &warmed.output.image_digest {
@@ -304,7 +302,8 @@ mod tests {
     #[tokio::test]
     async fn warming_polls_until_the_image_is_cached() {
         let busy = r#"{"__type": "ThrottlingException", "message": "Rate exceeded"}"#;
-        let node = FakeNode::start(&[(200, &reply(0, false)), (400, busy), (200, &reply(2048, true))]).await;
+        let done = reply(2048, true);
+        let node = FakeNode::start(&[(200, &reply(0, false)), (400, busy), (200, &done), (200, &done)]).await;
         let line = ["cache", "warm", "hub/a:1", "--platform", "linux/amd64", "--every-ms", "1"];
         let report = execute_line(&node, &line).await.unwrap();
         assert_eq!(
@@ -314,7 +313,8 @@ mod tests {
         );
         assert!(report.outcome.is_ok());
         let body = r#"{"image":"hub/a:1","platforms":["linux/amd64"],"allNodes":false}"#;
-        assert_eq!(calls(&node), vec![("WarmImage".to_owned(), body.to_owned()); 3]);
+        assert_eq!(calls(&node)[..3], vec![("WarmImage".to_owned(), body.to_owned()); 3]);
+        assert!(calls(&node)[3].1.contains(r#""checkOnly":true"#));
     }
 
     #[tokio::test]
