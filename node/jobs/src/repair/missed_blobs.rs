@@ -24,7 +24,9 @@ const WALK_PATIENCE: Duration = Duration::from_millis(250);
 /// The walk pauses while this many blobs lack their second copy.
 const MAX_OPEN: usize = 4_096;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(500);
-/// The watch ends if no blob has got its second copy for this long.
+/// How often a watch without progress starts the repair. Its run at the node's start may have preceded the records.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+/// The watch ends if no byte of a second copy has arrived for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The blobs that this node lacks and that have fewer than two copies, each with whether it has one. The node waits
@@ -47,6 +49,7 @@ impl Replicas {
         let (mut nodes, mut after, mut has_walked) = (reachable(), None, false);
         let mut open = self.open_among(changed, &mut nodes).await?;
         let (mut impatient_at, mut progressed_at) = (Some(Instant::now() + WALK_PATIENCE), Instant::now());
+        let (mut repair_at, mut most_bytes) = (Instant::now(), 0);
         loop {
             while !has_walked && open.len() < MAX_OPEN {
                 let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
@@ -67,13 +70,20 @@ impl Replicas {
                 tracing::warn!(blobs = open.len(), "some pushed blobs still lack their second copy");
                 return Ok(());
             }
-            report(open.values().any(|must_wait| *must_wait));
+            let must_wait = open.values().any(|must_wait| *must_wait);
+            report(must_wait);
+            if must_wait && repair_at <= Instant::now() {
+                repair_at = Instant::now() + REPAIR_INTERVAL;
+                self.run_now();
+            }
             sleep(RECOUNT_INTERVAL).await;
             let before = open.len();
             (nodes, impatient_at) = (reachable(), None);
             open = self.open_among(open.into_keys(), &mut nodes).await?;
-            if open.len() < before {
-                progressed_at = Instant::now();
+            let bytes = open.keys().map(|digest| self.transfer.blobs().available_len(digest).0).sum();
+            if open.len() < before || bytes > most_bytes {
+                (progressed_at, most_bytes) = (Instant::now(), bytes);
+                repair_at = progressed_at + REPAIR_INTERVAL;
             }
         }
     }

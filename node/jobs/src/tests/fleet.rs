@@ -401,6 +401,11 @@ impl Node {
     }
 
     /// Waits until the repair job has finished `runs` runs.
+    /// Runs the check of a node that has just started, until no blob lacks its second copy.
+    pub(super) async fn watch_second_copies(&self) {
+        self.job.watch_second_copies(flotilla_base::LogIndex::default(), &self.others.health, |_| {}).await;
+    }
+
     pub(super) async fn wait_for_runs(&self, runs: u64) {
         self.progress_until(|progress| progress.runs >= runs).await;
     }

@@ -231,3 +231,16 @@ async fn a_scrub_reports_no_loss_of_a_blob_that_was_stored_again() {
     until("the scrub ends", async || scrub.report().scrub.is_none()).await;
     assert_eq!(scrub.report().unrecoverable, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_waits_for_a_second_copy_starts_its_repair() {
+    let mut fleet = Fleet::with_nodes(&[("r", N2)]).await;
+    let digest = fleet.add_durable_blobs(N1, 1).await[0];
+    until("the second owner must get a copy", async || fleet.is_intact(N2, &digest)).await;
+    sleep(Duration::from_secs(60)).await;
+    fleet.node(N2).blobs.remove(&digest).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    assert!(!fleet.is_intact(N2, &digest), "no run is due");
+    timeout(Duration::from_secs(10), fleet.node(N2).watch_second_copies()).await.unwrap();
+    assert!(fleet.is_intact(N2, &digest));
+}
