@@ -178,9 +178,8 @@ async fn a_cached_manifest_reveals_only_what_its_repository_has() {
     let children = content["children"].as_array().unwrap();
     assert_eq!((children.len(), &content["truncated"]), (256, &json!(true)));
     let size = CONFIG.len() + b"layer".len();
-    let stored =
-        json!({ "imageDigest": sha256(&image), "stored": true, "platform": "linux/riscv64", "sizeBytes": size });
-    assert_eq!(children[..2], [stored, json!({ "imageDigest": sha256(&[0; 4]), "stored": false })]);
+    let stored = json!({ "imageDigest": sha256(&image), "stored": true, "blocked": false, "platform": "linux/riscv64", "sizeBytes": size });
+    assert_eq!(children[..2], [stored, json!({ "imageDigest": sha256(&[0; 4]), "stored": false, "blocked": false })]);
 }
 
 #[tokio::test]

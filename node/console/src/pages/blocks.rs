@@ -27,7 +27,10 @@ pub(super) async fn check(
     }
     let image_digests = images.iter().map(|image| image.image_digest.clone()).collect();
     let input = CheckImagesInput { repository_name: repository.to_owned(), image_digests, blocks_only: Some(true) };
-    Ok(cx.call_if_allowed::<CheckImages>(Scope::Repository(repository), &input).await?.unwrap_or_default())
+    match cx.call::<CheckImages>(&input).await {
+        Err(error) if error.code == ErrorCode::ACCESS_DENIED => Ok(CheckImagesOutput::default()),
+        checked => checked,
+    }
 }
 
 pub(super) fn badge_of(checked: &CheckImagesOutput, digest: &String) -> Option<Html> {
