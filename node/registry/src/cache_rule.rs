@@ -291,8 +291,10 @@ impl CacheRules {
             format!("{}{}", rule.prefix.beginning(), full.strip_prefix(&start)?).parse::<Name>().ok()
         };
         let caches = self.rules.values().filter(|rule| rule.upstream_host == host).filter_map(cache);
+        let mut caches = Vec::from_iter(caches);
+        caches.extend(Vec::from_iter(self.former.caches_of(host, &full).filter(|it| !caches.contains(it))));
         caches
-            .chain(self.former.caches_of(host, &full))
+            .into_iter()
             .filter(|it| self.upstream_names(it, |_| true).contains(name))
             .flat_map(|it| self.spellings(&it))
             .collect()

@@ -246,8 +246,13 @@ impl Meta {
         self.level >= 31
     }
 
-    /// Whether caches that were filled before level 30 have a supplier too.
-    pub(crate) fn knows_all_suppliers(&self) -> bool {
+    /// Whether every repository below a rule gets a supplier before that rule changes.
+    pub(crate) fn keeps_upstream_names(&self) -> bool {
+        self.level >= 32
+    }
+
+    /// Whether the state itself refuses to drain the last node that uses the bucket.
+    pub(crate) fn keeps_bucket_node(&self) -> bool {
         self.level >= 32
     }
 

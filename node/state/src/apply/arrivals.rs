@@ -110,6 +110,22 @@ impl Applier<'_, '_> {
         Ok(outcome)
     }
 
+    /// Hands a tag that a pull has put on a migrated image to the migration, because it no longer follows its upstream.
+    pub(super) fn let_cached_tag_follow_source(
+        &mut self,
+        name: &Name,
+        tag: &Tag,
+        digest: &Digest,
+    ) -> Result<(), StoreError> {
+        if self.meta.migrates_cached_tags()
+            && let arrival @ Some(Arrival::Migrated { .. }) = self.tables().arrival(name, digest)?
+        {
+            self.put_tag_origin(name, tag, digest, &TagOrigin::of(arrival))?;
+            self.remember_migrated(name, &Reference::Tag(tag.clone()), digest)?;
+        }
+        Ok(())
+    }
+
     /// Records the origin of a received tag. One that `returns` gets back the origin that it had when it was sent.
     fn set_received_origin(
         &mut self,

@@ -95,6 +95,9 @@ impl Applier<'_, '_> {
             Some(update) => self.move_tag(name, update, import.digest)?,
             None => 0,
         };
+        if let Some(update) = &import.tag {
+            self.let_cached_tag_follow_source(name, &update.tag, &import.digest)?;
+        }
         self.send_to_remotes(name, &import.digest, import.tag.as_ref().map(|update| &update.tag), None)?;
         self.emit(EventKind::PullThrough {
             rule: import.origin.rule.clone(),

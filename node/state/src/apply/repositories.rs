@@ -8,7 +8,6 @@ use flotilla_registry::{
     Prefix, Quota, Refusal, Repository,
     cache_rule::{CacheRule, Supplier},
     document::{DocumentId, LifecyclePreview},
-    image::Provenance,
     repository::RepositorySettings,
     template::Scenario,
 };
@@ -18,8 +17,8 @@ use crate::{
     Outcome, Tables,
     format::{
         DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES,
-        REPOSITORY_USAGE, SUPPLIERS, TAG_ARRIVALS, TAG_SOURCES, TAGS, TAGS_BY_DIGEST, digest_key, empty_row,
-        read_digest, read_tag, repository_prefix,
+        REPOSITORY_USAGE, SUPPLIERS, TAG_ARRIVALS, TAG_SOURCES, TAGS, TAGS_BY_DIGEST, decode_row, digest_key,
+        empty_row, read_digest, read_tag, repository_prefix,
     },
     policy_hash,
 };
@@ -97,23 +96,24 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Records the supplier of each cache that has fetched nothing since level 30, while its rule still tells it.
-    pub(super) fn migrate_to_level_32(&mut self) -> Result<(), StoreError> {
-        let (rules, mut after) = (self.tables().rules()?, None);
+    /// Gives a supplier to each repository below `prefix` that lacks one, before a change of that prefix's rule takes
+    /// its upstream's name away. Such a repository was filled by pushes, or before level 30.
+    pub(super) fn record_missing_suppliers(&mut self, prefix: &Prefix) -> Result<(), StoreError> {
+        if !self.meta.keeps_upstream_names() {
+            return Ok(());
+        }
+        let (beginning, mut after) = (prefix.beginning(), None);
         loop {
-            let page = self.tables().repositories(after.as_ref(), ROWS_PER_PAGE)?;
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
-            for Repository { name, cached_by, .. } in &page {
-                let Some(rule) = cached_by.as_ref().map_or_else(|| rules.rule_of(name), |it| rules.get(it)) else {
-                    continue;
-                };
-                if self.tables().raw_row(SUPPLIERS, name.as_str().as_bytes())?.is_some() {
-                    continue;
-                }
-                let images = || self.tables().images(name, None, ROWS_PER_PAGE);
-                if cached_by.is_some() || images()?.iter().any(|image| image.provenance == Provenance::Cached) {
-                    self.record_supplier(name, Some(rule))?;
+            let page =
+                self.tables().scan_prefix(REPOSITORIES, beginning.as_bytes(), after.as_deref(), ROWS_PER_PAGE)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(last.to_vec());
+            for (key, row) in &page {
+                if self.tables().raw_row(SUPPLIERS, key)?.is_none() {
+                    let Repository { name, cached_by, .. } = decode_row(REPOSITORIES, row)?;
+                    let rule =
+                        cached_by.map_or_else(|| self.tables().covering_rule(&name), |creator| self.rule(&creator))?;
+                    self.record_supplier(&name, rule.as_ref())?;
                 }
             }
         }

@@ -1,6 +1,6 @@
 use flotilla_base::{ClusterId, Epoch, NodeId, Timestamp};
 use flotilla_registry::{
-    Refusal,
+    NodeState, Refusal,
     document::{BucketUse, DocumentId},
 };
 
@@ -83,4 +83,15 @@ fn only_names_of_objects_are_parsed() {
     for other in [format!("{name}.bak"), format!("{name}-1"), format!("x/{name}"), name.replace("sha256", "md5")] {
         assert_eq!(ObjectId::parse(&other), None, "{other}");
     }
+}
+
+#[test]
+fn two_drains_cannot_take_the_last_nodes_that_use_the_bucket() {
+    let mut world = World::with_join_token();
+    [2, 3].into_iter().for_each(|node| world.activate(node));
+    put_bucket(&mut world, &[NodeId(2), NodeId(3)], START);
+    world.set_node_state(2, NodeState::Draining).unwrap();
+    assert_eq!(world.set_node_state(3, NodeState::Draining), Err(Refusal::LastNode(NodeId(3))));
+    put_bucket(&mut world, &[], START);
+    world.set_node_state(3, NodeState::Draining).unwrap();
 }

@@ -64,21 +64,25 @@ fn below_level_30_the_rule_that_created_a_repository_counts_as_its_supplier() {
 }
 
 #[test]
-fn a_cache_from_before_level_30_keeps_its_upstreams_name_until_another_upstream_fills_it() {
-    for is_created_by_hand in [false, true] {
+fn a_repository_keeps_its_upstreams_name_until_another_upstream_fills_it() {
+    for (is_pushed, is_shadowed) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut world = World::with_join_token_at(29);
         create(&mut world, "ext", "first.example", None);
-        for created in ["ext/own"].into_iter().chain(is_created_by_hand.then_some(APP)) {
+        for created in ["extra/app"].into_iter().chain(is_pushed.then_some(APP)) {
             world.ok(Op::CreateRepository { name: name(created), settings: Box::default() });
         }
-        world.pull(APP, Some("v1"), &image(&[1], None));
+        if !is_pushed {
+            world.pull(APP, Some("v1"), &image(&[1], None));
+        }
         super::foreign_layers::raise_level(&mut world);
-        world.ok(Op::DeleteCacheRule { prefix: prefix("ext") });
-        create(&mut world, "ext", "other.example", None);
-        let caches = |world: &World, of| world.tables().rules_with_suppliers().unwrap().caches_of(&name(of));
-        assert_eq!(caches(&world, "first.example/vendor/app"), [name(APP)]);
-        assert_eq!(caches(&world, "first.example/own"), []);
+        if !is_shadowed {
+            world.ok(Op::DeleteCacheRule { prefix: prefix("ext") });
+        }
+        create(&mut world, "ext/vendor", "other.example", None);
+        let caches =
+            |world: &World| world.tables().rules_with_suppliers().unwrap().caches_of(&name("first.example/vendor/app"));
+        assert_eq!((caches(&world), world.replica.rows(SUPPLIERS).len()), (vec![name(APP)], 1));
         world.pull(APP, Some("v2"), &image(&[2], None));
-        assert_eq!(caches(&world, "first.example/vendor/app"), []);
+        assert_eq!(caches(&world), []);
     }
 }

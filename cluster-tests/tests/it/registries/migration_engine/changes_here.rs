@@ -18,6 +18,12 @@ fn a_tag_that_was_only_cached_follows_the_source() {
         assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
         moving.iter().for_each(|(repository, tag)| pull(&root, &format!("old/{repository}"), tag, image));
     }
+    // A pull can also cache a new tag of an image that is migrated already.
+    source.put("app", "later", &newest);
+    pull(&root, "old/app", "later", &newest);
+    source.put("app", "later", &old);
+    assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
+    pull(&root, "old/app", "later", &old);
 }
 
 #[test]

@@ -37,6 +37,7 @@ impl Applier<'_, '_> {
         if let Some(secret) = &rule.credential_arn {
             self.pin_secret(secret, &rule.upstream_host)?;
         }
+        self.record_missing_suppliers(&rule.prefix)?;
         match existing {
             Some(_) => self.forget_options(&rule.prefix)?,
             None => self.counters.rules += 1,
@@ -62,6 +63,7 @@ impl Applier<'_, '_> {
 
     pub(in crate::apply) fn delete_rule(&mut self, prefix: Prefix) -> Result<Outcome, OpError> {
         let Some(rule) = self.rule(&prefix)? else { return Err(Refusal::NoRule(prefix).into()) };
+        self.record_missing_suppliers(&prefix)?;
         self.remove(CACHE_RULES, key(&prefix))?;
         self.forget_options(&prefix)?;
         self.counters.rules = self.counters.rules.saturating_sub(1);

@@ -56,7 +56,6 @@ impl Applier<'_, '_> {
         let restored_whole_images = self.meta.restores_whole_images();
         let spared_changed_images = self.meta.spares_changed_images();
         let kept_blocked_manifests = self.meta.keeps_blocked_manifests();
-        let knew_all_suppliers = self.meta.knows_all_suppliers();
         self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
@@ -78,9 +77,6 @@ impl Applier<'_, '_> {
         }
         if !kept_blocked_manifests {
             self.keep_manifests_of_all_blocks()?;
-        }
-        if !knew_all_suppliers && self.meta.knows_all_suppliers() {
-            self.migrate_to_level_32()?;
         }
         Ok(Outcome::Done)
     }

@@ -38,6 +38,9 @@ impl Applier<'_, '_> {
             }
             _ => return Err(Refusal::NodeTransition { node: id, from, to }.into()),
         }
+        if to == Draining && self.is_last_with_bucket(id)? {
+            return Err(Refusal::LastNode(id).into());
+        }
         let mut node = ClusterNode { record, member: self.tables().member(id)? };
         node.record.state = to;
         if to == Removed
@@ -62,6 +65,18 @@ impl Applier<'_, '_> {
             self.put(META, KEY_RESUMABLE.to_vec(), &resumable)?;
         }
         Ok(Outcome::Done)
+    }
+
+    /// Returns whether the node uses the bucket, and no other active node does. Its proposer cannot see a drain that
+    /// begins at the same time.
+    fn is_last_with_bucket(&self, id: NodeId) -> Result<bool, StoreError> {
+        let Some(bucket) = self.wanted_bucket()?.filter(|it| self.meta.keeps_bucket_node() && it.nodes.contains(&id))
+        else {
+            return Ok(false);
+        };
+        let stays =
+            |node: &NodeRecord| node.id != id && node.state == NodeState::Active && bucket.nodes.contains(&node.id);
+        Ok(!self.tables().nodes()?.iter().any(stays))
     }
 
     pub(super) fn record_drain(&mut self, id: NodeId, is_wanted: bool) -> Result<(), StoreError> {
