@@ -111,6 +111,10 @@ impl On {
         Self { method: None, needs_range: false, path: Path::Ends(format!("/referrers/{digest}")) }
     }
 
+    pub fn tags() -> Self {
+        Self { method: None, needs_range: false, path: Path::Contains("/tags/list".into()) }
+    }
+
     pub fn token() -> Self {
         Self { method: None, needs_range: false, path: Path::Ends("/token".into()) }
     }

@@ -271,6 +271,18 @@ impl Upstream {
         probe::probe(&self.session).await
     }
 
+    /// Returns whether `/v2/` is neither missing nor a web page. It is cheaper than a probe, because it reuses tokens.
+    ///
+    /// # Errors
+    /// Fails if the upstream does not answer, or refuses the account.
+    pub async fn has_registry_root(&self) -> Result<bool, UpstreamError> {
+        let _permit = self.acquire_slot().await?;
+        let answer = self.session.exchange(&RegistryRequest::new(Method::GET, "/v2/".to_owned())).await?;
+        answer.body.discard().await;
+        let is_page = answer.status.is_success() && headers::is_html(&answer.headers);
+        Ok(answer.status != http::StatusCode::NOT_FOUND && !is_page)
+    }
+
     pub(crate) async fn acquire_slot(&self) -> Result<ConcurrencyPermit, UpstreamError> {
         let site = &self.session.site;
         site.limiter

@@ -12,7 +12,7 @@ use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::document::Login;
 use flotilla_runtime::{Backoff, BoxFuture};
 use flotilla_transfer::Origins;
-use flotilla_upstream::{FetchedManifest, Priority, Upstream, UpstreamError};
+use flotilla_upstream::{FetchedManifest, Priority, Upstream};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
@@ -132,7 +132,7 @@ impl Source {
             let attempt = attempt();
             async move {
                 match attempt.await {
-                    Err(Trouble::Absent(reason)) => Err(self.confirm_absence(reason).await),
+                    Err(absent @ Trouble::Absent(_)) => self.confirm_absence().await.and(Err(absent)),
                     outcome => outcome,
                 }
             }
@@ -142,21 +142,21 @@ impl Source {
 
     /// Notes whether the source answers at `/v2/`, which some registries never do.
     pub(super) async fn greet(&self) -> Result<(), Trouble> {
-        let answer = self.client()?.probe().await;
-        self.was_registry.store(!matches!(answer, Err(UpstreamError::NotARegistry { .. })), Relaxed);
+        let answer = self.client()?.has_registry_root().await;
+        self.was_registry.store(answer.unwrap_or(true), Relaxed);
         Ok(())
     }
 
     /// Tells a registry's 404 from that of a proxy, which answers so to everything while its registry is down.
-    fn confirm_absence(&self, reason: String) -> BoxFuture<'_, Trouble> {
+    fn confirm_absence(&self) -> BoxFuture<'_, Result<(), Trouble>> {
         Box::pin(async move {
             if self.was_registry.load(Relaxed)
                 && let Ok(client) = self.client()
-                && let Err(UpstreamError::NotARegistry { .. }) = client.probe().await
+                && let Ok(false) = client.has_registry_root().await
             {
-                return Trouble::outage(format!("{} no longer answers as a registry", self.host), None);
+                return Err(Trouble::outage(format!("{} no longer answers as a registry", self.host), None));
             }
-            Trouble::Absent(reason)
+            Ok(())
         })
     }
 
@@ -241,7 +241,12 @@ impl Source {
         struct Entry {
             digest: String,
         }
-        let list = || async move { self.client()?.referrers_to_copy(name, subject).await.map_err(Trouble::from) };
+        let list = || async move {
+            match self.client()?.referrers_to_copy(name, subject).await? {
+                None => self.confirm_absence().await.map(|()| None),
+                listed => Ok(listed),
+            }
+        };
         let Some(bytes) = self.patiently(Content::Manifest, list).await? else { return Ok(None) };
         let index: Option<Index> = serde_json::from_slice(&bytes).ok();
         let digests = index.and_then(|index| index.manifests.iter().map(|entry| entry.digest.parse().ok()).collect());

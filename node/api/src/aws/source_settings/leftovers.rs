@@ -2,6 +2,7 @@
 //! only a part.
 
 use flotilla_aws::{Operation, ecr::*};
+use flotilla_registry::upstream::EcrHost;
 
 use super::step::{Problem, Step};
 
@@ -23,7 +24,7 @@ pub(super) async fn note(step: &mut Step<'_>) {
     })
     .await;
     note_one::<GetSigningConfiguration>(step, "signing configuration", &NoInput {}, |theirs| {
-        let text = "this registry does not sign images; the existing signatures are copied";
+        let text = "its rules name the source's profiles, so set up signing here; the existing signatures are copied";
         (!theirs.signing_configuration.rules.is_empty()).then(|| text.to_owned())
     })
     .await;
@@ -48,6 +49,10 @@ pub(super) async fn note(step: &mut Step<'_>) {
         "",
         Problem::lasting("IAM's principals and their policies are not part of a registry"),
     );
+    if EcrHost::parse(&step.job.host).is_none() {
+        let text = "those of another Flotilla cluster do not apply here, even to images that were copied earlier";
+        step.note("blocks, gates and quotas", "", Problem::lasting(text));
+    }
     step.note("scan findings", "", Problem::lasting("this registry scans images itself, if scanning is set up"));
 }
 

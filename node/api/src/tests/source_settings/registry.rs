@@ -101,6 +101,7 @@ async fn a_cache_moves_as_its_rule_and_other_settings_are_noted() {
     let others = report.notes.iter().map(|note| note.subject.as_str()).filter(|it| !it.starts_with("cache"));
     let expected = [
         "account setting BLOB_MOUNTING",
+        "blocks, gates and quotas",
         "pull time exclusions",
         "registry policy",
         "replication configuration",
