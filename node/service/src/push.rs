@@ -34,7 +34,10 @@ use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Health, Peers, Router};
-use flotilla_registry::access::{Action, Resource};
+use flotilla_registry::{
+    access::{Action, Resource},
+    kms::KeyManager,
+};
 use flotilla_runtime::{ByteStream, Clock, Published};
 use flotilla_state::{Op, Outcome, View};
 use flotilla_transfer::Availability;
@@ -220,6 +223,14 @@ impl Push {
         // A mount from a private repository would make this one private too, and so close all its images to anonymous
         // callers for good. An upload does not.
         if view.tables().is_private(from)? && !view.tables().is_private(repository)? {
+            return Ok(false);
+        }
+        // The blob's object in the bucket keeps its key until it is uploaded again, and an external key can end at once.
+        let key_of =
+            |name| Ok::<_, ServiceError>(view.tables().repository(name)?.and_then(|it| it.settings.encryption.key()));
+        let external =
+            key_of(from)?.filter(|id| view.documents.key(*id).is_some_and(|it| it.manager == KeyManager::External));
+        if external.is_some() && external != key_of(repository)? {
             return Ok(false);
         }
         if self.servable.check_blob(from, digest).await.is_err() {

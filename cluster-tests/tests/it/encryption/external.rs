@@ -261,3 +261,19 @@ fn without_the_service_pulls_go_on_for_the_cache_time_and_resume_when_it_returns
     assert!(fs::read(encrypted_file(&cluster, 0, layer)).unwrap() == stored);
     assert_nothing_quarantined(&cluster);
 }
+
+/// Its object in the bucket would need the source's key until it was uploaded again.
+#[test]
+fn a_layer_under_an_external_key_is_mounted_only_under_the_same_key() {
+    let service = KeyService::start();
+    let (cluster, _credentials) = start(1, &service.address.to_string(), Duration::from_secs(3));
+    let (aws, root, key, image) =
+        (cluster.aws(0), push::root(&cluster, 0), service.create_key(), marked_image(9, 9000));
+    aws.ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
+    for (repository, key) in [(OWN, &key), ("same/app", &key), (OTHER, &aws.create_key())] {
+        create_repository(&cluster, repository, key);
+    }
+    push::image(&root, OWN, "latest", &image);
+    let mount = |to: &str| format!("/v2/{to}/blobs/uploads/?mount={}&from={OWN}", image.layers()[0].digest());
+    assert_eq!(["same/app", OTHER].map(|to| root.request("POST", &mount(to), &[], b"").status), [201, 202]);
+}
