@@ -77,6 +77,7 @@ pub(crate) async fn run(mut options: PullsOptions, session: &Session) -> Result<
         options.prefix = options.image.take();
     }
     let (limit, only_failed, typed) = (options.limit, options.failed, options.image.clone());
+    let bare_prefix = options.prefix.clone().filter(|_| options.image.is_none());
     let input = input(options, session).await?;
     let served = if only_failed { ListPullsOutput::default() } else { search(input.clone(), limit, session).await? };
     let input = ListPullsInput { failed: Some(true), ..input };
@@ -101,6 +102,9 @@ pub(crate) async fn run(mut options: PullsOptions, session: &Session) -> Result<
         [] => text(&found.list.pulls),
         failures => format!("{}\nFailed pulls:\n{}", text(&found.list.pulls), failures_text(failures)),
     });
+    let advice =
+        |name| format!("nothing below {name}/ matches; for a repository of that name, run `flotilla pulls {name}`");
+    report.notes.extend(bare_prefix.filter(|name| is_unknown && name != "ROOT").map(advice));
     report.notes.extend(found.list.failures.is_none().then(|| OLDER_NODE.to_owned()));
     report.notes.extend(found.list.gaps.iter().chain(&found.failure_gaps).map(|gap| gap.message.clone()));
     if found.list.next_token.is_some() || found.has_more_failures {
@@ -258,6 +262,13 @@ mod tests {
         );
         let refused = execute_line(&node, &["pulls", "--failed"]).await;
         assert!(refused.is_err_and(|error| error.to_string().contains("older release")));
+    }
+
+    #[tokio::test]
+    async fn an_empty_prefix_is_not_taken_for_a_repository_without_pulls() {
+        let node = FakeNode::start(&[(200, "{}"), (200, r#"{"failures": []}"#)]).await;
+        let notes = execute_line(&node, &["pulls", "--prefix", "team/app"]).await.unwrap().notes;
+        assert!(notes.concat().contains("`flotilla pulls team/app`"), "{notes:?}");
     }
 
     #[tokio::test]
