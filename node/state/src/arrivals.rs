@@ -89,8 +89,13 @@ impl Tables<'_> {
         self.row(MIGRATED, &migrated_key(repository, reference))
     }
 
+    /// Returns whether a migration from `host` takes over a repository's cached tags, because they come from there too.
+    pub(crate) fn takes_cached_tags(&self, meta: &Meta, name: &Name, host: &str) -> Result<bool, StoreError> {
+        Ok(meta.migrates_cached_tags() && self.covering_rule(name)?.is_some_and(|rule| rule.upstream_host == host))
+    }
+
     /// Returns whether a migration from `host` may move a tag that has the image `current`. It must have been the
-    /// last to set the tag, unless the tag is only cached.
+    /// last to set the tag, unless the tag is only cached from that host.
     pub fn follows_source(
         &self,
         meta: &Meta,
@@ -99,7 +104,7 @@ impl Tables<'_> {
         current: &Digest,
         host: &str,
     ) -> Result<bool, StoreError> {
-        if meta.migrates_cached_tags()
+        if self.takes_cached_tags(meta, name, host)?
             && self.image(name, current)?.is_some_and(|it| it.provenance == Provenance::Cached)
         {
             return Ok(true);

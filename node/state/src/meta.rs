@@ -257,7 +257,7 @@ impl Meta {
     }
 
     /// Whether a migration takes over the tags that pulls have cached.
-    pub fn migrates_cached_tags(&self) -> bool {
+    pub(crate) fn migrates_cached_tags(&self) -> bool {
         self.level >= 32
     }
 

@@ -62,10 +62,11 @@ impl Applier<'_, '_> {
         let tag = push.tag.clone();
         let is_new = self.tables().image(&name, &digest)?.is_none_or(|image| image.provenance == Provenance::Cached);
         // The tags of a new image are cached ones. They stop following their upstream, so they must follow the source.
-        let cached_tags = if is_new && self.meta.migrates_cached_tags() {
-            self.tables().tags_of(&name, &digest)?
-        } else {
-            Vec::new()
+        let cached_tags = match arrival {
+            Arrival::Migrated { host, .. } if is_new && self.tables().takes_cached_tags(&self.meta, &name, host)? => {
+                self.tables().tags_of(&name, &digest)?
+            }
+            _ => Vec::new(),
         };
         let outcome = self.push_image(push, Some(arrival))?;
         self.adopt_times(&name, &digest, arrival, history.times, is_new)?;
@@ -117,8 +118,9 @@ impl Applier<'_, '_> {
         tag: &Tag,
         digest: &Digest,
     ) -> Result<(), StoreError> {
-        if self.meta.migrates_cached_tags()
-            && let arrival @ Some(Arrival::Migrated { .. }) = self.tables().arrival(name, digest)?
+        let arrival = self.tables().arrival(name, digest)?;
+        if let Some(Arrival::Migrated { host, .. }) = &arrival
+            && self.tables().takes_cached_tags(&self.meta, name, host)?
         {
             self.put_tag_origin(name, tag, digest, &TagOrigin::of(arrival))?;
             self.remember_migrated(name, &Reference::Tag(tag.clone()), digest)?;

@@ -8,6 +8,7 @@ use flotilla_registry::{
     Prefix, Quota, Refusal, Repository,
     cache_rule::{CacheRule, Supplier},
     document::{DocumentId, LifecyclePreview},
+    image::{ImageRecord, Provenance},
     repository::RepositorySettings,
     template::Scenario,
 };
@@ -110,13 +111,24 @@ impl Applier<'_, '_> {
             after = Some(last.to_vec());
             for (key, row) in &page {
                 if self.tables().raw_row(SUPPLIERS, key)?.is_none() {
-                    let Repository { name, cached_by, .. } = decode_row(REPOSITORIES, row)?;
-                    let rule =
-                        cached_by.map_or_else(|| self.tables().covering_rule(&name), |creator| self.rule(&creator))?;
-                    self.record_supplier(&name, rule.as_ref())?;
+                    let repository: Repository = decode_row(REPOSITORIES, row)?;
+                    self.record_supplier(&repository.name, self.rule_meant_for(&repository)?.as_ref())?;
                 }
             }
         }
+    }
+
+    /// Returns the rule whose upstream's images a repository holds. A rule merely covers the own repositories that are
+    /// older than itself, and a rule for `ROOT` covers all.
+    fn rule_meant_for(&self, repository: &Repository) -> Result<Option<CacheRule>, StoreError> {
+        if let Some(creator) = &repository.cached_by {
+            return self.rule(creator);
+        }
+        let Some(rule) = self.tables().covering_rule(&repository.name)? else { return Ok(None) };
+        let is_cached = |image: &ImageRecord| image.provenance == Provenance::Cached;
+        let is_meant = rule.prefix != Prefix::Root && repository.created_at >= rule.created_at
+            || self.tables().images(&repository.name, None, ROWS_PER_PAGE)?.iter().any(is_cached);
+        Ok(is_meant.then_some(rule))
     }
 
     /// Returns `name` if this incarnation still has it. Otherwise the repository is gone, even if its name is in use.

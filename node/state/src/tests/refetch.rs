@@ -86,3 +86,20 @@ fn a_repository_keeps_its_upstreams_name_until_another_upstream_fills_it() {
         assert_eq!(caches(&world), []);
     }
 }
+
+#[test]
+fn a_rule_leaves_no_name_on_repositories_that_were_not_meant_for_it() {
+    for (rule, is_older) in [("ROOT", false), ("ROOT", true), ("ext", true)] {
+        let (mut world, own) = (World::new(), || Op::CreateRepository { name: name(APP), settings: Box::default() });
+        if is_older {
+            world.ok(own());
+            super::undelete::advance_by(&mut world, std::time::Duration::from_secs(1));
+        }
+        create(&mut world, rule, "first.example", None);
+        if !is_older {
+            world.ok(own());
+        }
+        world.ok(Op::DeleteCacheRule { prefix: prefix(rule) });
+        assert!(world.replica.rows(SUPPLIERS).is_empty(), "{rule} {is_older}");
+    }
+}

@@ -57,3 +57,19 @@ fn a_repository_that_is_deleted_during_a_run_fails() {
     source.heal();
     assert_outcome(&aws, &ended(&aws, &migration), "INCOMPLETE", &["FAILURE app the repository was deleted here"]);
 }
+
+#[test]
+fn a_tag_that_was_cached_from_another_host_stays() {
+    let (source, upstream) = (Upstream::start(), Upstream::start());
+    let [older, cached] = [1, 2].map(|seed| Image::oci(seed, &[500]));
+    source.put("app", "latest", &older);
+    upstream.put("app", "latest", &cached);
+    let node = Builder::new(crate::FLOTILLA).upstream(SOURCE, &source).upstream("ghcr.io", &upstream).start();
+    node.run(&["rule", "create", "old", "ghcr.io", "--allow-push"]);
+    let aws = Aws::root(&node);
+    let root = push::signed_in(client(&node), &aws);
+    pull(&root, "old/app", "latest", &cached);
+    let ended = run(&aws, &json!({"host": SOURCE, "prefix": "old", "repositories": ["app"]}));
+    assert_outcome(&aws, &ended, "COMPLETE", &["NOT_BROUGHT app:latest the tag stays"]);
+    pull(&root, "old/app", "latest", &cached);
+}
