@@ -271,16 +271,11 @@ impl Upstream {
         probe::probe(&self.session).await
     }
 
-    /// Returns whether `/v2/` is neither missing nor a web page. It is cheaper than a probe, because it reuses tokens.
-    ///
-    /// # Errors
-    /// Fails if the upstream does not answer, or refuses the account.
-    pub async fn has_registry_root(&self) -> Result<bool, UpstreamError> {
-        let _permit = self.acquire_slot().await?;
-        let answer = self.session.exchange(&RegistryRequest::new(Method::GET, "/v2/".to_owned())).await?;
-        answer.body.discard().await;
-        let is_page = answer.status.is_success() && headers::is_html(&answer.headers);
-        Ok(answer.status != http::StatusCode::NOT_FOUND && !is_page)
+    /// Returns whether `/v2/` is neither missing nor a web page, or `None` if the upstream does not tell. Unlike a probe,
+    /// it is a single request without a sign-in.
+    pub async fn has_registry_root(&self) -> Option<bool> {
+        let _permit = self.acquire_slot().await.ok()?;
+        probe::has_root(&self.session).await
     }
 
     pub(crate) async fn acquire_slot(&self) -> Result<ConcurrencyPermit, UpstreamError> {

@@ -153,7 +153,7 @@ impl<'a> Run<'a> {
 
     async fn walk_repositories(&self) -> Result<(), Trouble> {
         let settings = self.source.patiently(Content::Manifest, || std::future::ready(self.source_settings())).await?;
-        self.source.greet().await?;
+        self.source.check_registry().await?;
         let (mut names, idle_patterns) = self.repositories().await?;
         self.journal.lock().skip_finished(&mut names);
         let mut window = Window::new(MAX_REPOSITORIES);

@@ -102,7 +102,7 @@ pub(super) struct Source {
     limited_gets: tokio::sync::Mutex<()>,
     /// The latest manifest and the latest blob that the source has sent, by [`Content`].
     served: Mutex<[Option<(Name, Digest)>; 2]>,
-    /// Whether the source has answered as a registry at the run's start.
+    /// Whether the source has answered as a registry during this run.
     was_registry: AtomicBool,
 }
 
@@ -132,7 +132,7 @@ impl Source {
             let attempt = attempt();
             async move {
                 match attempt.await {
-                    Err(absent @ Trouble::Absent(_)) => self.confirm_absence().await.and(Err(absent)),
+                    Err(absent @ Trouble::Absent(_)) => self.check_registry().await.and(Err(absent)),
                     outcome => outcome,
                 }
             }
@@ -140,21 +140,16 @@ impl Source {
         self.patience.repeat(confirmed, || self.health(content)).await
     }
 
-    /// Notes whether the source answers at `/v2/`, which some registries never do.
-    pub(super) async fn greet(&self) -> Result<(), Trouble> {
-        let answer = self.client()?.has_registry_root().await;
-        self.was_registry.store(answer.unwrap_or(true), Relaxed);
-        Ok(())
-    }
-
-    /// Tells a registry's 404 from that of a proxy, which answers so to everything while its registry is down.
-    fn confirm_absence(&self) -> BoxFuture<'_, Result<(), Trouble>> {
+    /// Fails with an outage if the source has answered as a registry, and no longer does. A proxy answers 404 to
+    /// everything while its registry is down, whereas some registries always answer so at `/v2/`.
+    pub(super) fn check_registry(&self) -> BoxFuture<'_, Result<(), Trouble>> {
         Box::pin(async move {
-            if self.was_registry.load(Relaxed)
-                && let Ok(client) = self.client()
-                && let Ok(false) = client.has_registry_root().await
-            {
-                return Err(Trouble::outage(format!("{} no longer answers as a registry", self.host), None));
+            match self.client()?.has_registry_root().await {
+                Some(true) => self.was_registry.store(true, Relaxed),
+                Some(false) if self.was_registry.load(Relaxed) => {
+                    return Err(Trouble::outage(format!("{} no longer answers as a registry", self.host), None));
+                }
+                _ => {}
             }
             Ok(())
         })
@@ -243,7 +238,7 @@ impl Source {
         }
         let list = || async move {
             match self.client()?.referrers_to_copy(name, subject).await? {
-                None => self.confirm_absence().await.map(|()| None),
+                None => self.check_registry().await.map(|()| None),
                 listed => Ok(listed),
             }
         };

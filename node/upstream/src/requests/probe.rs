@@ -2,6 +2,7 @@ use http::{Method, StatusCode};
 
 use crate::{
     AuthFailure, Probe, UpstreamError,
+    net::http_client::OutgoingRequest,
     requests::{
         exchange::{FinalResponse, RegistryRequest},
         headers,
@@ -48,6 +49,16 @@ pub(crate) async fn probe(session: &UpstreamSession) -> Result<Probe, UpstreamEr
         }
         _ => Err(not_a_registry("/v2/ answers neither 200 nor 401")),
     }
+}
+
+pub(crate) async fn has_root(session: &UpstreamSession) -> Option<bool> {
+    let request = RegistryRequest::new(Method::GET, "/v2/".to_owned());
+    let hop = session.first_hop(&request).ok()?;
+    let answer = session.send(OutgoingRequest::to(&hop, Method::GET, request.headers(None))).await.ok()?;
+    answer.body.discard().await;
+    let is_page = answer.status.is_success() && headers::is_html(&answer.headers);
+    let is_telling = !answer.status.is_server_error() && answer.status != StatusCode::TOO_MANY_REQUESTS;
+    is_telling.then_some(answer.status != StatusCode::NOT_FOUND && !is_page)
 }
 
 impl UpstreamSession {

@@ -115,3 +115,19 @@ fn referrers_that_a_source_lists_only_for_other_images_get_a_note() {
     source.heal();
     assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
 }
+
+#[test]
+fn a_source_that_never_answers_at_its_root_is_not_taken_for_a_proxy() {
+    let source = Upstream::start();
+    source.put("app", "v1", &Image::oci(1, &[500]));
+    source.fault(On::any(), Times::Once, Fault::status(503));
+    for served in [On::tags(), On::manifests(), On::blobs()] {
+        source.fault(served, Times::Always, Fault::DelayHead(std::time::Duration::ZERO));
+    }
+    source.fault(On::any(), Times::Always, Fault::status(404));
+    let (_node, aws, _) = node_for(&source);
+    let migration = start(&aws, &json!({"host": SOURCE, "repositories": ["app"]}));
+    let stopped =
+        until(&aws, &migration, "the run to end", |now| now["status"] != "IN_PROGRESS" || now["reason"].is_string());
+    assert_outcome(&aws, &stopped, "COMPLETE", &[]);
+}
