@@ -6,11 +6,11 @@ use flotilla_base::{NodeId, causes};
 use flotilla_peer::{Answer, Class, Fault, Health, Kind, Peer, Peers, Protocol, Router, Serve};
 use flotilla_runtime::{ByteStream, Drain, Published};
 use flotilla_state::View;
-use flotilla_storage::BlobStore;
+use flotilla_storage::{BlobStore, EvictionEnd, StorageError};
 use futures_util::future::{join, join_all};
 use tokio::{
     sync::Mutex,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use crate::{Parts, settings::rules::budget::enforce_budgets};
@@ -18,6 +18,7 @@ use crate::{Parts, settings::rules::budget::enforce_budgets};
 /// The store evicts no blob within five seconds of its last use, which it rounds to seconds.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(6);
 const TIME_LIMIT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long after its end a run serves the checks of further images. Another node may have warmed them.
 const SHARED_FOR: Duration = Duration::from_secs(3);
 
@@ -84,9 +85,15 @@ impl DueEviction {
             enforce_budgets(&self.blobs, &self.view, &self.drain, evictable_at).await?;
             if self.blobs.is_above_high_watermark().await? {
                 sleep_until(evictable_at).await;
-                self.blobs.evict_to_low_watermark(TIME_LIMIT).await?;
+                // A use after the warming makes a blob too new again, and the store then finds nothing to evict.
+                while self.blobs.evict_to_low_watermark(TIME_LIMIT).await?.end != EvictionEnd::Reached
+                    && self.blobs.is_above_high_watermark().await?
+                    && evictable_at.elapsed() < EVICTABLE_AFTER
+                {
+                    sleep(RETRY_PAUSE).await;
+                }
             }
-            Ok::<_, flotilla_storage::StorageError>(())
+            Ok::<_, StorageError>(())
         };
         if let Err(error) = evict.await {
             tracing::warn!(error = causes(&error), "failed to evict cached blobs");
