@@ -3,11 +3,14 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, Image, Wire, aws::Aws, clients::required, cluster::Builder, shaper::Link, wait_for};
+use cluster_tests::{
+    Cluster, Content, Image, Wire, aws::Aws, clients::required, cluster::Builder, process::files_below, shaper::Link,
+    wait_for,
+};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{assert_sent_once, assert_served, cluster_with_hub, holders, start_with_image, wait_until_all_recorded},
+    cluster::{assert_sent_once, assert_served, cluster_with_hub, start_with_image, wait_until_all_recorded},
     common::{APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, manifest_path, pull},
     push,
 };
@@ -169,6 +172,13 @@ fn a_replicated_image_survives_the_loss_of_its_source_region() {
     }
 }
 
+/// Returns how much of the blob the node has on its disk.
+fn stored_bytes(cluster: &Cluster, node: usize, blob: &Content) -> u64 {
+    let (name, files) = (blob.digest().replace(':', "-"), files_below(&cluster.node(node).folder().join("blobs")));
+    let of_blob = files.iter().filter(|file| file.file_stem().is_some_and(|stem| *stem == *name));
+    of_blob.filter_map(|file| Some(file.metadata().ok()?.len())).max().unwrap_or(0)
+}
+
 /// Kills and restarts first the receiving region's nodes, then the sending region's. Replication must resume instead of
 /// starting over (invariant 17).
 #[test]
@@ -179,24 +189,36 @@ fn replication_resumes_after_its_nodes_are_killed() {
     cluster.link_regions(Link::delayed(ONE_WAY_DELAY).bits_per_second(40_000_000));
 
     let image = Image::oci(850, &[48 * MIB]);
-    let len = image.layers()[0].len();
-    let before = cluster.crossed_bytes();
+    let (layer, remote_side) = (&image.layers()[0], cluster.in_region(REMOTE));
+    let wait_for_thirds = |cluster: &Cluster, thirds: u64| {
+        wait_for("another third to have arrived", WAIT_TIMEOUT, || {
+            remote_side.iter().any(|node| stored_bytes(cluster, *node, layer) > thirds * layer.len() / 3)
+        });
+    };
     push::image(&push::root(&cluster, 0), OWN, "v1", &image);
-    for (region, thirds) in [(REMOTE, 1), (HOME, 2)] {
-        wait_for("another third to have crossed", WAIT_TIMEOUT, || cluster.crossed_bytes() - before > thirds * len / 3);
-        let nodes = cluster.in_region(region);
-        nodes.iter().for_each(|node| cluster.kill(*node));
-        nodes.iter().for_each(|node| cluster.restart(*node));
-    }
+    wait_for_thirds(&cluster, 1);
+    remote_side.iter().for_each(|node| cluster.kill(*node));
+    let lacking = Vec::from_iter(remote_side.iter().map(|node| layer.len() - stored_bytes(&cluster, *node, layer)));
+    remote_side.iter().for_each(|node| cluster.restart(*node));
+    wait_for_thirds(&cluster, 2);
+    let home_side = cluster.in_region(HOME);
+    home_side.iter().for_each(|node| cluster.kill(*node));
+    home_side.iter().for_each(|node| cluster.restart(*node));
     wait_until_replicated(&cluster.aws(0), "v1");
-    let crossed = cluster.crossed_bytes() - before;
-    assert!(crossed < len + len / 3, "a copy must resume, but {crossed} B crossed for {len}");
+
+    // The link's count cannot show this: a node may also download what a slow neighbour is getting.
+    for (node, lacking) in remote_side.iter().zip(lacking) {
+        let labels = ["class=\"bulk\"", "direction=\"in\""];
+        let received = cluster.node(*node).metrics().sum("flotilla_peer_bytes_total", &labels).unwrap_or(0.0) as u64;
+        // Each interruption costs the piece that was arriving.
+        let expected = lacking..lacking + layer.len() / 6;
+        assert!(expected.contains(&received), "a copy must resume, but node {node} got {received} B for {lacking}");
+    }
 
     wait_until_known_everywhere(&cluster, "v1");
-    cluster.in_region(HOME).into_iter().for_each(|node| cluster.kill(node));
-    let remote_side = cluster.in_region(REMOTE);
+    home_side.into_iter().for_each(|node| cluster.kill(node));
     assert!(
-        remote_side.iter().all(|node| holders(&cluster, &image.layers()[0]).contains(node)),
+        remote_side.iter().all(|node| stored_bytes(&cluster, *node, layer) == layer.len()),
         "a COMPLETE replication must be on the remote nodes' disks"
     );
     remote_side.into_iter().for_each(|node| assert_served(&cluster.client(node), OWN, "v1", &image));
