@@ -121,6 +121,7 @@ impl Upstream {
         if headers::is_html(&headers) {
             return Err(self.web_page_error());
         }
+        self.session.site.contact.note_delivered(Content::KnownManifest);
         let digest = headers::content_digest(&headers);
         if let (Reference::Digest(requested), Some(digest)) = (reference, &digest)
             && requested.algorithm() == digest.algorithm()
@@ -140,6 +141,7 @@ impl Upstream {
         let (contact, fetched) = (&self.session.site.contact, self.fetch_manifest(name, reference).await);
         fetched
             .inspect(|_| contact.note_delivered(Content::Manifest))
+            .inspect(|_| contact.note_delivered(Content::KnownManifest))
             .inspect_err(|error| contact.note_error(Content::Manifest, error))
     }
 
@@ -276,6 +278,25 @@ impl Upstream {
     pub async fn has_registry_root(&self) -> Option<bool> {
         let _permit = self.acquire_slot().await.ok()?;
         probe::has_root(&self.session).await
+    }
+
+    /// Checks that a 404 has come from the registry, and not from a proxy that has lost it. The proof is a manifest that
+    /// the registry is `known` to have had, or else `/v2/`, which a registry of static files may lack.
+    ///
+    /// # Errors
+    /// Fails if the host has neither, or is down.
+    pub async fn confirm_absence(&self, name: &Name, known: Digest) -> Result<(), UpstreamError> {
+        if self.head(name, &Reference::Digest(known)).await.is_ok() {
+            return Ok(());
+        }
+        match Box::pin(self.probe()).await {
+            Err(UpstreamError::NotARegistry { host, .. }) => {
+                self.session.site.contact.note_undelivered(Content::KnownManifest, Duration::ZERO);
+                Err(UpstreamError::NotARegistry { host, reason: "neither /v2/ nor a known image is there" })
+            }
+            Err(error) if error.is_transient() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) async fn acquire_slot(&self) -> Result<ConcurrencyPermit, UpstreamError> {

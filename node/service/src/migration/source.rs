@@ -12,7 +12,7 @@ use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::document::Login;
 use flotilla_runtime::{Backoff, BoxFuture};
 use flotilla_transfer::Origins;
-use flotilla_upstream::{FetchedManifest, Priority, Upstream};
+use flotilla_upstream::{FetchedManifest, Priority, Upstream, UpstreamError};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
@@ -144,14 +144,19 @@ impl Source {
     /// everything while its registry is down, whereas some registries always answer so at `/v2/`.
     pub(super) fn check_registry(&self) -> BoxFuture<'_, Result<(), Trouble>> {
         Box::pin(async move {
-            match self.client()?.has_registry_root().await {
-                Some(true) => self.was_registry.store(true, Relaxed),
-                Some(false) if self.was_registry.load(Relaxed) => {
-                    return Err(Trouble::outage(format!("{} no longer answers as a registry", self.host), None));
-                }
-                _ => {}
-            }
-            Ok(())
+            let (client, served) = (self.client()?, self.served.lock()[Content::Manifest as usize].clone());
+            let has_gone = match served {
+                Some((name, digest)) => match client.confirm_absence(&name, digest).await {
+                    Err(UpstreamError::NotARegistry { .. }) => true,
+                    confirmed => confirmed.map(|()| false)?,
+                },
+                None => match client.has_registry_root().await {
+                    Some(has_root) => self.was_registry.fetch_or(has_root, Relaxed) && !has_root,
+                    None => false,
+                },
+            };
+            let outage = || Trouble::outage(format!("{} no longer answers as a registry", self.host), None);
+            if has_gone { Err(outage()) } else { Ok(()) }
         })
     }
 

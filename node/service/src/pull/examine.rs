@@ -249,6 +249,12 @@ impl Pull {
             }
             head => head.map(|head| head.digest),
         };
+        let named = match (named, cached.manifest()) {
+            (Err(error), Some(stored)) if error.is_definite_absence() => {
+                Box::pin(upstream.confirm_absence(&resolved.name, stored.digest)).await.and(Err(error))
+            }
+            (named, _) => named,
+        };
         let answer = match &named {
             Ok(digest) => Answer::Has(*digest),
             Err(error) if error.is_definite_absence() => Answer::Lacks,

@@ -147,7 +147,7 @@ async fn cached_tags_are_served_stale_when_the_upstream_fails() {
         let served = bench.manifest("dh/nginx", "1").await.unwrap();
         assert_eq!((served.digest, served.freshness), (digest, Freshness::Stale), "{status}");
         let refreshed = bench.refresh("dh/nginx", "1").await;
-        assert_eq!(refreshed.validation == Validation::MissingUpstream, status == 404, "{refreshed:?}");
+        assert!(matches!(refreshed.validation, Validation::UpstreamFailed(_)), "{refreshed:?}");
         bench.upstream.take_requests();
         assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Stale);
         assert!(bench.upstream.take_requests().is_empty(), "{status}: the upstream must not be asked again at once");

@@ -30,6 +30,8 @@ pub(crate) enum Content {
     Blob,
     /// A blob that matches its digest. Only the caller of a download can tell, and not every caller checks.
     VerifiedBlob,
+    /// A manifest that the upstream has had. Any manifest, or its headers, shows that the registry is back.
+    KnownManifest,
 }
 
 #[derive(Default)]
@@ -39,7 +41,7 @@ pub(crate) struct Contact(Mutex<State>);
 struct State {
     latest: Reachability,
     /// For each kind of [`Content`], the time until which the failure of its latest request counts.
-    undelivered_until: [Option<Instant>; 3],
+    undelivered_until: [Option<Instant>; 4],
 }
 
 impl Contact {

@@ -81,16 +81,22 @@ fn a_run_outlasts_outages_of_the_source_and_of_the_majority_and_fails_only_a_bro
 
 #[test]
 fn the_404_of_a_proxy_is_an_outage() {
-    check_proxy_404(&[]);
-    check_proxy_404(&[On::tags(), On::manifests(), On::blobs()]);
+    let pass = || Fault::DelayHead(std::time::Duration::ZERO);
+    check_proxy_404(pass(), &[]);
+    for first in [pass(), Fault::status(503)] {
+        check_proxy_404(first, &[On::tags(), On::manifest("v1"), On::blobs()]);
+    }
 }
 
 /// The outage begins after the run's first request, and spares the `served` ones.
-fn check_proxy_404(served: &[On]) {
+fn check_proxy_404(first: Fault, served: &[On]) {
     let (source, image) = (Upstream::start(), Image::oci(1, &[500]));
     source.put("app", "v1", &image);
     let pass = || Fault::DelayHead(std::time::Duration::ZERO);
-    source.fault(On::any(), Times::Once, pass());
+    source.fault(On::any(), Times::Once, first);
+    if !served.is_empty() {
+        source.fault(On::manifest(image.digest()), Times::Once, pass());
+    }
     served.iter().for_each(|on| source.fault(on.clone(), Times::Always, pass()));
     source.fault(On::any(), Times::Always, Fault::status(404));
     let (node, aws, _) = node_for(&source);

@@ -352,7 +352,13 @@ impl ManifestResolver {
             Some(Ok(fetched)) => fetched,
             Some(Err(error)) if !error.may_be_specific_to_head() => return Err(error.into()),
             // HEAD returned no digest, or the upstream does not serve that digest, so fetch by tag.
-            _ => upstream.manifest(name, &Reference::Tag(tag.clone())).await?,
+            _ => match upstream.manifest(name, &Reference::Tag(tag.clone())).await {
+                Err(error) if error.is_definite_absence() => {
+                    Box::pin(upstream.confirm_absence(name, stored.digest)).await?;
+                    return Err(Failure::Absent);
+                }
+                fetched => fetched?,
+            },
         };
         let image = Importer::verify_manifest(read, fetched)?;
         if image.digest == stored.digest {

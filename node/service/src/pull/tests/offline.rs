@@ -65,9 +65,10 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     let bench = Bench::new().await;
     let image = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     bench.manifest("dh/nginx", "1").await.unwrap();
-    bench.upstream.answer_all_with(Some(404));
+    bench.upstream.clear();
     bench.advance(EXPIRED);
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Stale);
+    assert_eq!(bench.refresh("dh/nginx", "1").await.validation, Validation::MissingUpstream);
     set_rule_content(&bench, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
     bench.upstream.take_requests();
     assert!(is_absent(&bench.manifest("dh/nginx", "1").await));
@@ -84,7 +85,7 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     other.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
     set_rule_content(&other, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
     other.manifest("dh/nginx", "1").await.unwrap();
-    other.upstream.answer_all_with(Some(404));
+    other.upstream.clear();
     other.advance(EXPIRED);
     let is_explained_as_served = async |live| {
         let explained = other.pull.examine(&other.target("dh/nginx"), &"1".parse().unwrap(), live).await.unwrap();
@@ -96,4 +97,19 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     other.upstream.answer_all_with(Some(503));
     let pulled = other.manifest("dh/nginx", "1").await;
     assert!(is_absent(&pulled), "the tag must stay hidden during an outage: {pulled:?}");
+}
+
+/// An ingress answers so while the registry behind it has no pods.
+#[tokio::test]
+async fn a_404_for_everything_is_an_outage_and_hides_no_tag() {
+    let bench = Bench::new().await;
+    let image = bench.upstream.put_manifest(TRUSTED, "library/nginx", "1", &manifest("a", &[]));
+    set_rule_content(&bench, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
+    bench.manifest("dh/nginx", "1").await.unwrap();
+    bench.upstream.answer_all_with(Some(404));
+    bench.advance(EXPIRED);
+    let explained = bench.pull.examine(&bench.target("dh/nginx"), &"1".parse().unwrap(), true).await.unwrap();
+    assert!(explained.steps.iter().any(|step| step.step == Step::Tag && step.finding == StepResult::Ok));
+    let served = bench.manifest("dh/nginx", "1").await.unwrap();
+    assert_eq!((served.digest, served.freshness), (image, Freshness::Stale));
 }

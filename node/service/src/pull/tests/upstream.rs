@@ -205,7 +205,7 @@ impl Upstream {
         match (state.status, state.content.get(path)) {
             _ if is_loop => status(508),
             (Some(code), _) => status(code),
-            (None, None) => status(404),
+            (None, None) => status(if path.ends_with("/v2/") { 200 } else { 404 }),
             (None, Some((media_type, digest, bytes))) => {
                 let (code, extra, body) = match range {
                     Some(from) => {
