@@ -141,6 +141,26 @@ async fn the_job_applies_policies_that_came_from_templates() {
     assert_eq!(world.services.lifecycle.run_all().await.unwrap().expired, 0);
 }
 
+/// Nothing tells the platforms of a repository's first index from images that have lost their tags.
+#[tokio::test]
+async fn the_job_neither_expires_nor_counts_what_may_belong_to_a_running_push() {
+    let world = World::for_pushes().await;
+    for (number, tag) in [Some("v1"), Some("v2"), None, None, None].into_iter().enumerate() {
+        let blob = number.to_be_bytes();
+        world.push_blob("own/app", &blob).await;
+        let image = manifest(&[&blob], json!({}));
+        let reference = tag.map_or_else(|| digest_of(&image).to_string(), str::to_owned);
+        assert_eq!(world.push_manifest("own/app", &reference, &image).await.status, 201);
+    }
+    let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": 2});
+    let rules = json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]});
+    let policy = PutLifecyclePolicyInput { repository_name: "own/app".into(), ..put(&rules.to_string()) };
+    world.call::<PutLifecyclePolicy>(&policy).await.unwrap();
+    assert_eq!(world.services.lifecycle.run_all().await.unwrap().expired, 0);
+    let run = world.json(Service::Flotilla, "RunLifecycle", json!({"repositoryName": "own/app"})).await;
+    assert_eq!(run["expired"], 3, "a run by hand must do what its preview shows: {run}");
+}
+
 #[tokio::test]
 async fn the_quota_limits_the_number_of_rules_in_a_policy() {
     let world = with_images().await;

@@ -18,7 +18,8 @@
 //! image, but is counted only against other detached attachments, so that it never takes an image's place.
 //!
 //! In a repository with manifest lists, an untagged image outside any list is *loose*. It may be a platform whose list
-//! is yet to come or was deleted, so it takes only the place of another loose image, and stays for a day.
+//! is yet to come or was deleted, so it takes only the place of another loose image, and stays for a day. In a run
+//! that nobody has previewed, so does every new untagged image: it may belong to the first list, or to a nested one.
 //!
 //! All of the repository's images are in memory meanwhile, at about 200 bytes each.
 
@@ -61,8 +62,23 @@ pub struct LifecycleDecision {
 impl LifecyclePolicy {
     /// Returns the decision for each of a repository's images, in the same order. `None` means no action.
     pub fn evaluate(&self, images: &[LifecycleImage], now: Timestamp) -> Vec<Option<LifecycleDecision>> {
+        self.decide(images, now, false)
+    }
+
+    /// Like [`LifecyclePolicy::evaluate`], but spares whatever may belong to a running push or be displaced by it.
+    pub fn evaluate_unattended(&self, images: &[LifecycleImage], now: Timestamp) -> Vec<Option<LifecycleDecision>> {
+        self.decide(images, now, true)
+    }
+
+    fn decide(&self, images: &[LifecycleImage], now: Timestamp, is_unattended: bool) -> Vec<Option<LifecycleDecision>> {
         let relations = Relations::among(images);
-        let (mut decisions, kept_by) = self.apply_rules(images, &relations, now);
+        let mut kinds = relations.kinds(images);
+        for (kind, image) in kinds.iter_mut().zip(images) {
+            if is_unattended && *kind == Kind::Release && image.tags.is_empty() && image.is_new(now) {
+                *kind = Kind::Loose;
+            }
+        }
+        let (mut decisions, kept_by) = self.apply_rules(images, &relations, &kinds, now);
         relations.propagate_to_referrers(images, &mut decisions);
         relations.spare_needed_images(images, &kept_by, &mut decisions);
         decisions
@@ -79,12 +95,12 @@ impl LifecyclePolicy {
         &self,
         images: &[LifecycleImage],
         relations: &Relations,
+        kinds: &[Kind],
         now: Timestamp,
     ) -> (Vec<Option<LifecycleDecision>>, Vec<Option<usize>>) {
         let (mut decisions, mut kept_by) = (vec![None; images.len()], vec![None; images.len()]);
         let mut claimed = vec![false; images.len()];
         let inherited_recency = relations.parent_recency(images);
-        let kinds = relations.kinds(images);
         for rule in &self.rules {
             let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
@@ -111,8 +127,7 @@ impl LifecyclePolicy {
                 let newer = |among: &Vec<Recency>| among.len() - among.partition_point(|other| *other <= recency);
                 let own = ranked.iter().position(|among| among.binary_search(&recency).is_ok()).unwrap_or(0);
                 let rank = ranked[..=own].iter().map(newer).sum();
-                let awaits_list =
-                    kinds[at] == Kind::Loose && !is_part(at) && now.since(images[at].pushed_at) < LOOSE_GRACE;
+                let awaits_list = kinds[at] == Kind::Loose && !is_part(at) && images[at].is_new(now);
                 if !awaits_list && rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
                     decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
                     kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at] || below_archived[at]);
@@ -286,6 +301,10 @@ impl Relations {
 }
 
 impl LifecycleImage {
+    fn is_new(&self, now: Timestamp) -> bool {
+        now.since(self.pushed_at) < LOOSE_GRACE
+    }
+
     /// Returns the key that orders images from old to new. An image taken out of the archive counts as newly pushed.
     fn recency(&self) -> Recency {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)

@@ -448,6 +448,13 @@ proptest! {
     }
 
     #[test]
+    fn an_unattended_run_does_nothing_that_a_preview_omits(policy in some_policy(), images in some_images()) {
+        for (done, shown) in policy.evaluate_unattended(&images, NOW).into_iter().zip(policy.evaluate(&images, NOW)) {
+            prop_assert!(done.is_none() || done == shown, "{done:?}, {shown:?}");
+        }
+    }
+
+    #[test]
     fn parsing_arbitrary_text_never_panics(text in ".{0,60}") {
         let _ = LifecyclePolicy::parse(&text, 50);
     }

@@ -60,6 +60,14 @@ pub struct Lifecycle {
     pub evaluations: std::sync::atomic::AtomicU64,
 }
 
+/// The reason for an evaluation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// A caller has asked for a preview or a run.
+    Request,
+    Schedule,
+}
+
 /// What a previewed policy would do.
 #[derive(Debug)]
 pub struct PreviewResult {
@@ -225,7 +233,7 @@ impl Lifecycle {
         {
             return Ok(result);
         }
-        let images = self.evaluate(name, self.check(&preview.text)?).await?;
+        let images = self.evaluate(name, self.check(&preview.text)?, Occasion::Request).await?;
         let count = |action| images.iter().filter(|image| image.decision.action == action).count() as u64;
         let counts =
             LifecycleCounts { expired: count(LifecycleAction::Expire), archived: count(LifecycleAction::Archive) };
@@ -245,7 +253,7 @@ impl Lifecycle {
     /// - `Unavailable` while this node's clock is wrong.
     pub async fn run(&self, _: Permit<'_>, name: &Name) -> Result<LifecycleCounts, ServiceError> {
         let (repository, text) = self.stored_policy(name).await?;
-        self.run_policy(&repository, &text, true).await
+        self.run_policy(&repository, &text, Occasion::Request).await
     }
 
     /// Runs the lifecycle policies of all repositories, one after the other. A repository that fails is skipped until
@@ -263,7 +271,7 @@ impl Lifecycle {
             for repository in page {
                 let Some(text) = &repository.settings.lifecycle else { continue };
                 self.proposer.check_clock()?;
-                match self.run_policy(&repository, text, false).await {
+                match self.run_policy(&repository, text, Occasion::Schedule).await {
                     Ok(counts) => {
                         all.expired += counts.expired;
                         all.archived += counts.archived;
@@ -293,14 +301,14 @@ impl Lifecycle {
         &self,
         repository: &Repository,
         text: &str,
-        always_recorded: bool,
+        occasion: Occasion,
     ) -> Result<LifecycleCounts, ServiceError> {
         let name = &repository.name;
-        let due = self.evaluate(name, self.check(text)?).await?;
+        let due = self.evaluate(name, self.check(text)?, occasion).await?;
         if due.is_empty() {
             let last = self.view.load().tables().lifecycle_run(name)?;
             let is_old = last.is_none_or(|last| self.view.load().meta.time.since(last) >= IDLE_RUN_RECORD_INTERVAL);
-            if always_recorded || is_old {
+            if occasion == Occasion::Request || is_old {
                 self.propose(repository, text, Vec::new()).await?;
             }
             return Ok(LifecycleCounts::default());
@@ -352,7 +360,12 @@ impl Lifecycle {
     /// Ages are measured with the replicated state's clock, so that a wrong clock on one node cannot expire images
     /// early. The state's clock follows the leader's, but makes a large jump only if a majority of the nodes confirms
     /// it.
-    async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
+    async fn evaluate(
+        &self,
+        name: &Name,
+        policy: LifecyclePolicy,
+        occasion: Occasion,
+    ) -> Result<Vec<AffectedImage>, ServiceError> {
         #[cfg(any(test, feature = "test-support"))]
         self.evaluations.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let turn = self.turns.clone().acquire_owned().await;
@@ -361,7 +374,7 @@ impl Lifecycle {
         let work = move || {
             // The work outlasts a caller that gives up, and so must its turn.
             let _turn = turn;
-            evaluate(&view, &name, &policy, now)
+            evaluate(&view, &name, &policy, now, occasion)
         };
         Ok(self.host.blocking.run(work).await?)
     }
@@ -372,6 +385,7 @@ fn evaluate(
     name: &Name,
     policy: &LifecyclePolicy,
     now: Timestamp,
+    occasion: Occasion,
 ) -> Result<Vec<AffectedImage>, StoreError> {
     let tables = view.tables();
     let mut images = Vec::new();
@@ -408,7 +422,10 @@ fn evaluate(
         }
     }
     // An image in use still counts towards a rule's limit, so that a mark never makes another image expire.
-    let decisions = policy.evaluate(&images, now);
+    let decisions = match occasion {
+        Occasion::Request => policy.evaluate(&images, now),
+        Occasion::Schedule => policy.evaluate_unattended(&images, now),
+    };
     if decisions.iter().all(Option::is_none) {
         return Ok(Vec::new());
     }

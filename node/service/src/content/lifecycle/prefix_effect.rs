@@ -13,7 +13,7 @@ use flotilla_registry::lifecycle::{LifecycleAction, LifecyclePolicy};
 use flotilla_state::View;
 use tokio::time::Instant;
 
-use super::{AffectedImage, LifecycleCounts, evaluate, prefix::MAX_NAMED};
+use super::{AffectedImage, LifecycleCounts, Occasion, evaluate, prefix::MAX_NAMED};
 
 /// Maximum number of shared blobs that a preview follows at a time.
 const MAX_SHARED_BLOBS: usize = 2_000_000;
@@ -55,7 +55,7 @@ impl Tally {
     ) -> Result<Vec<Name>, StoreError> {
         let (began, mut affected) = (Instant::now(), Vec::new());
         while let Some((name, policy)) = waiting.pop() {
-            let images = evaluate(view, &name, &policy, now)?;
+            let images = evaluate(view, &name, &policy, now, Occasion::Request)?;
             if !images.is_empty() {
                 self.add(view, name.clone(), &images)?;
                 affected.push(name);

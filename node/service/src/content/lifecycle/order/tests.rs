@@ -6,7 +6,10 @@ use flotilla_registry::lifecycle::LifecycleDecision;
 use flotilla_state::{Op, PushImage};
 use serde_json::{Value, json};
 
-use super::{super::Lifecycle, *};
+use super::{
+    super::{Lifecycle, Occasion},
+    *,
+};
 use crate::{Services, ServicesConfig, test_machine::NetworkedMachine};
 
 /// A change to the top index after the evaluation.
@@ -60,7 +63,7 @@ async fn a_rule_for_its_tag_takes_an_attachment_unless_its_image_returns_after_t
             |archived| Op::ArchiveImage { repository: name.clone(), digest: image.parse().unwrap(), archived };
         propose(archive(was_archived)).await;
         let (repository, text) = lifecycle.stored_policy(&name).await.unwrap();
-        let due = lifecycle.evaluate(&name, lifecycle.check(&text).unwrap()).await.unwrap();
+        let due = lifecycle.evaluate(&name, lifecycle.check(&text).unwrap(), Occasion::Request).await.unwrap();
         assert_eq!(due.len(), 2);
         propose(archive(false)).await;
         let order = Order::of(&lifecycle.view, &name, &due).await.unwrap();
