@@ -59,6 +59,9 @@ struct FormerLogReport {
     replayable_until: Option<String>,
     #[serde(skip)]
     manifests: Manifests,
+    /// The repositories whose tags the lost side may have made immutable.
+    #[serde(skip)]
+    has_set_mutability: BTreeSet<Name>,
     /// Set if some lost changes cannot be listed, because their entries were purged from the log. The value is the
     /// index of the last purged entry.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -237,7 +240,12 @@ impl FormerLogReport {
             let (index, batch) = read?;
             // Collect the manifests first, even if `after` excludes this entry from the report. An image in a later
             // entry may refer to them.
-            batch.commands.iter().for_each(|command| self.manifests.note(&command.op));
+            for Command { op, .. } in &batch.commands {
+                self.manifests.note(op);
+                if let Op::CreateRepository { name, .. } | Op::PutMutability { name, .. } = op {
+                    self.has_set_mutability.insert(name.clone());
+                }
+            }
             if after.is_some_and(|after| index.0 <= after) {
                 continue;
             }
@@ -283,6 +291,7 @@ impl FormerLogReport {
                 [&change.time, &change.principal, &change.change, &change.resource, &digest, &replay].map(String::clone)
             });
             text += &table(["TIME", "PRINCIPAL", "CHANGE", "RESOURCE", "DIGEST", "REPLAY"], rows);
+            text += "The list includes requests that were refused.\n";
         }
         if let Some(until) = &self.replayable_until {
             text += &format!("Layers are kept until {until}: --replay REPOSITORY:TAG pushes an image again.\n");

@@ -38,6 +38,11 @@ pub(super) enum DivergenceError {
          REPOSITORY:TAG to replay it under another name"
     )]
     TagTaken { name: String, current: String },
+    #[error(
+        "several images were pushed as '{0}', and an immutable tag may have refused the later ones: choose one with \
+         --replay REPOSITORY@DIGEST --as {0}"
+    )]
+    Ambiguous(String),
     #[error("cannot start the runtime")]
     Runtime(#[source] io::Error),
 }

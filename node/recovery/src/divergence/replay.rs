@@ -8,14 +8,17 @@ use std::collections::BTreeSet;
 
 use flotilla_aws::{
     ErrorCode,
-    ecr::{DescribeImages, DescribeImagesInput, ImageIdentifier, PutImage, PutImageInput},
+    ecr::{
+        DescribeImages, DescribeImagesInput, DescribeRepositories, DescribeRepositoriesInput, ImageIdentifier,
+        PutImage, PutImageInput,
+    },
     flotilla::{AdoptLayer, AdoptLayerInput, FindLayers, FindLayersInput},
 };
 use flotilla_cli::{CliError, Client, DivergenceOptions, Progress, ProgressUpdate};
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use serde::Serialize;
 
-use super::{Divergence, error::DivergenceError, manifests::LoggedManifest};
+use super::{Divergence, FormerLogReport, PushedImage, error::DivergenceError, manifests::LoggedManifest};
 use crate::retry::call_with_retry;
 
 /// Maximum number of digests per `FindLayers` call.
@@ -49,18 +52,20 @@ pub(super) async fn replay(
     node: &Client,
 ) -> Result<ReplayReport, DivergenceError> {
     let (repository, reference) = parse(image)?;
-    // If the image name was pushed several times, use the latest push.
-    let push = found.logs.iter().rev().find_map(|log| {
-        let push = log.pushes().rev().find(|push| {
-            push.repository == repository
-                && match &reference {
-                    Reference::Tag(tag) => push.tag.as_ref() == Some(tag),
-                    Reference::Digest(digest) => push.digest == *digest,
-                }
-        })?;
-        Some((push.digest, log.manifests.in_push_order(&push.digest)))
-    });
-    let (digest, manifests) = push.ok_or_else(|| DivergenceError::Unlisted(image.to_owned()))?;
+    let is_named = |push: &&PushedImage| {
+        push.repository == repository
+            && match &reference {
+                Reference::Tag(tag) => push.tag.as_ref() == Some(tag),
+                Reference::Digest(digest) => push.digest == *digest,
+            }
+    };
+    let latest = found.logs.iter().rev().find_map(|log| Some((log, log.pushes().rfind(is_named)?.digest)));
+    let (log, digest) = latest.ok_or_else(|| DivergenceError::Unlisted(image.to_owned()))?;
+    // The log has the requests, but not their outcomes.
+    if log.pushes().filter(is_named).any(|push| push.digest != digest) && !was_mutable(log, node, &repository).await? {
+        return Err(DivergenceError::Ambiguous(image.to_owned()));
+    }
+    let manifests = log.manifests.in_push_order(&digest);
     let Some((own, others)) = manifests.split_last() else { return Err(DivergenceError::NoManifest(digest)) };
     let (repository, tag) = match &options.to {
         None => (repository, reference.tag().cloned()),
@@ -104,6 +109,20 @@ pub(super) async fn replay(
     }
     replayed.was_there = put_manifest(node, &repository, own, tag.as_ref()).await?;
     Ok(replayed)
+}
+
+/// Returns whether every tag of the repository could certainly be moved on the lost side.
+async fn was_mutable(log: &FormerLogReport, node: &Client, repository: &Name) -> Result<bool, DivergenceError> {
+    if log.has_set_mutability.contains(repository) {
+        return Ok(false);
+    }
+    let input =
+        DescribeRepositoriesInput { repository_names: Some(vec![repository.to_string()]), ..Default::default() };
+    match call_with_retry::<DescribeRepositories>(node, &input).await {
+        Ok(found) => Ok(found.repositories.iter().all(|it| it.image_tag_mutability == "MUTABLE")),
+        Err(error) if has_code(&error, ErrorCode::REPOSITORY_NOT_FOUND) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn parse(image: &str) -> Result<(Name, Reference), DivergenceError> {

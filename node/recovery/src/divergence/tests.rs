@@ -230,6 +230,16 @@ async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
     replay(&format!("own/app@{second}"), Some("own/app:v3"), false).await.unwrap();
     assert_eq!(named("v3").as_deref(), Some(second));
 
+    let mut found = read_divergence(dir.path(), None).unwrap();
+    let pushes = found.logs[0].changes.iter_mut().filter_map(|change| change.pushed.as_mut());
+    pushes.for_each(|push| push.tag = "twice".parse().ok());
+    let options = DivergenceOptions::default();
+    let doubtful = replay::replay(&found, "own/app:twice", &options, &client).await;
+    assert!(matches!(doubtful, Err(DivergenceError::Ambiguous(_))), "the lost side has created the repository");
+    found.logs[0].has_set_mutability.clear();
+    replay::replay(&found, "own/app:twice", &options, &client).await.unwrap();
+    assert_eq!(named("twice").as_deref(), Some(second), "the latest push of a mutable tag counts");
+
     for unlisted in ["own/app:v9", "own/early:v1"] {
         assert!(matches!(replay(unlisted, None, false).await, Err(DivergenceError::Unlisted(_))), "{unlisted}");
     }
