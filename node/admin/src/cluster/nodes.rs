@@ -12,7 +12,7 @@ use flotilla_service::{Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 use flotilla_storage::DiskHealth;
 
-use super::NodeReport;
+use super::{NodeReport, fence::check_fence_without};
 
 /// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be
 /// back before the others have missed three pings.
@@ -118,7 +118,8 @@ impl Nodes {
     ///
     /// # Errors
     /// - `NoNode` if the node is unknown.
-    /// - `NotNow` if it is this node, if it must be drained first, or if too few voters would remain reachable.
+    /// - `NotNow` if it is this node, if it must be drained first, if too few voters would remain reachable, or if
+    ///   it would lift a fence in which silent nodes still believe.
     /// - `Refused(NodeTransition)` if its state does not allow removal.
     /// - `Refused(LastNode)` if no node would be left to store blobs.
     pub async fn remove(
@@ -146,6 +147,9 @@ impl Nodes {
         }
         if self.view.load().cluster.admits(node) {
             self.check_majority_without(&view)?;
+        }
+        if !compromised {
+            check_fence_without(&self.view.load(), &self.all(), &view)?;
         }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
         Ok((self.node_view(node)?, self.departure_warnings(node)))

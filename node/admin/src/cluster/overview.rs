@@ -246,8 +246,9 @@ fn vote_warning(nodes: &[NodeView], membership: &Membership) -> Option<String> {
     match (voters.as_slice(), nodes.len()) {
         ([only], 2..) => Some(format!(
             "'{}' has the only vote: nothing can be changed while it is down, and losing it means losing \
-             the cluster; with three nodes you can lose one",
-            name_of(nodes, *only)
+             the cluster; with three nodes{} you can lose one",
+            name_of(nodes, *only),
+            if nodes.len() > 2 { " outside recovery regions" } else { "" }
         )),
         (voters, _) if unreachable_voters > 0 && voters.len() / 2 == unreachable_voters => Some(format!(
             "{unreachable_voters} of {} voters are unreachable: if one more is lost, nothing can be changed",
