@@ -95,6 +95,10 @@ impl Proposer {
         Ok(self.consensus.barrier_before_change().await?)
     }
 
+    pub(crate) async fn confirm_survival(&self) -> Result<(), ServiceError> {
+        Ok(self.consensus.confirm_survival().await?)
+    }
+
     pub fn is_isolated(&self) -> bool {
         self.consensus.is_isolated()
     }

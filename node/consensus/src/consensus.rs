@@ -1,6 +1,6 @@
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -98,6 +98,8 @@ pub struct Consensus {
     /// Set if this node started, but was cut off from the cluster before it could catch up. Such a node reports itself
     /// as ready anyway, so that it can serve what it has stored.
     pub(crate) was_isolated: OnceLock<()>,
+    /// The index of the last entry that the recovery regions have confirmed to this node.
+    pub(crate) synced: AtomicU64,
     pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
     pub(crate) heartbeat: Duration,
@@ -256,12 +258,22 @@ impl Consensus {
                 self.wait_until_applied_everywhere().await;
             }
             if survives == Survives::Disaster {
-                self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
-                // Check the disaster recovery lease again as the very last step. It may have expired since the first
-                // check, for example while the process was suspended.
-                self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
+                self.confirm_survival().await?;
             }
             Ok(outcome)
+        })
+    }
+
+    /// Waits until what this node has applied would survive a promotion, as far as `dr.fence` and `dr.sync` promise
+    /// that. Cancel safe.
+    ///
+    /// # Errors
+    /// `DisasterRecovery` if the recovery regions do not answer in time.
+    pub fn confirm_survival(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async {
+            self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
+            // The lease comes last, because it may expire during the wait, or while the process is suspended.
+            Ok(self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?)
         })
     }
 

@@ -238,6 +238,7 @@ pub(crate) async fn start(
         catch_up,
         caught_up,
         was_isolated: OnceLock::new(),
+        synced: 0.into(),
         lease,
         heartbeat: config.profile.heartbeat(),
         candidacy,

@@ -60,3 +60,25 @@ fn a_node_is_not_promoted_beside_one_that_joined_in_its_absence() {
         cluster.aws(1).try_flotilla("GetStatus", &json!({})).is_ok_and(|it| it["cluster"]["clusterEpoch"] == 2)
     });
 }
+
+#[test]
+fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
+    let root = cluster.aws(0);
+    let robot = root.flotilla("CreateRobot", &json!({"robotName": "ci"}));
+    root.flotilla("PutRecoverySettings", &json!({"fence": "LEASE", "leaseSeconds": 600, "sync": true}));
+    root.flotilla("CreateRobot", &json!({"robotName": "acknowledged"}));
+    cluster.kill(1);
+    let disabled = json!({"accessKeyId": robot["accessKey"]["accessKeyId"], "enabled": false});
+    for attempt in 1..=2 {
+        let answer = format!("{:?}", root.try_flotilla("UpdateAccessKey", &disabled));
+        assert!(answer.contains("status: 503"), "attempt {attempt}: {answer}");
+    }
+    let node = json!({"node": "n2"});
+    wait_for("a refusal", WAIT_TIMEOUT, || {
+        format!("{:?}", root.try_flotilla("RemoveNode", &node).unwrap_err()).contains("--fence operator --force")
+    });
+    cluster.node(0).run(&["dr", "update", "--fence", "operator", "--force"]);
+    root.flotilla("RemoveNode", &node);
+    root.flotilla("UpdateAccessKey", &disabled);
+}

@@ -89,6 +89,17 @@ impl Demand {
         self
     }
 
+    /// Lets a Deny of `action` on the repository `name` stop the call. The call's handler reports an invalid name.
+    pub fn also_on_named(&mut self, action: Action, name: &str) -> &mut Self {
+        self.further.extend(name.parse().map(|name| (Need::NotDenied, action, Resource::Repository(name))));
+        self
+    }
+
+    /// Returns whether a further action is checked on a repository.
+    pub fn involves_repository(&self) -> bool {
+        self.further.iter().any(|(_, _, on)| matches!(on, Resource::Repository(_)))
+    }
+
     pub fn hands_over(&mut self, handover: Handover) -> &mut Self {
         self.handover = Some(handover);
         self
@@ -129,6 +140,15 @@ impl Access {
     /// propose as the node.
     pub async fn catch_up_for_change(&self) -> Result<(), ServiceError> {
         self.proposer.barrier_before_change().await
+    }
+
+    /// Waits for the recovery regions before a change is answered. A repeated call may find its work done, although the
+    /// first one could not be acknowledged.
+    ///
+    /// # Errors
+    /// `Apart` if `dr.fence` or `dr.sync` forbids an acknowledgement.
+    pub async fn confirm_change(&self) -> Result<(), ServiceError> {
+        self.proposer.confirm_survival().await
     }
 
     /// Returns a permit for the demand's resource without any check.

@@ -50,6 +50,26 @@ const LOCAL_OPERATIONS: &[&str] = &[
     "WarmImage",
 ];
 
+/// The beginnings of the names of the other operations that must work while the recovery regions are unreachable. A
+/// promotion may undo them.
+const UNSYNCED_OPERATIONS: &[&str] = &[
+    "CancelWarming",
+    "DeleteImageReporter",
+    "DrainNode",
+    "FinalizeUpgrade",
+    "FinishBackup",
+    "HoldBackupTurn",
+    "InitiateLayerUpload",
+    "PutRecoverySettings",
+    "RemoveNode",
+    "Report",
+    "ReweightNode",
+    "RunLifecycle",
+    "Scan",
+    "SetMaintenance",
+    "Start",
+];
+
 type Replying<'a> = BoxFuture<'a, Result<Reply, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
@@ -130,15 +150,18 @@ impl Row {
     /// # Errors
     /// `Unavailable` for such a change, if the node reaches no majority.
     pub(crate) async fn catch_up(&self, app: &AppState) -> Result<bool, ServiceError> {
-        let is_among = |beginnings: &[&str]| beginnings.iter().any(|beginning| self.name.starts_with(beginning));
-        if is_among(READS) {
+        if self.is_among(READS) {
             return Ok(false);
         }
-        match is_among(LOCAL_OPERATIONS) {
+        match self.is_among(LOCAL_OPERATIONS) {
             true => app.services.access.catch_up().await,
             false => app.services.access.catch_up_for_change().await?,
         }
         Ok(true)
+    }
+
+    fn is_among(&self, beginnings: &[&str]) -> bool {
+        beginnings.iter().any(|beginning| self.name.starts_with(beginning))
     }
 
     /// Returns the demand of an input in JSON, which need not be complete.
@@ -182,12 +205,18 @@ async fn run(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsE
     known?;
     let stream = Mutex::new(None);
     let call = Call { app, context, permit, stream: &stream };
-    let output = input.handle(call).await.map_err(|failure| invocation.error(failure))?;
-    if is_form {
-        let output = query::reply(row.service, row.name, &*output, &context.request_id.to_string()).into_bytes();
-        return Ok(Reply { output, stream: None });
+    let outcome = input.handle(call).await.map(|output| match is_form {
+        true => query::reply(row.service, row.name, &*output, &context.request_id.to_string()).into_bytes(),
+        false => json::encode_any(&*output),
+    });
+    // A client also takes "not found" or "already exists" to mean that its earlier attempt has worked.
+    let is_verdict =
+        !matches!(outcome, Err(Failure::Service(ServiceError::Apart(_) | ServiceError::Unavailable { .. })));
+    if is_verdict && ![READS, LOCAL_OPERATIONS, UNSYNCED_OPERATIONS].iter().any(|names| row.is_among(names)) {
+        app.services.access.confirm_change().await.map_err(|error| invocation.error(error.into()))?;
     }
-    Ok(Reply { output: json::encode_any(&*output), stream: stream.into_inner() })
+    let output = outcome.map_err(|failure| invocation.error(failure))?;
+    Ok(Reply { output, stream: stream.into_inner().filter(|_| !is_form) })
 }
 
 impl<'a> Invocation<'a> {

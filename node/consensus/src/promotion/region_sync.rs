@@ -3,7 +3,7 @@
 //! This node asks the nodes of those regions whether they have applied the change. If so, the change is in their Raft
 //! logs, and survives when one of them takes over the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_state::ClusterNode;
@@ -28,7 +28,7 @@ impl Consensus {
     /// `Behind` after 5 s.
     pub(crate) async fn wait_for_recovery_regions(&self) -> Result<(), DisasterRecoveryError> {
         let view = self.view.load();
-        if !view.recovery().sync {
+        if !view.recovery().sync || view.applied.0 <= self.synced.load(Relaxed) {
             return Ok(());
         }
         let nodes = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.as_str()));
@@ -50,6 +50,7 @@ impl Consensus {
             true
         };
         if matches!(timeout(PROPOSE_TIMEOUT, synced).await, Ok(true)) {
+            self.synced.fetch_max(view.applied.0, Relaxed);
             Ok(())
         } else {
             Err(DisasterRecoveryError::Behind)
