@@ -5,6 +5,7 @@ mod browse;
 mod cache;
 mod cluster;
 mod console;
+mod coverage;
 mod events;
 mod findings;
 mod gates;

@@ -63,7 +63,11 @@ pub(super) fn check_effect(policy: &Policy) -> Result<(), String> {
 fn idle_actions<'a>(policy: &'a Policy) -> Vec<IdleActions<'a>> {
     let named = TABLE.iter().filter(|row| row.action.0.ends_with(row.name) && policy.names(row.action.0));
     let named = named.filter(|row| !REPORTS.split(' ').any(|name| name == row.name));
-    policy.idle_actions(&Vec::from_iter(named.filter(|row| row.takes_no_resource()).map(|row| row.action.0)))
+    let global = named.filter(|row| row.takes_no_resource());
+    let is_deniable =
+        |row: &&Row| row.demand_for(br#"{"repositoryName": "any"}"#).is_some_and(|it| it.involves_repository());
+    let deniable = Vec::from_iter(global.clone().filter(is_deniable).map(|row| row.action.0));
+    policy.idle_actions(&Vec::from_iter(global.map(|row| row.action.0)), &deniable)
 }
 
 fn describe(IdleActions { statement, actions, .. }: &IdleActions<'_>) -> String {

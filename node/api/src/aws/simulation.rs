@@ -95,6 +95,7 @@ fn demand(action: Action, resource: &str) -> Result<Demand, InvalidParameter> {
         "AliasName": resource.find("alias/").map(|at| &resource[at..]), "UserName": named.map(last_part),
         "robotName": named.filter(|text| *text != "root" && !text.ends_with(":root")).map(last_part),
         "repositories": Vec::from_iter(&repository), "prefix": repository, "Name": named, "name": named,
+        "repositoryName": repository.as_ref().filter(|_| row.is_some_and(Row::takes_no_resource)),
         "pushRepositories": Vec::from_iter(pushes.then(|| repository.as_deref().unwrap_or("*"))),
     });
     let action = if let Some(OpenTo::HoldersOf(other)) = row.map(|row| row.open_to) { other } else { action };

@@ -240,3 +240,32 @@ async fn a_deny_on_a_repository_covers_its_gate_under_every_name_and_a_refresh_t
         }
     }
 }
+
+#[tokio::test]
+async fn a_deny_on_a_repository_covers_its_blocks_and_the_gates_of_its_prefixes() {
+    let (world, _) = node_with_cached_image(LONG).await;
+    let allow = json!({"Effect": "Allow", "Action": "flotilla:*", "Resource": "*"});
+    let actions = ["UnblockImage", "PutScanGate", "DeleteScanGate"].map(|it| format!("flotilla:{it}"));
+    let deny = json!({"Effect": "Deny", "Action": actions, "Resource": "arn:aws:ecr:*:*:repository/hub/library/a*"});
+    let policy = json!({"Statement": [allow, deny]}).to_string();
+    let caller = user(&world, "denied", policy_set(&policy, &[])).await;
+    let check = async |operations: [&str; 2], input: serde_json::Value, is_allowed: bool| {
+        let name = json!({"repositoryName": input["repositoryName"]});
+        world.json(Flotilla, operations[0], input.clone()).await;
+        for (operation, input) in operations.into_iter().zip([input, name]) {
+            let refusal = world.json_as(caller.pair(), Flotilla, operation, input.clone()).await.err();
+            let is_refused = !is_allowed && operation != "BlockImage";
+            assert_eq!(refusal.as_deref(), is_refused.then_some("AccessDeniedException"), "{operation} {input}");
+        }
+    };
+    for (name, is_allowed) in [(LONG, false), (SHORT, false), ("docker.io/library/app", false), ("hub/other", true)] {
+        check(["BlockImage", "UnblockImage"], json!({"repositoryName": name, "reason": "test"}), is_allowed).await;
+    }
+    let denied = ["ROOT", "hub/", "hub/library/", "docker.io/", "docker.io/library/"].map(|scope| (scope, false));
+    for (scope, is_allowed) in denied.into_iter().chain([("hub/team/", true), ("docker.io/team/", true)]) {
+        let gate = json!({"repositoryName": scope, "severity": "HIGH"});
+        check(["PutScanGate", "DeleteScanGate"], gate, is_allowed).await;
+    }
+    let review = world.json(Flotilla, "ReviewPolicy", json!({"policy": policy})).await;
+    assert!(!review.to_string().contains("no effect"), "{review}");
+}

@@ -204,11 +204,14 @@ impl Policy {
         self.statements.iter().any(|statement| statement.effect == Effect::Deny && statement.actions.name(action))
     }
 
-    /// Finds the statements that name one of `global` together with particular resources.
-    pub fn idle_actions<'a>(&'a self, global: &[&'a str]) -> Vec<IdleActions<'a>> {
+    /// Finds the statements that name one of `global` together with particular resources. Those in `deniable` heed a
+    /// Deny on such a resource.
+    pub fn idle_actions<'a>(&'a self, global: &[&'a str], deniable: &[&str]) -> Vec<IdleActions<'a>> {
         let idle = |statement: &'a Statement| {
             statement.named_resources().and(statement.resources.as_ref().filter(|resources| !resources.negated))?;
-            let actions = Vec::from_iter(global.iter().copied().filter(|action| statement.actions.name(action)));
+            let is_heeded = |action| statement.effect == Effect::Deny && deniable.contains(action);
+            let actions =
+                Vec::from_iter(global.iter().filter(|it| statement.actions.name(it) && !is_heeded(*it)).copied());
             let is_whole_deny = statement.effect == Effect::Deny && actions.len() >= statement.actions.patterns.len();
             (!actions.is_empty()).then_some(IdleActions { statement: &statement.name, actions, is_whole_deny })
         };

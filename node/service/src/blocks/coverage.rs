@@ -13,6 +13,18 @@ pub(crate) fn repositories_of(view: &View, name: &Name) -> BTreeSet<Name> {
     BTreeSet::from_iter(if caches.is_empty() { view.rules.spellings(name) } else { caches })
 }
 
+/// Returns the beginnings of the names here that a prefix stands for, which may be one at an upstream.
+pub(crate) fn beginnings_of(view: &View, prefix: &str) -> Vec<String> {
+    let Some((host, wanted)) = prefix.split_once('/') else { return vec![String::new()] };
+    let cached =
+        view.rules.iter().filter(|rule| rule.upstream_host == upstream::canonical_host(host)).filter_map(|rule| {
+            let start = rule.upstream_prefix.as_ref().map(|prefix| format!("{prefix}/")).unwrap_or_default();
+            let rest = wanted.strip_prefix(&start).or(start.starts_with(wanted).then_some(""))?;
+            Some(rule.prefix.beginning() + rest)
+        });
+    cached.chain([prefix.to_owned()]).collect()
+}
+
 /// Returns the name of a stored block that covers the same pulls as a block of `name` and `reference` would.
 pub(crate) fn equivalent_block(view: &View, name: &Name, reference: Option<&Reference>) -> Option<String> {
     let covered = repositories_of(view, name);

@@ -71,6 +71,11 @@ impl Gates {
         crate::blocks::coverage::repositories_of(&self.view.load(), name).into_iter().collect()
     }
 
+    /// Returns the beginnings of the names that a prefix's gate covers.
+    pub fn beginnings_of(&self, _: Permit<'_>, prefix: &str) -> Vec<String> {
+        crate::blocks::coverage::beginnings_of(&self.view.load(), prefix)
+    }
+
     /// Returns why the cluster cannot scan at all, if that is so.
     pub fn missing_scanner(&self, _: Permit<'_>) -> Option<String> {
         missing_scanner(&self.view.load()).ok().flatten()

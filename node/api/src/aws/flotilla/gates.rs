@@ -16,8 +16,9 @@ use flotilla_registry::{
     document::{Acceptance, FindingsCondition, Gate, GateCondition, ScanType, Vex},
     scan::Severity,
 };
-use flotilla_service::{Demand, Need, ObjectionKind};
+use flotilla_service::ObjectionKind;
 
+use super::coverage::require_covered;
 use crate::aws::{
     Call, Failure, Handle, OpenTo, calls, ecr::findings::scan_not_found, page::Page, repository, repository_resource,
 };
@@ -34,16 +35,6 @@ calls! {
 /// Returns the resource on which a caller needs the permission for a gate. A prefix's gate belongs to the registry.
 fn scope_resource(scope: &str) -> Result<Resource, InvalidParameter> {
     if ScanGate::is_prefix(scope) { Ok(Resource::Registry) } else { repository_resource(scope) }
-}
-
-/// Refuses a change of a gate if it is denied on any repository that the gate covers under another name.
-fn require_covered(call: Call<'_>, action: Action, scope: &str) -> Result<(), Failure> {
-    let Resource::Repository(name) = scope_resource(scope)? else { return Ok(()) };
-    let mut demand = Demand::new(action, Resource::Repository(name.clone()));
-    for covered in call.services().gates.repositories_of(call.permit, &name) {
-        demand.also_on(Need::NotDenied, action.0, Resource::Repository(covered));
-    }
-    call.require(&demand)
 }
 
 impl Handle for PutScanGate {

@@ -9,17 +9,16 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 use flotilla_oci::{Name, Reference};
-use flotilla_registry::document::Block;
+use flotilla_registry::{access::Resource, document::Block};
 
-use crate::aws::{Call, Failure, calls, page::Page, repository};
+use crate::aws::{Call, Failure, Handle, calls_on, flotilla::coverage::require_covered, page::Page, repository};
 
-// Blocking a digest affects all repositories, so the permission is checked on the registry.
-calls! {
-    "flotilla" registry {
-        BlockImage: block_image,
-        UnblockImage: unblock_image,
-        ListBlockedImages: list_blocked_images,
-    } repository {}
+// Blocking a digest affects all repositories, so the permission is checked on the registry. No Deny on a repository
+// stops a new block, or else the repository's own policy could fend one off.
+calls_on! { "flotilla" |input, demand|
+    BlockImage: block_image, Resource::Registry;
+    UnblockImage: unblock_image, Resource::Registry, demand.also_on_named(Self::ACTION, &input.repository_name);
+    ListBlockedImages: list_blocked_images, Resource::Registry;
 }
 
 async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImageOutput, Failure> {
@@ -35,6 +34,7 @@ async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImag
 
 async fn unblock_image(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
     let (repository, reference) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    require_covered(call, UnblockImage::ACTION, repository.as_str())?;
     call.services().configuration.unblock(call.permit, &repository, reference.as_ref()).await?;
     let visibility = call.services().access.visibility(call.permit)?;
     let other = call.services().pull.block_of(&repository, reference.as_ref())?;
