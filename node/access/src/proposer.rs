@@ -95,7 +95,8 @@ impl Proposer {
         Ok(self.consensus.barrier_before_change().await?)
     }
 
-    pub(crate) async fn confirm_survival(&self) -> Result<(), ServiceError> {
+    /// Waits for the recovery regions as a change does. Call it before telling a client that its change is already made.
+    pub async fn confirm_survival(&self) -> Result<(), ServiceError> {
         Ok(self.consensus.confirm_survival().await?)
     }
 

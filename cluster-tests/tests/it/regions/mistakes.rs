@@ -63,8 +63,9 @@ fn a_node_is_not_promoted_beside_one_that_joined_in_its_absence() {
 
 #[test]
 fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
-    let root = cluster.aws(0);
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
+    let (root, client) = (cluster.aws(0), push::root(&cluster, 0));
+    push::image(&client, "own/app", "v1", &Image::oci(921, &[100]));
     let robot = root.flotilla("CreateRobot", &json!({"robotName": "ci"}));
     root.flotilla("PutRecoverySettings", &json!({"fence": "LEASE", "leaseSeconds": 600, "sync": true}));
     root.flotilla("CreateRobot", &json!({"robotName": "acknowledged"}));
@@ -74,6 +75,11 @@ fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
         let answer = format!("{:?}", root.try_flotilla("UpdateAccessKey", &disabled));
         assert!(answer.contains("status: 503"), "attempt {attempt}: {answer}");
     }
+    // containerd skips the push of an image that it finds with this header.
+    let as_pusher = [("Accept", "application/vnd.oci.image.manifest.v1+json, */*")];
+    let pusher = push::signed_in(cluster.node(0).client(), &root);
+    assert_eq!(pusher.request("HEAD", "/v2/own/app/manifests/v1", &as_pusher, b"").status, 503);
+    assert_eq!(client.get("/v2/own/app/manifests/v1").status, 200);
     let node = json!({"node": "n2"});
     wait_for("a refusal", WAIT_TIMEOUT, || {
         format!("{:?}", root.try_flotilla("RemoveNode", &node).unwrap_err()).contains("--fence operator --force")

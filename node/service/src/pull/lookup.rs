@@ -42,8 +42,23 @@ impl Pull {
     /// Looks up a manifest.
     ///
     /// # Errors
-    /// As [`Pull::manifest`], with the exceptions that [`Lookup`] names.
+    /// As [`Pull::manifest`], with the exceptions that [`Lookup`] names. `Apart` if a push could not be acknowledged now.
     pub async fn look_up_manifest(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        reference: &Reference,
+        lookup: Lookup,
+    ) -> Result<ServedManifest, ServiceError> {
+        let found = self.find_manifest(permit, target, reference, lookup).await?;
+        // The client will skip its push and report success, although the earlier one may not have been acknowledged.
+        if lookup == Lookup::Push {
+            self.context.proposer.confirm_survival().await?;
+        }
+        Ok(found)
+    }
+
+    async fn find_manifest(
         &self,
         permit: Permit<'_>,
         target: &Target,
