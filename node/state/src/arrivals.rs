@@ -3,6 +3,7 @@
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::{
+    cache_rule::Supplier,
     image::Provenance,
     replica::{History, ImageTimes},
 };
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Meta, Tables,
-    format::{ARRIVALS, MIGRATED, TAG_ARRIVALS, TAG_SOURCES, digest_key, repository_prefix, tag_key},
+    format::{ARRIVALS, MIGRATED, SUPPLIERS, TAG_ARRIVALS, TAG_SOURCES, digest_key, repository_prefix, tag_key},
 };
 
 /// The way in which an image came from another registry. Add new variants only at the end, because it is stored.
@@ -91,7 +92,13 @@ impl Tables<'_> {
 
     /// Returns whether a migration from `host` takes over a repository's cached tags, because they come from there too.
     pub(crate) fn takes_cached_tags(&self, meta: &Meta, name: &Name, host: &str) -> Result<bool, StoreError> {
-        Ok(meta.migrates_cached_tags() && self.covering_rule(name)?.is_some_and(|rule| rule.upstream_host == host))
+        if !meta.migrates_cached_tags() {
+            return Ok(false);
+        }
+        Ok(match self.row::<Supplier>(SUPPLIERS, name.as_str().as_bytes())? {
+            Some(supplier) => supplier.host() == host,
+            None => self.covering_rule(name)?.is_some_and(|rule| rule.upstream_host == host),
+        })
     }
 
     /// Returns whether a migration from `host` may move a tag that has the image `current`. It must have been the

@@ -261,6 +261,11 @@ impl Meta {
         self.level >= 32
     }
 
+    /// Whether the deletion of a repository emits events for its images.
+    pub(crate) fn reports_deleted_repositories(&self) -> bool {
+        self.level >= 32
+    }
+
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.
     pub(crate) fn subject_in(&self, tag: &Tag) -> Option<ShortDigest> {
         tag.subject().filter(|subject| self.level >= 19 || subject.whole().is_some())

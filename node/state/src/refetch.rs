@@ -6,14 +6,15 @@ use std::sync::Arc;
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::Name;
 use flotilla_registry::{
-    Settings,
-    cache_rule::{CacheRules, Supplier},
+    Prefix, Repository, Settings,
+    cache_rule::{CacheRule, CacheRules, Supplier},
     document::{CacheRuleContent, Documents},
+    image::{ImageRecord, Provenance},
 };
 
 use crate::{
     Tables, View,
-    format::{SUPPLIERS, decode_row},
+    format::{CACHE_RULES, SUPPLIERS, decode_row},
 };
 
 /// The parts of a node's or a backup's state on which a refetch depends.
@@ -56,6 +57,19 @@ impl RefetchInputs<'_> {
 }
 
 impl Tables<'_> {
+    /// Returns the rule whose upstream's images a repository holds. A rule merely covers the own repositories that are
+    /// older than itself, and a rule for `ROOT` covers all.
+    pub fn rule_meant_for(&self, repository: &Repository) -> Result<Option<CacheRule>, StoreError> {
+        if let Some(creator) = &repository.cached_by {
+            return self.row(CACHE_RULES, creator.as_str().as_bytes());
+        }
+        let Some(rule) = self.covering_rule(&repository.name)? else { return Ok(None) };
+        let is_cached = |image: &ImageRecord| image.provenance == Provenance::Cached;
+        let is_meant = rule.prefix != Prefix::Root && repository.created_at >= rule.created_at
+            || self.images(&repository.name, None, PAGE_ROWS)?.iter().any(is_cached);
+        Ok(is_meant.then_some(rule))
+    }
+
     /// Returns the rules, together with the names that repositories keep from earlier ones.
     pub(crate) fn rules_with_suppliers(&self) -> Result<Arc<CacheRules>, StoreError> {
         let (mut rules, mut page) = (Arc::new(self.rules()?), self.scan_prefix(SUPPLIERS, &[], None, PAGE_ROWS)?);

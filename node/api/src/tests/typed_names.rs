@@ -68,3 +68,12 @@ async fn an_upstreams_name_matches_its_caches_unless_a_repository_has_that_name(
     world.json(Ecr, "CreateRepository", json!({"repositoryName": "quay.io/a/b"})).await;
     assert_eq!(names("v2").await, ["quay.io/a/b"]);
 }
+
+/// A site without a route to the upstream fills such a repository by imports.
+#[tokio::test]
+async fn an_upstreams_name_matches_a_repository_that_was_created_below_its_rule() {
+    let world = World::new(false).await;
+    world.json(Ecr, "CreateRepository", json!({"repositoryName": "quay/a/imported"})).await;
+    let found = resolve(&world, json!({"name": "quay.io/a/imported"})).await;
+    assert_eq!(each(&found["matches"], "repositoryName"), ["quay/a/imported"]);
+}

@@ -25,6 +25,10 @@ impl Supplier {
         Some(Self { rule: rule.prefix.clone(), host: rule.upstream_host.clone(), name })
     }
 
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
     /// Returns whether `other` is meant to supply the same content. A rule that merely matches the name is not.
     pub fn is_continued_by(&self, other: &Self) -> bool {
         self.rule == other.rule || (&self.host, &self.name) == (&other.host, &other.name)

@@ -172,7 +172,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    fn emit_deletion(&mut self, name: &Name, digest: &Digest, tag: Option<&Tag>) -> Result<(), OpError> {
+    pub(super) fn emit_deletion(&mut self, name: &Name, digest: &Digest, tag: Option<&Tag>) -> Result<(), StoreError> {
         let image = self.tables().image(name, digest)?;
         self.emit(EventKind::Image {
             action: ImageAction::Delete,
@@ -182,8 +182,7 @@ impl Applier<'_, '_> {
             media_type: image.as_ref().map(|image| image.media_type.clone()),
             artifact_type: image.as_ref().and_then(|image| image.artifact_type.clone()),
             is_referrer: image.is_some_and(|image| image.subject.is_some()),
-        })?;
-        Ok(())
+        })
     }
 
     /// Increments the tag's deletion counter. Must be called for every deleted tag.

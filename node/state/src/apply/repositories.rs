@@ -8,7 +8,6 @@ use flotilla_registry::{
     Prefix, Quota, Refusal, Repository,
     cache_rule::{CacheRule, Supplier},
     document::{DocumentId, LifecyclePreview},
-    image::{ImageRecord, Provenance},
     repository::RepositorySettings,
     template::Scenario,
 };
@@ -112,23 +111,10 @@ impl Applier<'_, '_> {
             for (key, row) in &page {
                 if self.tables().raw_row(SUPPLIERS, key)?.is_none() {
                     let repository: Repository = decode_row(REPOSITORIES, row)?;
-                    self.record_supplier(&repository.name, self.rule_meant_for(&repository)?.as_ref())?;
+                    self.record_supplier(&repository.name, self.tables().rule_meant_for(&repository)?.as_ref())?;
                 }
             }
         }
-    }
-
-    /// Returns the rule whose upstream's images a repository holds. A rule merely covers the own repositories that are
-    /// older than itself, and a rule for `ROOT` covers all.
-    fn rule_meant_for(&self, repository: &Repository) -> Result<Option<CacheRule>, StoreError> {
-        if let Some(creator) = &repository.cached_by {
-            return self.rule(creator);
-        }
-        let Some(rule) = self.tables().covering_rule(&repository.name)? else { return Ok(None) };
-        let is_cached = |image: &ImageRecord| image.provenance == Provenance::Cached;
-        let is_meant = rule.prefix != Prefix::Root && repository.created_at >= rule.created_at
-            || self.tables().images(&repository.name, None, ROWS_PER_PAGE)?.iter().any(is_cached);
-        Ok(is_meant.then_some(rule))
     }
 
     /// Returns `name` if this incarnation still has it. Otherwise the repository is gone, even if its name is in use.
@@ -143,6 +129,14 @@ impl Applier<'_, '_> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if !force && !self.tables().images(&name, None, 1)?.is_empty() {
             return Err(Refusal::RepositoryNotEmpty(name).into());
+        }
+        if self.meta.reports_deleted_repositories() {
+            self.each_row(IMAGES, &name, |applier, _, rest| {
+                let digest = read_digest(IMAGES, rest)?;
+                let tags = applier.tables().tags_of(&name, &digest)?;
+                let mut tags = tags.iter().map(Some).chain(tags.is_empty().then_some(None));
+                tags.try_for_each(|tag| applier.emit_deletion(&name, &digest, tag))
+            })?;
         }
         self.each_row(TAGS, &name, |applier, key, rest| {
             applier.count_deletion(&name, &read_tag(TAGS, rest)?)?;

@@ -46,6 +46,23 @@ fn imports_and_deletions_emit_events() {
 }
 
 #[test]
+fn the_forced_deletion_of_a_repository_reports_each_tag_and_untagged_image() {
+    let mut world = World::new();
+    let (tagged, untagged) = (image(&[1], None), image(&[2], None));
+    for (tag, image) in [(Some("latest"), &tagged), (Some("v1"), &tagged), (None, &untagged)] {
+        world.pull("hub/a", tag, image);
+    }
+    world.ok(Op::DeleteRepository { name: name("hub/a"), force: true });
+    let mut deleted = Vec::from_iter(recorded_events(&world).into_iter().filter_map(|event| match event {
+        EventKind::Image { action: ImageAction::Delete, tag, digest, .. } => Some((tag, digest)),
+        _ => None,
+    }));
+    deleted.sort();
+    let expected = [(None, untagged.digest), (Some(tag("latest")), tagged.digest), (Some(tag("v1")), tagged.digest)];
+    assert_eq!(deleted, expected);
+}
+
+#[test]
 fn the_delivery_position_of_a_rule_starts_at_its_creation_and_never_goes_back() {
     let mut world = World::new();
     world.pull("hub/a", Some("latest"), &image(&[1], None));

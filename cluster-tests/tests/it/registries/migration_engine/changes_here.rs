@@ -24,6 +24,14 @@ fn a_tag_that_was_only_cached_follows_the_source() {
     source.put("app", "later", &old);
     assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
     pull(&root, "old/app", "later", &old);
+    // The tag's origin counts, and not the present rule.
+    let cached = Image::oci(4, &[500]);
+    source.put("other", "orphan", &cached);
+    pull(&root, "old/other", "orphan", &cached);
+    node.run(&["rule", "delete", "old"]);
+    source.put("other", "orphan", &newest);
+    assert_outcome(&aws, &run(&aws, &input), "COMPLETE", &[]);
+    pull(&root, "old/other", "orphan", &newest);
 }
 
 #[test]

@@ -62,8 +62,8 @@ impl Images {
         found.is_prefix = coverage::unmatched(&view, &format!("{scope}/"))?.is_none();
         let spellings = found.pulled.iter().flat_map(|name| view.rules.spellings(name));
         for candidate in spellings.chain(found.at_upstream.iter().flat_map(|name| view.rules.caches_of(name))) {
-            // A repository that was created here does not hold the upstream's images.
-            let is_cache = view.tables().repository(&candidate)?.is_some_and(|it| it.cached_by.is_some());
+            let Some(repository) = view.tables().repository(&candidate)? else { continue };
+            let is_cache = repository.cached_by.is_some() || view.tables().rule_meant_for(&repository)?.is_some();
             if is_cache && !found.stored.contains(&candidate) {
                 found.stored.push(candidate);
             }
