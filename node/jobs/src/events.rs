@@ -2,7 +2,7 @@
 //!
 //! - The leader sends events to the webhook of each matching rule (`receiver`, `window`). Each event is sent at least
 //!   once, and the events of one repository are sent in order.
-//! - If an event cannot be delivered within `retry_seconds`, it is written to the dead letter file instead.
+//! - If an event's deliveries have failed for `retry_seconds`, it is written to the dead letter file instead.
 //! - If configured, each node also writes all events to a local file (`file`).
 //!
 //! Invariants:
@@ -15,6 +15,7 @@ mod post;
 mod receiver;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod window;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -27,7 +28,7 @@ pub use post::{DeliveryError, Post};
 use prometheus_client::registry::Registry;
 use serde::Serialize;
 
-use self::{dead_letters::DeadLetters, receiver::Receiver};
+use self::{dead_letters::DeadLetters, receiver::Receiver, turns::Turns};
 use crate::{EventsConfig, RaftGroup, leader::while_leading, metrics::EventMetrics};
 
 /// How often to check for changed rules.
@@ -62,6 +63,7 @@ pub struct Events {
     deliver: Arc<dyn Deliver>,
     config: EventsConfig,
     dead_letters: DeadLetters,
+    turns: Turns,
     metrics: EventMetrics,
 }
 
@@ -71,7 +73,7 @@ impl Events {
         let EventsParts { host, view, group, deliver, dir, config } = parts;
         let dead_letters = DeadLetters::new(&host, dir.join("dead-letters.jsonl"));
         let metrics = EventMetrics::register(registry);
-        let job = Arc::new(Self { host, view, group, deliver, config, dead_letters, metrics });
+        let job = Arc::new(Self { host, view, group, deliver, config, dead_letters, turns: Turns::default(), metrics });
         if let Some(path) = job.config.file.clone() {
             let write = |(job, path): (Arc<Self>, _)| async move { job.write_file(path).await };
             job.host.tasks.spawn_job("event file", (job.clone(), path), write);

@@ -160,6 +160,15 @@ fn check_put(input: &PutEventRuleInput) -> Checked {
     validate::count("repositoryPrefixes", &input.repository_prefixes, 0, FILTERS_MAX)?;
     for prefix in &input.repository_prefixes {
         validate::length("repositoryPrefixes", prefix, 1, 256)?;
+        if prefix.contains('*') {
+            let why = "must be the beginnings of names, such as team/, because a * matches nothing here";
+            return Err(InvalidParameter::new("repositoryPrefixes", why));
+        }
+    }
+    let has_severities = |name: &String| name.ends_with("Scan") || name.ends_with("Finding");
+    if !input.severities.is_empty() && !input.detail_types.is_empty() && !input.detail_types.iter().any(has_severities)
+    {
+        return Err(InvalidParameter::new("severities", "match only scans and findings, which the types leave out"));
     }
     match &input.signing_secret {
         Some(Sensitive(secret)) => validate::length("signingSecret", secret, 16, 256),
@@ -189,7 +198,7 @@ mod tests {
         let good = PutEventRuleInput {
             rule_name: "ops".into(),
             url: "https://hooks.example/x".into(),
-            detail_types: vec!["ECR Image Action".into()],
+            detail_types: vec!["ECR Image Scan".into()],
             severities: vec!["HIGH".into()],
             repository_prefixes: vec!["prod/".into()],
             ..PutEventRuleInput::default()
@@ -205,6 +214,8 @@ mod tests {
         assert_eq!(with(|input| input.detail_types = vec!["Image Action".into()]), "detailTypes");
         assert_eq!(with(|input| input.severities = vec!["high".into()]), "severities");
         assert_eq!(with(|input| input.repository_prefixes = vec![String::new()]), "repositoryPrefixes");
+        assert_eq!(with(|input| input.repository_prefixes = vec!["prod/*".into()]), "repositoryPrefixes");
+        assert_eq!(with(|input| input.detail_types = vec!["ECR Image Action".into()]), "severities");
         assert_eq!(with(|input| input.signing_secret = Some(Sensitive("short".into()))), "signingSecret");
     }
 }

@@ -142,13 +142,10 @@ impl Receiver {
         let envelope = Envelope::of(&view.registrar(), number, &event);
         async move {
             let body = Bytes::from(super::json(&envelope));
-            let started = Instant::now();
-            let outcome = events.deliver.deliver(&rule, &envelope.id, body).await;
             if let Some(per_second) = rule.rate_limit {
-                // Each of the concurrent deliveries keeps to its share of the limit.
-                let interval = Duration::from_secs(MAX_CONCURRENT_DELIVERIES as u64) / per_second.max(1);
-                tokio::time::sleep_until(started + interval).await;
+                tokio::time::sleep_until(events.turns.take(&rule.url, per_second, Instant::now())).await;
             }
+            let outcome = events.deliver.deliver(&rule, &envelope.id, body).await;
             FinishedDelivery { number, event, envelope, outcome }
         }
     }
@@ -160,9 +157,9 @@ impl Receiver {
         };
         self.events.metrics.delivery("failed");
         tracing::debug!(rule = self.rule.name, %error, "failed to deliver an event");
-        let age = self.events.host.clock.now().since(event.at);
-        if age < Duration::from_secs(self.events.config.retry_seconds) {
-            return self.window.failed(number, Instant::now());
+        let retried_for = self.window.failed(number, Instant::now()).min(self.events.host.clock.now().since(event.at));
+        if retried_for < Duration::from_secs(self.events.config.retry_seconds) {
+            return;
         }
         let letter = DeadLetter {
             time: self.events.host.clock.now().to_rfc3339(),
@@ -173,12 +170,9 @@ impl Receiver {
         match self.events.dead_letters.write(super::json(&letter) + "\n").await {
             Ok(()) => {
                 self.events.metrics.delivery("dead");
-                self.window.done(number);
+                self.window.give_up(number);
             }
-            Err(error) => {
-                tracing::error!(%error, "failed to write an undeliverable event to the dead letter file");
-                self.window.failed(number, Instant::now());
-            }
+            Err(error) => tracing::error!(%error, "failed to write an undeliverable event to the dead letter file"),
         }
     }
 

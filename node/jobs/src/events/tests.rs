@@ -301,6 +301,22 @@ async fn deliveries_are_limited_in_concurrency_and_a_stop_saves_the_position() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_old_event_is_retried_for_the_whole_time_but_a_failing_backlog_only_once() {
+    let (bench, disk) = (Bench::new(), MemoryDisk::default());
+    bench.record_events("aaab");
+    bench.world.now.fetch_add(2 * 3_600_000, Ordering::Relaxed);
+    bench.hook.state().refuses.extend(0..4);
+    let _leader = bench.start(true, &disk, EventsConfig::default());
+    let dead = || numbers(&disk, "/events/dead-letters.jsonl", |line| &line["event"]);
+    tokio::time::sleep(HOUR / 2).await;
+    bench.hook.state().refuses.remove(&3);
+    tokio::time::sleep(HOUR / 4).await;
+    assert_eq!((bench.hook.state().accepted.clone(), dead()), (vec![3], vec![]));
+    tokio::time::sleep(HOUR / 2).await;
+    assert_eq!(dead(), [0, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_rule_disabled_for_too_long_counts_its_missed_events() {
     let bench = Bench::new();
     bench.put(|rule| rule.enabled = false);
