@@ -286,10 +286,13 @@ impl Upstream {
     /// # Errors
     /// Fails if the host has neither, or is down.
     pub async fn confirm_absence(&self, name: &Name, known: Digest) -> Result<(), UpstreamError> {
-        if self.head(name, &Reference::Digest(known)).await.is_ok() {
+        let known = &Reference::Digest(known);
+        if self.head(name, known).await.is_ok() {
             return Ok(());
         }
         match Box::pin(self.probe()).await {
+            // A GET comes last, because it may count against a rate limit.
+            Err(UpstreamError::NotARegistry { .. }) if Box::pin(self.manifest(name, known)).await.is_ok() => Ok(()),
             Err(UpstreamError::NotARegistry { host, .. }) => {
                 self.session.site.contact.note_undelivered(Content::KnownManifest, Duration::ZERO);
                 Err(UpstreamError::NotARegistry { host, reason: "neither /v2/ nor a known image is there" })

@@ -142,8 +142,13 @@ fn a_dry_run_predicts_the_copy_and_a_second_run_only_checks_the_tags() {
     source.forget_requests();
     source.fault(On::referrers(), Times::Always, Fault::status(404));
     assert_eq!(copied(&run(&aws, &input)), [0; 3]);
-    let of_manifests = source.requests().into_iter().filter(|request| request.path.contains("/manifests/"));
-    assert_eq!(of_manifests.map(|request| request.method).collect::<Vec<_>>(), ["HEAD"; 5]);
+    let count = |method: &str, part: &str| {
+        source.requests().iter().filter(|request| request.method == method && request.path.contains(part)).count()
+    };
+    // After each 404, a known digest shows that the registry is still there.
+    let confirmations = count("HEAD", "/manifests/sha256:");
+    assert!(confirmations <= count("GET", "/referrers/"), "{confirmations}");
+    assert_eq!((count("HEAD", "/manifests/"), count("GET", "/manifests/")), (5 + confirmations, 0));
     for image in [&nested, &one, &two, &foreign] {
         let path = format!("/referrers/{}", image.digest());
         let is_asked = source.requests().iter().any(|request| request.path.ends_with(&path));

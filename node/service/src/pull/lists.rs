@@ -258,6 +258,19 @@ impl ListFetcher {
             UpstreamError::Unavailable { host, source, retry_after: None }
         })??;
         let digest = digest_of(&bytes)?;
+        // Two 404s make an empty list, and a proxy that has lost its registry sends those too.
+        if let ListKey::Referrers(repository, subject) = key
+            && bytes == referrers::EMPTY
+            && self
+                .context
+                .view
+                .load()
+                .tables()
+                .referrer_list(repository, subject)?
+                .is_some_and(|it| it.digest != digest)
+        {
+            Box::pin(upstream.confirm_absence(&resolved.name, *subject)).await?;
+        }
         // A tag list is fresh only briefly. If its age included a slow fetch, no caller would ever get it.
         let listed_at = if matches!(key, ListKey::Tags(_)) { self.context.host.clock.now() } else { listed_at };
         Ok(List { bytes, digest, listed_at, rule_version: resolved.rule_version })

@@ -26,7 +26,8 @@ use crate::{
 };
 
 /// An empty list of referrers. The OCI distribution API represents it as an image index without manifests.
-const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
+pub(super) const EMPTY: &[u8] =
+    br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
 /// A short period with two uses:
 /// - A list of referrers that is only in memory stays fresh for at most this long.

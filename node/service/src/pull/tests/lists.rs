@@ -178,7 +178,7 @@ async fn referrers_of_any_length_are_served_from_the_replicated_state_in_an_outa
         assert_eq!(referrers(&bench, &subject).await.unwrap(), (count, Freshness::Hit));
         assert_eq!(list_requests(&bench), 1);
         bench.advance(EXPIRED);
-        bench.upstream.answer_all_with(Some(503));
+        bench.upstream.answer_all_with(Some(if count == 1 { 404 } else { 503 }));
         assert_eq!(referrers(&bench, &subject).await.unwrap(), (count, Freshness::Stale));
     }
 }
