@@ -261,6 +261,9 @@ async fn a_deny_on_a_repository_covers_its_blocks_and_the_gates_of_its_prefixes(
     for (name, is_allowed) in [(LONG, false), (SHORT, false), ("docker.io/library/app", false), ("hub/other", true)] {
         check(["BlockImage", "UnblockImage"], json!({"repositoryName": name, "reason": "test"}), is_allowed).await;
     }
+    let by_digest = json!({"repositoryName": "hub/other", "imageDigest": digest_of(b"").to_string()});
+    let lifted = world.json_as(caller.pair(), Flotilla, "UnblockImage", by_digest).await;
+    assert_eq!(lifted.unwrap_err(), "AccessDeniedException", "a digest's block covers all repositories");
     let denied = ["ROOT", "hub/", "hub/library/", "docker.io/", "docker.io/library/"].map(|scope| (scope, false));
     for (scope, is_allowed) in denied.into_iter().chain([("hub/team/", true), ("docker.io/team/", true)]) {
         let gate = json!({"repositoryName": scope, "severity": "HIGH"});

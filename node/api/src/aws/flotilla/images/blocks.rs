@@ -34,7 +34,8 @@ async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImag
 
 async fn unblock_image(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
     let (repository, reference) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
-    require_covered(call, UnblockImage::ACTION, repository.as_str())?;
+    let scope = if matches!(reference, Some(Reference::Digest(_))) { "ROOT" } else { repository.as_str() };
+    require_covered(call, UnblockImage::ACTION, scope)?;
     call.services().configuration.unblock(call.permit, &repository, reference.as_ref()).await?;
     let visibility = call.services().access.visibility(call.permit)?;
     let other = call.services().pull.block_of(&repository, reference.as_ref())?;
