@@ -242,7 +242,10 @@ impl FormerLogReport {
             // entry may refer to them.
             for Command { op, .. } in &batch.commands {
                 self.manifests.note(op);
-                if let Op::CreateRepository { name, .. } | Op::PutMutability { name, .. } = op {
+                if let Op::CreateRepository { name, .. }
+                | Op::CreateRepositoryOnPush { name }
+                | Op::PutMutability { name, .. } = op
+                {
                     self.has_set_mutability.insert(name.clone());
                 }
             }

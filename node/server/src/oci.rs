@@ -131,7 +131,14 @@ async fn route(attempt: &mut Attempt<'_>, body: Incoming) -> Result<Response<Bod
                 let text = "a mirror accepts no pushes: push under a name of this registry";
                 return Err(OciError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Unsupported, text));
             }
-            if let Err(error) = caught_up {
+            // Clients take an applied change for a done one when they repeat it, so none is made that cannot be confirmed.
+            let is_ready = match (caught_up, endpoint) {
+                (Ok(()), Endpoint::PutManifest { .. } | Endpoint::DeleteManifest { .. }) => {
+                    Box::pin(app.services.access.confirm_change()).await
+                }
+                (caught_up, _) => caught_up,
+            };
+            if let Err(error) = is_ready {
                 Box::pin(discard(body)).await;
                 return Err(OciError::from_service(&error, &app.account_id()));
             }

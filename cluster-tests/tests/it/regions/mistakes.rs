@@ -65,7 +65,8 @@ fn a_node_is_not_promoted_beside_one_that_joined_in_its_absence() {
 fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
     let (root, client) = (cluster.aws(0), push::root(&cluster, 0));
-    push::image(&client, "own/app", "v1", &Image::oci(921, &[100]));
+    let image = Image::oci(921, &[100]);
+    push::image(&client, "own/app", "v1", &image);
     let robot = root.flotilla("CreateRobot", &json!({"robotName": "ci"}));
     root.flotilla("PutRecoverySettings", &json!({"fence": "LEASE", "leaseSeconds": 600, "sync": true}));
     root.flotilla("CreateRobot", &json!({"robotName": "acknowledged"}));
@@ -79,12 +80,15 @@ fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
     let as_pusher = [("Accept", "application/vnd.oci.image.manifest.v1+json, */*")];
     let pusher = push::signed_in(cluster.node(0).client(), &root);
     assert_eq!(pusher.request("HEAD", "/v2/own/app/manifests/v1", &as_pusher, b"").status, 503);
-    assert_eq!(client.get("/v2/own/app/manifests/v1").status, 200);
+    // oras takes a missing image for a deleted one, so the refused deletion must not have happened.
+    let path = format!("/v2/own/app/manifests/{}", image.digest());
+    assert_eq!(client.request("DELETE", &path, &[], b"").status, 503);
+    assert_eq!(client.get(&path).status, 200);
     let node = json!({"node": "n2"});
     wait_for("a refusal", WAIT_TIMEOUT, || {
         format!("{:?}", root.try_flotilla("RemoveNode", &node).unwrap_err()).contains("--fence operator --force")
     });
-    cluster.node(0).run(&["dr", "update", "--fence", "operator", "--force"]);
-    root.flotilla("RemoveNode", &node);
+    let removed = root.flotilla("RemoveNode", &json!({"node": "n2", "compromised": true}));
+    assert!(removed["warnings"].to_string().contains("on the strength of the fence"), "{removed}");
     root.flotilla("UpdateAccessKey", &disabled);
 }

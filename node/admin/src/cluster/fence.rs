@@ -124,19 +124,13 @@ impl DisasterRecovery {
     }
 }
 
-/// Refuses to remove a recovery node while most of them are silent. They could agree on a promotion, and would trust
-/// that the fence has stopped this side.
-pub(super) fn check_fence_without(view: &View, nodes: &[NodeView], node: &NodeView) -> Result<(), ServiceError> {
+/// Describes the danger of removing a recovery node while most of them are silent. They could agree on a promotion, and
+/// would trust that the fence has stopped this side.
+pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView) -> Option<&'static str> {
     let is_for_recovery = |node: &&NodeView| view.cluster.for_recovery().any(|other| other.id() == node.record.id);
     let (silent, heard): (Vec<_>, Vec<_>) = nodes.iter().filter(is_for_recovery).partition(|node| node.suspect);
-    if view.recovery().lease.is_none() || !is_for_recovery(&node) || silent.len() <= heard.len() {
-        return Ok(());
-    }
-    Err(ServiceError::NotNow(format!(
-        "most disaster recovery nodes are silent, and may be promoted on the strength of the fence: if they are shut \
-         down, run `flotilla dr update --fence operator --force` before you remove '{}'",
-        node.record.name
-    )))
+    (view.recovery().lease.is_some() && is_for_recovery(&node) && silent.len() > heard.len())
+        .then_some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
 }
 
 /// Returns warnings that explain why this node cannot acknowledge changes although there is a leader, or why the

@@ -12,7 +12,7 @@ use flotilla_service::{Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 use flotilla_storage::DiskHealth;
 
-use super::{NodeReport, fence::check_fence_without};
+use super::{NodeReport, fence::danger_of_removal};
 
 /// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be
 /// back before the others have missed three pings.
@@ -148,11 +148,15 @@ impl Nodes {
         if self.view.load().cluster.admits(node) {
             self.check_majority_without(&view)?;
         }
-        if !compromised {
-            check_fence_without(&self.view.load(), &self.all(), &view)?;
+        let danger = danger_of_removal(&self.view.load(), &self.all(), &view);
+        if let Some(danger) = danger.filter(|_| !compromised) {
+            let remedy = "if they are shut down, first run `flotilla dr update --fence operator --force`";
+            return Err(ServiceError::NotNow(format!("{danger}: {remedy}")));
         }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
-        Ok((self.node_view(node)?, self.departure_warnings(node)))
+        let mut warnings = self.departure_warnings(node);
+        warnings.extend(danger.map(|danger| format!("{danger}, which may no longer stop this side: shut them down")));
+        Ok((self.node_view(node)?, warnings))
     }
 
     /// Frees the name of a joining node, so that one that has lost its volume can take its place. `spki` is the hash of

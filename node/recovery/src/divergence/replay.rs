@@ -33,13 +33,17 @@ pub(super) struct ReplayReport {
     image_digest: String,
     /// Whether the repository already had the image under this tag.
     was_there: bool,
+    /// Whether the log has other images under the same tag.
+    is_one_of_several: bool,
 }
 
 impl ReplayReport {
     pub(super) fn text(&self) -> String {
         let tag = self.image_tag.as_ref().map_or_else(String::new, |tag| format!(":{tag}"));
         let was_there = if self.was_there { "  (already present)" } else { "" };
-        format!("{}{tag}  {}{was_there}\n", self.repository_name, self.image_digest)
+        let doubt = "This is the last of several pushes of that tag. Check that the lost side accepted it.\n";
+        let doubt = if self.is_one_of_several { doubt } else { "" };
+        format!("{}{tag}  {}{was_there}\n{doubt}", self.repository_name, self.image_digest)
     }
 }
 
@@ -62,7 +66,8 @@ pub(super) async fn replay(
     let latest = found.logs.iter().rev().find_map(|log| Some((log, log.pushes().rfind(is_named)?.digest)));
     let (log, digest) = latest.ok_or_else(|| DivergenceError::Unlisted(image.to_owned()))?;
     // The log has the requests, but not their outcomes.
-    if log.pushes().filter(is_named).any(|push| push.digest != digest) && !was_mutable(log, node, &repository).await? {
+    let is_one_of_several = log.pushes().filter(is_named).any(|push| push.digest != digest);
+    if is_one_of_several && !was_mutable(log, node, &repository).await? {
         return Err(DivergenceError::Ambiguous(image.to_owned()));
     }
     let manifests = log.manifests.in_push_order(&digest);
@@ -79,6 +84,7 @@ pub(super) async fn replay(
         image_tag: tag.as_ref().map(Tag::to_string),
         image_digest: digest.to_string(),
         was_there: true,
+        is_one_of_several,
     };
     if let Some(tag) = &tag
         && let Some(current) = resolve_tag(node, &repository, tag).await?
@@ -111,7 +117,7 @@ pub(super) async fn replay(
     Ok(replayed)
 }
 
-/// Returns whether every tag of the repository could certainly be moved on the lost side.
+/// Returns whether the repository's tags can be moved, and the lost side has not decided otherwise.
 async fn was_mutable(log: &FormerLogReport, node: &Client, repository: &Name) -> Result<bool, DivergenceError> {
     if log.has_set_mutability.contains(repository) {
         return Ok(false);

@@ -237,7 +237,7 @@ async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
     let doubtful = replay::replay(&found, "own/app:twice", &options, &client).await;
     assert!(matches!(doubtful, Err(DivergenceError::Ambiguous(_))), "the lost side has created the repository");
     found.logs[0].has_set_mutability.clear();
-    replay::replay(&found, "own/app:twice", &options, &client).await.unwrap();
+    assert!(replay::replay(&found, "own/app:twice", &options, &client).await.unwrap().text().contains("several"));
     assert_eq!(named("twice").as_deref(), Some(second), "the latest push of a mutable tag counts");
 
     for unlisted in ["own/app:v9", "own/early:v1"] {
