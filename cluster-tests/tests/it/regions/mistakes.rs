@@ -83,6 +83,8 @@ fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
     // oras takes a missing image for a deleted one, so the refused deletion must not have happened.
     let path = format!("/v2/own/app/manifests/{}", image.digest());
     assert_eq!(client.request("DELETE", &path, &[], b"").status, 503);
+    let deletion = json!({"repositoryName": "own/app", "imageIds": [{"imageTag": "v1"}]});
+    assert!(root.try_ecr("BatchDeleteImage", &deletion).is_err());
     assert_eq!(client.get(&path).status, 200);
     let node = json!({"node": "n2"});
     wait_for("a refusal", WAIT_TIMEOUT, || {

@@ -70,6 +70,10 @@ const UNSYNCED_OPERATIONS: &[&str] = &[
     "Start",
 ];
 
+/// The operations that do not begin while the recovery regions are unreachable, like their counterparts in the OCI API.
+/// A revocation does begin, so that it holds at least on this side.
+const IMAGE_CHANGES: &[&str] = &["BatchDeleteImage", "DeleteRepository", "PutImage"];
+
 type Replying<'a> = BoxFuture<'a, Result<Reply, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
@@ -203,6 +207,9 @@ async fn run(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsE
     let mut demand = input.demand()?;
     let permit = invocation.authorize(&mut demand).await?;
     known?;
+    if IMAGE_CHANGES.contains(&row.name) {
+        app.services.access.confirm_change().await.map_err(|error| invocation.error(error.into()))?;
+    }
     let stream = Mutex::new(None);
     let call = Call { app, context, permit, stream: &stream };
     let outcome = input.handle(call).await.map(|output| match is_form {
