@@ -2,7 +2,7 @@
 //!
 //! - The leader sends events to the webhook of each matching rule (`receiver`, `window`). Each event is sent at least
 //!   once, and the events of one repository are sent in order.
-//! - If an event's deliveries have failed for `retry_seconds`, it is written to the dead letter file instead.
+//! - If an event cannot be delivered within `retry_seconds`, it is written to the dead letter file instead.
 //! - If configured, each node also writes all events to a local file (`file`).
 //!
 //! Invariants:

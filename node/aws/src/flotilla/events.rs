@@ -160,20 +160,28 @@ fn check_put(input: &PutEventRuleInput) -> Checked {
     validate::count("repositoryPrefixes", &input.repository_prefixes, 0, FILTERS_MAX)?;
     for prefix in &input.repository_prefixes {
         validate::length("repositoryPrefixes", prefix, 1, 256)?;
-        if prefix.contains('*') {
-            let why = "must be the beginnings of names, such as team/, because a * matches nothing here";
-            return Err(InvalidParameter::new("repositoryPrefixes", why));
-        }
     }
-    let has_severities = |name: &String| name.ends_with("Scan") || name.ends_with("Finding");
-    if !input.severities.is_empty() && !input.detail_types.is_empty() && !input.detail_types.iter().any(has_severities)
-    {
-        return Err(InvalidParameter::new("severities", "match only scans and findings, which the types leave out"));
+    // A stored rule with such filters can still be paused.
+    if input.enabled != Some(false) {
+        check_filters(input)?;
     }
     match &input.signing_secret {
         Some(Sensitive(secret)) => validate::length("signingSecret", secret, 16, 256),
         None => Ok(()),
     }
+}
+
+fn check_filters(input: &PutEventRuleInput) -> Checked {
+    if input.repository_prefixes.iter().any(|prefix| prefix.contains('*')) {
+        let why = "must be the beginnings of names, such as team/, because a * matches nothing here";
+        return Err(InvalidParameter::new("repositoryPrefixes", why));
+    }
+    let (types, has_severities) =
+        (&input.detail_types, |name: &String| name.ends_with("Scan") || name.ends_with("Finding"));
+    if !input.severities.is_empty() && !types.is_empty() && !types.iter().any(has_severities) {
+        return Err(InvalidParameter::new("severities", "match only scans and findings, which the types leave out"));
+    }
+    Ok(())
 }
 
 fn check_list(input: &ListEventsInput) -> Checked {
@@ -204,6 +212,8 @@ mod tests {
             ..PutEventRuleInput::default()
         };
         assert_eq!(PutEventRule::check(&good), Ok(()));
+        let paused = PutEventRuleInput { enabled: Some(false), repository_prefixes: vec!["*".into()], ..good.clone() };
+        assert_eq!(PutEventRule::check(&paused), Ok(()));
         let with = |change: fn(&mut PutEventRuleInput)| {
             let mut input = good.clone();
             change(&mut input);

@@ -51,6 +51,7 @@ pub(super) struct Receiver {
     window: Window,
     /// The number of the first undelivered event, as last recorded in the replicated state.
     recorded_position: u64,
+    started_at: Instant,
     checkpoint_at: Instant,
     lag: Lag,
 }
@@ -68,10 +69,18 @@ impl Receiver {
     async fn serve(events: Arc<Events>, rule: Subscription) -> Result<(), RunError> {
         let Some(recorded_position) = events.view.load().tables().event_position(&rule.name)? else { return Ok(()) };
         let lag = events.metrics.lag(&rule.name);
-        let (window, rule) = (Window::new(recorded_position), Arc::new(rule));
-        Self { events, rule, window, recorded_position, checkpoint_at: Instant::now() + CHECKPOINT_INTERVAL, lag }
-            .run_loop()
-            .await
+        let (window, rule, started_at) = (Window::new(recorded_position), Arc::new(rule), Instant::now());
+        Self {
+            events,
+            rule,
+            window,
+            recorded_position,
+            started_at,
+            checkpoint_at: started_at + CHECKPOINT_INTERVAL,
+            lag,
+        }
+        .run_loop()
+        .await
     }
 
     async fn run_loop(mut self) -> Result<(), RunError> {
@@ -142,8 +151,8 @@ impl Receiver {
         let envelope = Envelope::of(&view.registrar(), number, &event);
         async move {
             let body = Bytes::from(super::json(&envelope));
-            if let Some(per_second) = rule.rate_limit {
-                tokio::time::sleep_until(events.turns.take(&rule.url, per_second, Instant::now())).await;
+            if let Some((destination, per_second)) = &rule.rate_limit {
+                tokio::time::sleep_until(events.turns.take(destination, *per_second, Instant::now())).await;
             }
             let outcome = events.deliver.deliver(&rule, &envelope.id, body).await;
             FinishedDelivery { number, event, envelope, outcome }
@@ -157,9 +166,10 @@ impl Receiver {
         };
         self.events.metrics.delivery("failed");
         tracing::debug!(rule = self.rule.name, %error, "failed to deliver an event");
-        let retried_for = self.window.failed(number, Instant::now()).min(self.events.host.clock.now().since(event.at));
-        if retried_for < Duration::from_secs(self.events.config.retry_seconds) {
-            return;
+        // A paused rule's backlog gets the whole time too. A time for each event would let refused ones stall the rule.
+        let age = self.events.host.clock.now().since(event.at).min(self.started_at.elapsed());
+        if age < Duration::from_secs(self.events.config.retry_seconds) {
+            return self.window.failed(number, Instant::now());
         }
         let letter = DeadLetter {
             time: self.events.host.clock.now().to_rfc3339(),
@@ -170,9 +180,12 @@ impl Receiver {
         match self.events.dead_letters.write(super::json(&letter) + "\n").await {
             Ok(()) => {
                 self.events.metrics.delivery("dead");
-                self.window.give_up(number);
+                self.window.done(number);
             }
-            Err(error) => tracing::error!(%error, "failed to write an undeliverable event to the dead letter file"),
+            Err(error) => {
+                tracing::error!(%error, "failed to write an undeliverable event to the dead letter file");
+                self.window.failed(number, Instant::now());
+            }
         }
     }
 

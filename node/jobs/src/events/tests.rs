@@ -303,9 +303,9 @@ async fn deliveries_are_limited_in_concurrency_and_a_stop_saves_the_position() {
 #[tokio::test(start_paused = true)]
 async fn an_old_event_is_retried_for_the_whole_time_but_a_failing_backlog_only_once() {
     let (bench, disk) = (Bench::new(), MemoryDisk::default());
-    bench.record_events("aaab");
+    bench.record_events("aaabaa");
     bench.world.now.fetch_add(2 * 3_600_000, Ordering::Relaxed);
-    bench.hook.state().refuses.extend(0..4);
+    bench.hook.state().refuses.extend([0, 2, 3, 5]);
     let _leader = bench.start(true, &disk, EventsConfig::default());
     let dead = || numbers(&disk, "/events/dead-letters.jsonl", |line| &line["event"]);
     tokio::time::sleep(HOUR / 2).await;
@@ -313,7 +313,7 @@ async fn an_old_event_is_retried_for_the_whole_time_but_a_failing_backlog_only_o
     tokio::time::sleep(HOUR / 4).await;
     assert_eq!((bench.hook.state().accepted.clone(), dead()), (vec![3], vec![]));
     tokio::time::sleep(HOUR / 2).await;
-    assert_eq!(dead(), [0, 1, 2]);
+    assert_eq!((bench.hook.state().accepted.clone(), dead()), (vec![3, 1, 4], vec![0, 2, 5]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,16 +24,12 @@ pub(super) struct Window {
     waiting: BTreeMap<u64, Waiting>,
     /// The number of the first event that has not been read yet.
     next: u64,
-    /// The time of the first failure since the last successful delivery.
-    failing_since: Option<Instant>,
 }
 
 struct Waiting {
     event: Event,
     /// Number of failed delivery attempts.
     failures: u32,
-    /// The time since which the deliveries of the event's repository have failed.
-    failing_since: Option<Instant>,
     state: State,
 }
 
@@ -46,7 +42,7 @@ enum State {
 impl Window {
     /// Creates a window that starts at `position`, the first event that the receiver does not have.
     pub(super) fn new(position: u64) -> Self {
-        Self { waiting: BTreeMap::new(), next: position, failing_since: None }
+        Self { waiting: BTreeMap::new(), next: position }
     }
 
     pub(super) fn next(&self) -> u64 {
@@ -61,7 +57,7 @@ impl Window {
     /// Adds an event that has to be delivered.
     pub(super) fn push(&mut self, number: u64, event: Event, now: Instant) {
         self.next = self.next.max(number.saturating_add(1));
-        self.waiting.insert(number, Waiting { event, failures: 0, failing_since: None, state: State::DueAt(now) });
+        self.waiting.insert(number, Waiting { event, failures: 0, state: State::DueAt(now) });
     }
 
     /// Advances the read position to event `number`. Call it only if none of the skipped events has to be delivered.
@@ -86,28 +82,17 @@ impl Window {
         times.min()
     }
 
-    /// Removes an event that was delivered.
+    /// Removes an event that was delivered or given up.
     pub(super) fn done(&mut self, number: u64) {
         self.waiting.remove(&number);
-        self.failing_since = None;
     }
 
-    /// Removes an event that could not be delivered. The next one of its repository continues its run of failures, so
-    /// that a backlog does not take the whole time of retries for each event.
-    pub(super) fn give_up(&mut self, number: u64) {
-        let Some(gone) = self.waiting.remove(&number) else { return };
-        let key = gone.event.what.ordering_key();
-        if let Some(next) = self.waiting.values_mut().find(|next| next.event.what.ordering_key() == key) {
-            next.failing_since = gone.failing_since;
+    pub(super) fn failed(&mut self, number: u64, now: Instant) {
+        if let Some(waiting) = self.waiting.get_mut(&number) {
+            let wait = RETRY.delay(waiting.failures);
+            waiting.failures = waiting.failures.saturating_add(1);
+            waiting.state = State::DueAt(now + wait);
         }
-    }
-
-    /// Schedules a retry, and returns for how long the deliveries of the event's repository, or all, have failed.
-    pub(super) fn failed(&mut self, number: u64, now: Instant) -> Duration {
-        let Some(waiting) = self.waiting.get_mut(&number) else { return Duration::ZERO };
-        waiting.state = State::DueAt(now + RETRY.delay(waiting.failures));
-        waiting.failures = waiting.failures.saturating_add(1);
-        now - *waiting.failing_since.get_or_insert(*self.failing_since.get_or_insert(now))
     }
 
     /// Returns the number of the first event that still has to be delivered. All earlier events were delivered, skipped

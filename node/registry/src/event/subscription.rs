@@ -12,8 +12,8 @@ pub struct Subscription {
     pub name: String,
     pub url: String,
     pub credential: Credential,
-    /// Maximum number of deliveries per second.
-    pub rate_limit: Option<u32>,
+    /// The ARN of an API destination, and the most deliveries that all rules together may send it in a second.
+    pub rate_limit: Option<(String, u32)>,
     /// Whether events are delivered now. A disabled event rule receives its events once it is enabled again.
     pub enabled: bool,
     filter: Filter,
@@ -69,7 +69,7 @@ impl Documents {
                     name: rule.subscription_name(id),
                     url: destination.url.clone(),
                     credential: Credential::Header { name, value },
-                    rate_limit: Some(destination.rate_limit),
+                    rate_limit: Some((destination.arn.clone(), destination.rate_limit)),
                     enabled: true,
                     filter: Filter::Pattern(pattern.clone()),
                 });
