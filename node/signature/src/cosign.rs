@@ -19,6 +19,7 @@ pub const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 pub(crate) const SIMPLE_SIGNING: &str = MediaType::COSIGN_SIGNATURE;
 pub const PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 pub const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
+pub(crate) const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const IN_TOTO: &str = "application/vnd.in-toto+json";
 
 #[derive(Deserialize)]
@@ -98,7 +99,7 @@ pub(crate) fn read_tagged(annotations: &BTreeMap<String, String>, layer: &[u8]) 
     }
     let image = digest(payload["critical"]["image"]["docker-manifest-digest"].as_str().unwrap_or_default())?;
     let annotation = |name: &str| annotations.get(name).filter(|text| !text.is_empty());
-    let value = annotation("dev.cosignproject.cosign/signature");
+    let value = annotation(SIGNATURE_ANNOTATION);
     let value = value.ok_or_else(|| Invalid::because("its layer has no annotation with the signature"))?;
     let mut chain = Vec::new();
     if let Some(certificate) = annotation("dev.sigstore.cosign/certificate") {

@@ -24,7 +24,7 @@ pub use cosign::{BUNDLE, PREDICATE, PREDICATE_ANNOTATION};
 pub use envelope::{Envelope, Format, MAX_ENVELOPE_BYTES, MAX_ENVELOPES, envelopes};
 pub use keyless::check_trusted_root;
 pub use signature::{Invalid, Signature};
-pub use signing::{Artifact, NewKey, TAG_ANNOTATION, add_to_tag, sign};
+pub use signing::{Artifact, NewKey, OwnSignatures, TAG_ANNOTATION, add_to_tag, remove_from_tag, sign};
 pub use trust::{Distrust, Trust, describe};
 
 /// The reason why a key, a certificate or a trusted root cannot be used, as a clause for users.

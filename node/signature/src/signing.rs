@@ -169,21 +169,58 @@ pub fn add_to_tag(stored: &[u8], image: &Digest, values: &[String]) -> Option<Ve
         blob["data"] = BASE64_STANDARD.encode(content).into();
         blob
     };
-    let stored: Value = serde_json::from_slice(stored).unwrap_or_default();
-    let mut layers = stored["layers"].as_array().cloned().unwrap_or_default();
+    let mut layers = layers_of(stored);
     let before = layers.len();
     for value in values {
         let mut layer = embed(cosign::SIMPLE_SIGNING, &tag_payload(image));
-        layer["annotations"] = json!({"dev.cosignproject.cosign/signature": value});
+        layer["annotations"] = json!({cosign::SIGNATURE_ANNOTATION: value});
         if layers.iter().all(|other| other["annotations"] != layer["annotations"]) {
             layers.push(layer);
         }
     }
-    let rootfs = json!({"type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|layer| &layer["digest"]))});
-    let config = embed(MediaType::OCI_CONFIG, &json!({"rootfs": rootfs}).to_string());
+    let config = embed(MediaType::OCI_CONFIG, &config_of(&layers));
     let manifest =
         json!({"schemaVersion": 2, "mediaType": MediaType::OCI_MANIFEST, "config": config, "layers": layers});
     (layers.len() > before).then(|| manifest.to_string().into_bytes())
+}
+
+/// The team's own part of a `.sig` tag that cosign writes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum OwnSignatures {
+    /// The pushed manifest has no managed signature.
+    AsPushed,
+    /// The pushed manifest differs from the stored one by managed signatures alone.
+    AsStored,
+    /// The pushed manifest without its managed signatures, and the config that names the remaining layers.
+    Extracted(Artifact),
+}
+
+/// Undoes [`add_to_tag`], because cosign writes back what it has read, together with its new signature.
+pub fn remove_from_tag(stored: &[u8], pushed: &[u8], values: &[String]) -> OwnSignatures {
+    let is_managed = |layer: &Value| values.iter().any(|it| layer["annotations"][cosign::SIGNATURE_ANNOTATION] == *it);
+    let (managed, layers): (Vec<_>, Vec<_>) = layers_of(pushed).into_iter().partition(is_managed);
+    if managed.is_empty() {
+        return OwnSignatures::AsPushed;
+    }
+    if layers.is_empty() || layers == layers_of(stored) {
+        return OwnSignatures::AsStored;
+    }
+    let (mut manifest, config) = (serde_json::from_slice::<Value>(pushed).unwrap_or_default(), config_of(&layers));
+    let digest = Digest::Sha256(sha256(config.as_bytes()));
+    let config_type = manifest["config"]["mediaType"].as_str().unwrap_or(MediaType::OCI_CONFIG);
+    manifest["config"] = descriptor(config_type, digest, config.len() as u64);
+    manifest["layers"] = layers.into();
+    OwnSignatures::Extracted(Artifact { manifest: manifest.to_string().into(), blobs: vec![(digest, config.into())] })
+}
+
+fn layers_of(manifest: &[u8]) -> Vec<Value> {
+    let manifest: Value = serde_json::from_slice(manifest).unwrap_or_default();
+    manifest["layers"].as_array().cloned().unwrap_or_default()
+}
+
+fn config_of(layers: &[Value]) -> String {
+    let digests = Vec::from_iter(layers.iter().map(|layer| &layer["digest"]));
+    json!({"rootfs": {"type": "layers", "diff_ids": digests}}).to_string()
 }
 
 fn descriptor(media_type: &str, digest: Digest, size: u64) -> Value {

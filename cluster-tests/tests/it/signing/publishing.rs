@@ -134,9 +134,22 @@ fn cosign_verifies_both_a_teams_tagged_signatures_and_the_managed_one() {
     ]));
     run(&mut cosign.verify_with(&managed, &image));
     assert!(!cosign.verify(&image).output().unwrap().status.success(), "the team has not signed yet");
+    run(&mut cosign.command(&["copy", "--force", "--only=sig", &image, &image.replace(":v1", ":copy")]));
     site.aws().ecr("PutImageTagMutability", &json!({"repositoryName": APP, "imageTagMutability": "IMMUTABLE"}));
     // The second signature equals the first, so cosign writes the tag back unchanged.
     cosign.sign_as_tag(&[image.clone(), image.clone()]);
     run(&mut cosign.verify(&image));
     run(&mut cosign.verify_with(&managed, &image));
+
+    // The team's tag must hold no copy that outlives the managed signature.
+    let (subject, tag) = (Image::oci(1, &[100]), |image: &Image| manifest_path(APP, &image.attachment_tag(".sig")));
+    let referrers = site.client().get(&format!("/v2/{APP}/referrers/{}", subject.digest())).json();
+    for referrer in referrers["manifests"].as_array().unwrap() {
+        let ids = json!([{"imageDigest": referrer["digest"]}]);
+        site.aws().ecr("BatchDeleteImage", &json!({"repositoryName": APP, "imageIds": ids}));
+    }
+    assert_eq!(site.client().get(&tag(&subject)).json()["layers"].as_array().unwrap().len(), 1);
+    run(&mut cosign.verify(&image));
+    site.cluster.node(0).run(&["repository", "gate", "ROOT", "--no-signers", "--signed-by-profile", "release"]);
+    assert_eq!(site.client().get(&manifest_path(APP, "v1")).status, 403);
 }

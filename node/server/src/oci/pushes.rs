@@ -100,15 +100,15 @@ impl WriteRequest<'_> {
             OciError::new(StatusCode::BAD_REQUEST, ErrorCode::TagInvalid, text)
         })?;
         let media_type = self.head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let bytes = match reference.tag().filter(|_| is_cosign(self.head)) {
-            Some(tag) => self
-                .app
-                .services
-                .signing
-                .undo_addition(permit, name, tag, bytes)
-                .await
-                .map_err(|error| self.service_error(&error))?,
-            None => bytes,
+        let own = match reference.tag().filter(|_| is_cosign(self.head)) {
+            Some(tag) => Box::pin(self.app.services.signing.remove_from_tag(permit, name, tag, bytes)).await,
+            None => Ok(Some(bytes)),
+        };
+        let Some(bytes) = own.map_err(|error| self.service_error(&error))? else {
+            // The repository has all these signatures, and shows them to cosign under this tag.
+            let location = format!("/v2/{name}/manifests/{reference}");
+            let response = Response::builder().status(StatusCode::CREATED).header(header::LOCATION, location);
+            return Ok(reply::finish(response, Body::Empty));
         };
         let new = NewManifest {
             reference: Some(reference.clone()),

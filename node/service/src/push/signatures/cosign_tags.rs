@@ -2,15 +2,15 @@
 //!
 //! cosign 3 ignores an image's tags `.sig` and `.att` as soon as it finds a bundle. For an image with such tags, cosign
 //! therefore gets the managed signatures in the `.sig` tag instead. The stored tag stays the team's, because a second
-//! writer could overwrite a signature, or take an immutable tag.
+//! writer could overwrite a signature, or take an immutable tag, and a copy would outlive a signature's deletion.
 
 use bytes::Bytes;
 use flotilla_base::store::PAGE_ROWS;
 use flotilla_oci::{Algorithm, Digest, MediaType, Name, SIGNATURE_ENDING, Tag};
-use flotilla_signature::{BUNDLE, TAG_ANNOTATION, add_to_tag};
+use flotilla_signature::{BUNDLE, OwnSignatures, TAG_ANNOTATION, add_to_tag, remove_from_tag};
 
 use super::{ManagedSigning, digest_of};
-use crate::{Freshness, Permit, ServedManifest, ServiceError, Source, referrers::describe};
+use crate::{Freshness, Permit, Referrer, ServedManifest, ServiceError, Source, referrers::describe};
 
 impl ManagedSigning {
     /// Returns the bundles that cosign gets in the `.sig` tag, and their signatures. There are none unless the image
@@ -26,9 +26,7 @@ impl ManagedSigning {
         if tagged(SIGNATURE_ENDING)?.or(tagged(".att")?).is_none() {
             return Ok(moved);
         }
-        let referrers = view.tables().referrers(repository, image, None, PAGE_ROWS)?;
-        for record in referrers.into_iter().filter(|it| it.artifact_type.as_ref().is_some_and(|it| it.0 == BUNDLE)) {
-            let mut bundle = describe(&view.tables(), repository, record)?;
+        for mut bundle in self.bundles(repository, image)? {
             if !bundle.is_archived
                 && self.push.servable.check_manifest(repository, None, Some(&bundle.digest)).await.is_ok()
             {
@@ -52,7 +50,9 @@ impl ManagedSigning {
             Err(ServiceError::NoManifest { .. }) => &[],
             Err(_) => return pulled,
         };
-        let Some(bytes) = self.extended(permit, repository, tag, stored).await? else { return pulled };
+        let Some(image) = self.signed_image(repository, tag)? else { return pulled };
+        let (_, values) = self.moved_bundles(permit, repository, &image).await?;
+        let Some(bytes) = add_to_tag(stored, &image, &values).map(Bytes::from) else { return pulled };
         Ok(ServedManifest {
             digest: digest_of(Algorithm::Sha256, &bytes).ok_or(ServiceError::Unexpected("computing a digest"))?,
             media_type: MediaType(MediaType::OCI_MANIFEST.to_owned()),
@@ -63,30 +63,45 @@ impl ManagedSigning {
         })
     }
 
-    /// Returns the stored manifest of a tag if cosign writes back what it was shown, and otherwise `pushed`.
-    pub async fn undo_addition(
+    /// Returns the manifest that cosign pushes under a tag, without the repository's managed signatures. Returns `None`
+    /// if nothing else remains, and the tag does not exist.
+    pub async fn remove_from_tag(
         &self,
         permit: Permit<'_>,
         repository: &Name,
         tag: &Tag,
         pushed: Bytes,
-    ) -> Result<Bytes, ServiceError> {
-        let Some(tagged) = self.push.view.load().tables().tag(repository, tag)? else { return Ok(pushed) };
-        let stored = self.push.view.load().tables().manifest_bytes(&tagged.digest)?.unwrap_or_default();
-        let shown = self.extended(permit, repository, tag, &stored).await?;
-        Ok(if shown.as_ref() == Some(&pushed) { stored } else { pushed })
+    ) -> Result<Option<Bytes>, ServiceError> {
+        let Some(image) = self.signed_image(repository, tag)? else { return Ok(Some(pushed)) };
+        let bundles = self.bundles(repository, &image)?.into_iter();
+        let values = Vec::from_iter(bundles.filter_map(|mut bundle| bundle.annotations.remove(TAG_ANNOTATION)));
+        let stored = match self.push.view.load().tables().tag(repository, tag)? {
+            Some(tagged) => self.push.view.load().tables().manifest_bytes(&tagged.digest)?,
+            None => None,
+        };
+        match remove_from_tag(stored.as_deref().unwrap_or_default(), &pushed, &values) {
+            OwnSignatures::AsPushed => Ok(Some(pushed)),
+            OwnSignatures::AsStored => Ok(stored),
+            OwnSignatures::Extracted(own) => {
+                let incarnation = self.push.ensure_repository(permit, repository).await?;
+                for (digest, bytes) in own.blobs {
+                    self.store_blob(repository, incarnation, digest, bytes).await?;
+                }
+                Ok(Some(own.manifest.into()))
+            }
+        }
     }
 
-    async fn extended(
-        &self,
-        permit: Permit<'_>,
-        repository: &Name,
-        tag: &Tag,
-        stored: &[u8],
-    ) -> Result<Option<Bytes>, ServiceError> {
+    /// Returns the image whose `.sig` tag this is.
+    fn signed_image(&self, repository: &Name, tag: &Tag) -> Result<Option<Digest>, ServiceError> {
         let image = self.push.view.load().tables().subject_of_tag(repository, tag)?;
-        let Some(image) = image.filter(|image| image.attachment_tag(SIGNATURE_ENDING) == *tag) else { return Ok(None) };
-        let (_, values) = self.moved_bundles(permit, repository, &image).await?;
-        Ok(add_to_tag(stored, &image, &values).map(Bytes::from))
+        Ok(image.filter(|image| image.attachment_tag(SIGNATURE_ENDING) == *tag))
+    }
+
+    fn bundles(&self, repository: &Name, image: &Digest) -> Result<Vec<Referrer>, ServiceError> {
+        let view = self.push.view.load();
+        let referrers = view.tables().referrers(repository, image, None, PAGE_ROWS)?.into_iter();
+        let bundles = referrers.filter(|it| it.artifact_type.as_ref().is_some_and(|it| it.0 == BUNDLE));
+        Ok(bundles.map(|record| describe(&view.tables(), repository, record)).collect::<Result<_, _>>()?)
     }
 }
