@@ -1,6 +1,6 @@
 # Three cache rules, an optional Docker Hub credential, and settings for the repositories that first pulls create.
 #
-#   flotilla apply -f cache.yaml --parameter DockerHubToken=dckr_pat_… --dry-run
+#   flotilla apply -f cache.yaml --parameter DockerHubUser=me --parameter DockerHubToken=dckr_pat_… --dry-run
 #
 # The same file works with CloudFormation at AWS.
 AWSTemplateFormatVersion: "2010-09-09"

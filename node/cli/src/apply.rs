@@ -4,7 +4,7 @@
 //! Invariants:
 //! - Nothing is changed unless everything in the templates can be applied.
 //! - `--prune` deletes only resources that an earlier apply of the same stack created.
-//! - `--prune` never deletes a resource that a template marked as retained.
+//! - `--prune` never deletes a resource that a template marked as retained, nor the key of a repository that stays.
 //! - Without `--prune`, the only deletion is of a policy that was removed from a user or role in the template.
 
 mod error;
@@ -16,10 +16,12 @@ mod parameter;
 mod pattern;
 mod plan;
 mod property;
+mod prune;
 mod resource;
 mod short_form;
 mod show;
 mod source;
+mod stacks;
 mod supplied;
 mod template;
 #[cfg(test)]
@@ -43,7 +45,7 @@ pub use self::error::TemplateError;
 use self::{
     evaluate::DeployContext,
     execute::Executor,
-    plan::Plan,
+    plan::{Plan, StackPlan},
     property::Shape,
     show::{PlanReport, stack},
 };
@@ -108,7 +110,16 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
         region: session.client.region().to_owned(),
     };
     let mut plan = plan::plan(stacks, &context, options, session).await?;
-    let warnings = remote_warnings(&plan, &context.account, session).await;
+    let mut warnings = remote_warnings(&plan, &context.account, session).await;
+    warnings.extend(stacks::overlap_warnings(&plan.stacks, session).await);
+    for StackPlan { stack, orphans, .. } in &plan.stacks {
+        let unknown = stack.template.unknown_sections();
+        warnings.extend(unknown.map(|name| format!("{WARNING}stack '{}' has the unknown section {name}", stack.name)));
+        if options.dry_run {
+            let obstacles = prune::obstacles(orphans, session).await?.into_iter();
+            warnings.extend(obstacles.map(|why| format!("{WARNING}nothing will be pruned while {why}")));
+        }
+    }
     let mut report = if options.drift {
         let mut report = preview(&plan, options, session, "the cluster differs from the templates");
         let unknown = plan.stacks.iter().filter(|it| it.version == 0).map(|it| &it.stack.name);

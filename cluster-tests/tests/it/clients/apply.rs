@@ -1,5 +1,7 @@
 //! Tests `flotilla apply` with the output of a CDK app and with CloudFormation templates.
 
+mod changes;
+
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -55,6 +55,8 @@ pub enum TemplateError {
     Mapping(String),
     #[error("none of the given stacks exports '{0}': also pass the stack that exports it")]
     Export(String),
+    #[error("no earlier stack of this command is named '{stack}' and has the output '{output}'")]
+    Output { stack: String, output: String },
     #[error("the parameter '{0}' has no value: give it with --parameter {0}=VALUE")]
     NoValue(String),
     #[error("the parameter '{0}' is read from AWS's parameter store: give its value with --parameter {0}=VALUE")]

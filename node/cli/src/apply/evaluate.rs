@@ -61,7 +61,7 @@ pub(super) struct Scope<'a> {
     pub(super) template: &'a Template,
     /// The attributes of the resources that have been evaluated so far, by logical id.
     pub(super) resources: BTreeMap<String, ResourceAttributes>,
-    /// The values that earlier stacks export, by export name.
+    /// The results of [`Scope::exports`] for the earlier stacks.
     pub(super) imports: &'a BTreeMap<String, Value>,
     pub(super) state: EvaluationState,
 }
@@ -131,13 +131,14 @@ impl Scope<'_> {
         Ok(evaluated)
     }
 
-    /// Evaluates the values that this stack exports to other stacks.
+    /// Evaluates the values that later stacks can read: the exports by their names, and all outputs as `STACK/OUTPUT`.
     ///
     /// # Errors
     /// Fails like [`Scope::value`], and for an export name that is duplicated or not known yet.
     pub(super) fn exports(&self) -> Result<BTreeMap<String, Value>, TemplateError> {
         let mut exports = BTreeMap::new();
         for (name, value) in self.outputs()? {
+            exports.insert(format!("{}/{name}", self.stack), value.as_str().into());
             let Some(export) = self.template.outputs.get(&name).and_then(Output::export) else { continue };
             let export = self.text(export, "the name of an export")?;
             let invalid = |why: &str| TemplateError::Invalid(why.to_owned()).within(format!("output '{name}'"));

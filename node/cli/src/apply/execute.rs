@@ -16,8 +16,9 @@ use super::{
     MAX_CONCURRENT_CALLS, TemplateError,
     evaluate::{Attributes, DeployContext, EvaluationState, Scope, is_known},
     kind::{DesiredResource, Pending, ResourceKind, Update, policy},
-    plan::{Action, Orphan, OrphanAction, PlanStep, ResourceId, StackPlan, id},
+    plan::{Action, DELETION_POLICY, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
+    prune::{self, Orphan, OrphanAction},
     resource::{evaluate_resource, stand_in},
     source::Stack,
     supplied,
@@ -82,7 +83,7 @@ impl Executor<'_> {
         }
         failure = failure.or(supplied::learn(plan, done, self.session).await.err());
         if failure.is_none() {
-            failure = self.delete(&plan.orphans, done).await;
+            failure = self.delete_orphans(&plan.orphans, done).await;
         }
         let is_released = |resource: &StackResource| {
             failure.is_none()
@@ -164,17 +165,29 @@ impl Executor<'_> {
         failure
     }
 
-    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Resource
-    /// kinds are deleted in the reverse of their creation order, but a role goes together with its policies.
-    async fn delete(&mut self, orphan: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
+    /// Revokes the policies that have left their users and roles, and then prunes unless something is in the way.
+    async fn delete_orphans(&mut self, orphans: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
+        let [revoked, pruned] =
+            [OrphanAction::Revoke, OrphanAction::Delete].map(|action| prune::with_action(orphans, |it| it == action));
+        if let Some(failure) = self.delete(&revoked, done).await {
+            return Some(failure);
+        }
+        match prune::obstacles(orphans, self.session).await {
+            Ok(obstacles) if obstacles.is_empty() => self.delete(&pruned, done).await,
+            Ok(obstacles) => Some(CliError::Outcome(format!("nothing was pruned, because {}", obstacles.join("; ")))),
+            Err(error) => Some(error),
+        }
+    }
+
+    /// Deletes resources in the reverse order of their kinds, but a role together with its policies.
+    async fn delete(&mut self, pruned: &[&StackResource], done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
-        for orphan in orphan.iter().filter(|orphan| orphan.action == OrphanAction::Delete) {
-            if let Some(kind) = ResourceKind::find(&orphan.resource.resource_type) {
-                by_kind.entry(kind.order()).or_default().push((kind, &orphan.resource));
+        for resource in pruned {
+            if let Some(kind) = ResourceKind::find(&resource.resource_type) {
+                by_kind.entry(kind.order()).or_default().push((kind, resource));
             }
         }
-        let pruned = &Vec::from_iter(by_kind.values().flatten().map(|(_, resource)| *resource));
         for resources in by_kind.values().rev() {
             let jobs = resources.iter().map(|(kind, resource)| {
                 Job::of(kind, resource, Box::pin(delete_resource(session, kind, resource, pruned)))
@@ -318,6 +331,7 @@ fn change<'a>(session: &'a Session, step: &'a PlanStep, changed: &'a [&'static s
     let (api, id) = (step.kind.handler, step.resource.physical_id.as_str());
     Box::pin(async move {
         match (step.action, &step.live) {
+            (Action::Update, _) if changed == [DELETION_POLICY] => Ok(Attributes::new()),
             (Action::Update, Some(live)) => {
                 api.update(session, Update { id, wanted: &step.wanted, live, changed }).await?;
                 Ok(Attributes::new())
@@ -334,9 +348,10 @@ fn stopped(resource: &StackResource, error: &CliError) -> CliError {
     CliError::Outcome(format!("stopped at {logical_id} ({resource_type} {physical_id}): {}", error.chain()))
 }
 
-/// Returns whether the resource was planned for creation but was certainly not created by this run.
+/// Returns whether the resource is new to the stack, and was certainly not created by this run.
 fn was_not_created(plan: &StackPlan, done: &StackOutcome, resource: &StackResource) -> bool {
-    let mut created = plan.groups.iter().flatten().filter(|step| step.action == Action::Create);
+    let mut created =
+        plan.groups.iter().flatten().filter(|step| step.action == Action::Create && step.recorded.is_none());
     let id = id(resource);
     created.any(|step| step.resource == *resource) && !done.changed.contains(&id) && !done.maybe_changed.contains(&id)
 }

@@ -2,7 +2,7 @@
 //! the API calls that read and change it.
 
 mod alias;
-mod cache_rule;
+pub(super) mod cache_rule;
 pub(super) mod creation_template;
 mod exclusion;
 pub(super) mod gate;
@@ -12,14 +12,14 @@ mod managed_policy;
 mod password;
 pub(super) mod policy;
 mod principal;
-mod registry;
+pub(super) mod registry;
 pub(super) mod repository;
 mod secret;
 pub(super) mod signing_profile;
 
 use std::collections::BTreeMap;
 
-use flotilla_aws::{Operation, validate::Checked};
+use flotilla_aws::{Operation, flotilla::StackResource, validate::Checked};
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
@@ -75,8 +75,7 @@ impl Identity {
     }
 }
 
-/// All supported resource kinds. Resources that do not depend on each other are created in this order, and deleted in
-/// the reverse order.
+/// All supported resource kinds. A prune deletes them from last to first, so each precedes those that can refer to it.
 pub(super) static KINDS: &[&ResourceKind] = &[
     &managed_policy::KIND,
     &principal::USER,
@@ -87,7 +86,6 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &secret::KIND,
     &signing_profile::KIND,
     &repository::KIND,
-    // A prefix's gate precedes the cache rules, so that no image is pulled before it holds.
     &gate::KIND,
     &creation_template::KIND,
     &cache_rule::KIND,
@@ -95,7 +93,6 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &registry::SCANNING,
     &registry::SIGNING,
     &exclusion::KIND,
-    // The registry policy comes last, because it may revoke permissions that are needed to create the other kinds.
     &registry::POLICY,
 ];
 
@@ -111,6 +108,13 @@ pub(super) struct LiveResource {
 }
 
 pub(super) type Pending<'a, T> = BoxFuture<'a, Result<T, CliError>>;
+
+/// The resources that one prune deletes.
+pub(super) type Pruned<'a> = &'a [&'a StackResource];
+
+fn is_pruned(pruned: Pruned<'_>, kind: &ResourceKind, id: &str) -> bool {
+    pruned.iter().any(|resource| resource.resource_type == kind.name && resource.physical_id == id)
+}
 
 /// The API calls that read and change the resources of one kind.
 pub(super) trait ResourceHandler: Sync {
@@ -150,7 +154,7 @@ pub(super) trait ResourceHandler: Sync {
     ///
     /// Children are treated specially in two ways:
     /// - Among resources that are applied in the same step, children are created last.
-    /// - A child that was removed from the template is deleted even without `--prune`.
+    /// - A child that was removed from a parent that stays is deleted even without `--prune`.
     fn child_kind(&self) -> Option<&'static ResourceKind> {
         None
     }
@@ -184,6 +188,11 @@ pub(super) trait ResourceHandler: Sync {
             self.delete(session, id, false).await?;
             self.create(session, id, wanted).await
         })
+    }
+
+    /// Returns why the resource must not be deleted together with the `pruned` ones, as in "it has images".
+    fn obstacles<'a>(&'a self, _: &'a Session, _: &'a StackResource, _pruned: Pruned<'a>) -> Pending<'a, Vec<String>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Deletes the resource. With `force`, its contents are deleted too.

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     TemplateError,
     evaluate::references,
-    kind::{creation_template, gate, repository},
+    kind::{ResourceKind, cache_rule, creation_template, gate, registry, repository, signing_profile},
     supplied::SCENARIO,
     template::{Resource, Template},
 };
@@ -38,23 +38,12 @@ pub(super) fn groups<'a>(
         if ready.is_empty() {
             return Err(TemplateError::DependencyCycle(waiting.into_keys().map(str::to_owned).collect()));
         }
-        // A creation template only reaches the repositories that are created after it. So repositories wait for it,
-        // unless nothing else can go first.
-        let is = |name: &str, test: fn(&Resource) -> bool| template.resources.get(name).is_some_and(test);
-        let is_repository = |name: &str| is(name, |resource| resource.kind == repository::KIND.name);
-        if waiting.keys().any(|name| is(name, may_supply_settings)) && !ready.iter().all(|name| is_repository(name)) {
-            ready.retain(|name| !is_repository(name));
-        }
-        // A gate may trust a signing profile by its name, without a reference. All other resources wait too, so that
-        // cache rules do not get ahead of their gates.
-        let is_profile = |name: &&str| is(name, |resource| resource.kind == "AWS::Signer::SigningProfile");
-        if ready.iter().any(is_profile) {
-            ready.retain(is_profile);
-        }
-        // The gate of one repository needs that repository, or a cache rule that covers it.
-        if !ready.iter().all(|name| is(name, may_gate_one_repository)) {
-            ready.retain(|name| !is(name, may_gate_one_repository));
-        }
+        let waits =
+            |test: fn(&Resource) -> bool| waiting.keys().any(|name| template.resources.get(*name).is_some_and(test));
+        let awaited = Awaited { prefix_gate: waits(gates_a_prefix), settings: waits(may_supply_settings) };
+        let rank = |name: &&str| template.resources.get(*name).map(|resource| awaited.rank(resource));
+        let first = ready.iter().map(rank).min();
+        ready.retain(|name| Some(rank(name)) == first);
         waiting.retain(|name, _| !ready.contains(name));
         for needs in waiting.values_mut() {
             needs.retain(|needed| !ready.contains(needed));
@@ -64,9 +53,35 @@ pub(super) fn groups<'a>(
     Ok(groups)
 }
 
-fn may_gate_one_repository(resource: &Resource) -> bool {
-    let scope = resource.properties.get("Scope").and_then(Value::as_str);
-    resource.kind == gate::KIND.name && !scope.is_some_and(ScanGate::is_prefix)
+/// The kinds of resources that are still to be applied, and that others should wait for without naming them.
+struct Awaited {
+    prefix_gate: bool,
+    settings: bool,
+}
+
+impl Awaited {
+    /// Returns a resource's turn among those whose dependencies are met. The lowest goes first.
+    fn rank(&self, resource: &Resource) -> u8 {
+        let is = |kind: &ResourceKind| resource.kind == kind.name;
+        match resource {
+            // A gate may trust a signing profile by its name.
+            _ if is(&signing_profile::KIND) => 0,
+            // No image must be pulled before its gate holds.
+            _ if is(&cache_rule::KIND) && self.prefix_gate => 2,
+            // A creation template only reaches the repositories that are created after it.
+            _ if is(&repository::KIND) && self.settings => 3,
+            // The gate of one repository needs that repository, or a cache rule that covers it.
+            _ if is(&gate::KIND) && !gates_a_prefix(resource) => 4,
+            // The policy may deny what the other resources need.
+            _ if is(&registry::POLICY) => 5,
+            _ => 1,
+        }
+    }
+}
+
+fn gates_a_prefix(resource: &Resource) -> bool {
+    let scope = resource.properties.get("Scope").map(|scope| scope.get("Fn::Sub").unwrap_or(scope));
+    resource.kind == gate::KIND.name && scope.and_then(Value::as_str).is_some_and(ScanGate::is_prefix)
 }
 
 /// Returns whether the resource is a creation template that applies to `CreateRepository`, or may do so once its

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_aws::flotilla::{GetStack, GetStackInput, ListStacks, ListStacksInput, StackResource};
+use flotilla_aws::flotilla::{GetStack, GetStackInput, StackResource};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
@@ -12,13 +12,17 @@ use super::{
     kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind},
     order, parameter,
     property::{Change, Difference, Properties, differences},
+    prune::{Orphan, OrphanAction, find_orphans},
     resource::evaluate_resource,
     source::Stack,
+    stacks::{contradictions, release_moved_resources, resources_of_others},
     supplied::{self, Supplied},
     template::Resource,
     validate::validate,
 };
 use crate::{error::CliError, session::Session};
+
+pub(super) const DELETION_POLICY: &str = "DeletionPolicy";
 
 pub(super) struct Plan {
     pub(super) stacks: Vec<StackPlan>,
@@ -44,6 +48,8 @@ pub(super) struct PlanStep {
     pub(super) kind: &'static ResourceKind,
     /// The record that the cluster stores to remember that this resource belongs to the stack.
     pub(super) resource: StackResource,
+    /// The record that an earlier apply has stored, if any.
+    pub(super) recorded: Option<StackResource>,
     pub(super) wanted: Properties,
     pub(super) live: Option<LiveResource>,
     /// Whether the stack adopts the resource: it already exists, but does not belong to this stack yet.
@@ -60,26 +66,6 @@ pub(super) enum Action {
     Replace,
 }
 
-/// A resource that is not in the template, but belongs to the stack or to one of its resources.
-pub(super) struct Orphan {
-    pub(super) resource: StackResource,
-    pub(super) action: OrphanAction,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OrphanAction {
-    /// Delete the resource. This normally needs `--prune`. But a policy that was removed from its user or role in the
-    /// template is deleted even without that flag.
-    Delete,
-    /// Remove the resource from the stack without deleting it. This applies if its `DeletionPolicy` retains it, if it
-    /// existed before the stack took it over, or if another stack has it now.
-    Release,
-    /// Keep the resource in the stack until an apply with `--prune`.
-    AwaitPrune,
-    /// Only report the resource, under `--drift`. It is a policy that was added by hand to a user or role of the stack.
-    ReportAdded,
-}
-
 /// The resources that exist in the cluster, by type name and then by id. Only types that appear in the templates are
 /// included.
 type LiveResources = BTreeMap<&'static str, BTreeMap<String, LiveResource>>;
@@ -90,7 +76,7 @@ impl Plan {
         let steps = self.stacks.iter().flat_map(|plan| plan.groups.iter().flatten());
         let gone = self.stacks.iter().flat_map(|plan| &plan.orphans);
         let steps = steps.filter(|step| step.action != Action::Keep).count();
-        (steps + gone.filter(|gone| gone.action == OrphanAction::Delete).count()) as u64
+        (steps + gone.filter(|gone| gone.action.deletes()).count()) as u64
     }
 }
 
@@ -119,6 +105,7 @@ pub(super) async fn plan(
         let record = session.call::<GetStack>(&GetStackInput { stack_name: stack.name.clone() }).await?;
         plans.push(planner.plan_stack(stack, &enabled, &cluster, record.version, record.resources)?);
     }
+    planner.problems.extend(contradictions(&plans));
     planner.check()?;
     for plan in &mut plans {
         let steps = plan.groups.iter_mut().flatten();
@@ -172,22 +159,6 @@ async fn read_cluster(
     Ok(cluster)
 }
 
-/// Prevents the deletion of resources that have moved from one stack to another. The old stack only stops listing such
-/// a resource.
-async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
-    if plans.iter().flat_map(|plan| &plan.orphans).all(|gone| gone.action != OrphanAction::Delete) {
-        return Ok(());
-    }
-    let mut wanted = resources_of_other_stacks(plans, session).await?;
-    wanted.extend(plans.iter().flat_map(|plan| plan.groups.iter().flatten()).map(|step| id(&step.resource)));
-    for gone in plans.iter_mut().flat_map(|plan| &mut plan.orphans) {
-        if wanted.contains(&id(&gone.resource)) {
-            gone.action = OrphanAction::Release;
-        }
-    }
-    Ok(())
-}
-
 /// Keeps the steps of the resources that an earlier apply recorded, and finds the children that no stack has recorded.
 async fn reduce_to_drift(plans: &mut [StackPlan], cluster: &LiveResources, session: &Session) -> Result<(), CliError> {
     let mut recorded = BTreeSet::from_iter(plans.iter().flat_map(|plan| &plan.known).map(id));
@@ -199,7 +170,7 @@ async fn reduce_to_drift(plans: &mut [StackPlan], cluster: &LiveResources, sessi
         *orphans = found.filter(|it| !recorded.contains(&id(&it.resource))).collect();
     }
     if plans.iter().any(|plan| !plan.orphans.is_empty()) {
-        recorded.extend(resources_of_other_stacks(plans, session).await?);
+        recorded.extend(resources_of_others(plans, session).await?.into_keys());
         plans.iter_mut().for_each(|plan| plan.orphans.retain(|it| !recorded.contains(&id(&it.resource))));
     }
     Ok(())
@@ -218,17 +189,6 @@ fn children(step: &PlanStep, cluster: &LiveResources) -> Vec<Orphan> {
         ..step.resource.clone()
     };
     ids.map(|id| Orphan { resource: child(id), action: OrphanAction::ReportAdded }).collect()
-}
-
-async fn resources_of_other_stacks(plans: &[StackPlan], session: &Session) -> Result<BTreeSet<ResourceId>, CliError> {
-    let mut resources = BTreeSet::new();
-    for other in session.call::<ListStacks>(&ListStacksInput {}).await?.stacks {
-        if plans.iter().all(|plan| plan.stack.name != other.stack_name) {
-            let other = session.call::<GetStack>(&GetStackInput { stack_name: other.stack_name }).await?;
-            resources.extend(other.resources.iter().map(id));
-        }
-    }
-    Ok(resources)
 }
 
 struct Planner<'a> {
@@ -340,7 +300,7 @@ impl Planner<'_> {
         let exports = if self.problems.is_empty() { scope.exports()? } else { BTreeMap::new() };
         let resource_attributes = scope.resources;
         self.imports.extend(exports);
-        let orphans = gone(&known, &groups, enabled, self.options.prune);
+        let orphans = find_orphans(&known, &groups, (&stack.template, enabled), self.options.prune);
         Ok(StackPlan { stack, version, supplied: supplied::read(&known), known, groups, orphans, resource_attributes })
     }
 
@@ -365,6 +325,7 @@ impl Planner<'_> {
             step.differences.retain(|difference| step.wanted.contains_key(difference.property));
             return;
         }
+        step.differences.extend(step.recorded.iter().flat_map(|recorded| changed_marks(recorded, &step.resource)));
         if step.differences.is_empty() {
             return;
         }
@@ -383,6 +344,16 @@ impl Planner<'_> {
             }
         }
     }
+}
+
+/// Returns the changes of what a prune may do with a resource. Only the stack's record holds them.
+fn changed_marks(recorded: &StackResource, planned: &StackResource) -> impl Iterator<Item = Difference> {
+    let policy = |resource: &StackResource| Value::from(if resource.retain { "Retain" } else { "Delete" });
+    let marks = [
+        Difference { property: DELETION_POLICY, from: policy(recorded), to: policy(planned) },
+        Difference { property: "EmptyOnDelete", from: recorded.force.into(), to: planned.force.into() },
+    ];
+    marks.into_iter().filter(|mark| mark.from != mark.to)
 }
 
 /// Plans the steps that apply the template's resource `name`. A step for a resource that already exists includes that
@@ -418,36 +389,13 @@ fn steps(
             adopted: before.map_or(adopts, |before| before.adopted),
             force: wanted.get("EmptyOnDelete").and_then(Value::as_bool).unwrap_or_default(),
         };
-        PlanStep { kind, resource, wanted, live, adopts, action: Action::Keep, differences: Vec::new() }
+        let recorded = before.cloned();
+        PlanStep { kind, resource, recorded, wanted, live, adopts, action: Action::Keep, differences: Vec::new() }
     };
     let steps: Vec<PlanStep> = kind.handler.expand(scope.context, desired)?.into_iter().map(step).collect();
     let parents = steps.iter().filter(|step| !kind.has_child_kind(step.kind.name));
     attributes.extend(parents.filter_map(|step| step.live.as_ref()).flat_map(|live| live.attributes.clone()));
     Ok((steps, attributes))
-}
-
-/// Returns the resources that belong to the stack but are no longer in its template. Each comes with what to do about
-/// it.
-fn gone(
-    known: &[StackResource],
-    groups: &[Vec<PlanStep>],
-    enabled: &BTreeMap<String, &'static ResourceKind>,
-    prune: bool,
-) -> Vec<Orphan> {
-    let is_wanted = |known: &StackResource| groups.iter().flatten().any(|step| is_same(&step.resource, known));
-    let is_child = |known: &StackResource| {
-        enabled.get(&known.logical_id).is_some_and(|kind| kind.has_child_kind(&known.resource_type))
-    };
-    let fate = |known: &StackResource| match (prune, known.retain || known.adopted) {
-        // A child resource, such as a role's policy, acts like a property of its parent. It is therefore deleted even
-        // without `--prune` when the template no longer declares it.
-        _ if is_child(known) => OrphanAction::Delete,
-        (false, _) => OrphanAction::AwaitPrune,
-        (true, true) => OrphanAction::Release,
-        (true, false) => OrphanAction::Delete,
-    };
-    let gone = known.iter().filter(|known| !is_wanted(known) && !supplied::is_entry(known));
-    gone.map(|known| Orphan { resource: known.clone(), action: fate(known) }).collect()
 }
 
 /// Returns whether two entries are the same cluster resource, regardless of their logical ids.

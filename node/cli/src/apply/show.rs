@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::{
     execute::StackOutcome,
-    plan::{Action, OrphanAction, StackPlan, id},
+    plan::{Action, StackPlan, id},
     property::Difference,
+    prune::OrphanAction,
 };
 use crate::output::{facts, plain};
 
@@ -95,7 +96,7 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&StackOutcome>) -> StackRepor
     });
     let gone = plan.orphans.iter().map(|gone| ChangeReport {
         action: match gone.action {
-            OrphanAction::Delete => ChangeKind::Delete,
+            OrphanAction::Delete | OrphanAction::Revoke => ChangeKind::Delete,
             OrphanAction::Release => ChangeKind::Release,
             OrphanAction::AwaitPrune => ChangeKind::Prunable,
             OrphanAction::ReportAdded => ChangeKind::Added,
@@ -105,7 +106,7 @@ pub(super) fn stack(plan: &StackPlan, done: Option<&StackOutcome>) -> StackRepor
         physical_id: gone.resource.physical_id.clone(),
         adopted: false,
         differences: Vec::new(),
-        done: done.filter(|_| gone.action == OrphanAction::Delete).map(|done| done.is_deleted(&gone.resource)),
+        done: done.filter(|_| gone.action.deletes()).map(|done| done.is_deleted(&gone.resource)),
     });
     StackReport {
         stack_name: plan.stack.name.clone(),

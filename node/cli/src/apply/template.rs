@@ -31,6 +31,8 @@ pub(super) struct Template {
     pub(super) outputs: BTreeMap<String, Output>,
     #[serde(default)]
     transform: Option<OneOrMore>,
+    #[serde(flatten)]
+    other_sections: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -86,8 +88,8 @@ pub(super) struct Resource {
     _creation_policy: Option<IgnoredAny>,
     #[serde(rename = "UpdatePolicy")]
     _update_policy: Option<IgnoredAny>,
-    #[serde(rename = "UpdateReplacePolicy")]
-    _update_replace_policy: Option<IgnoredAny>,
+    /// A function in its place counts as `Retain`.
+    update_replace_policy: Option<Value>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -165,6 +167,11 @@ impl Template {
         }
     }
 
+    pub(super) fn unknown_sections(&self) -> impl Iterator<Item = &str> {
+        let sections = self.other_sections.keys().map(String::as_str);
+        sections.filter(|name| !["AWSTemplateFormatVersion", "Description", "Metadata"].contains(name))
+    }
+
     pub(super) fn has_language_extensions(&self) -> bool {
         self.transform.as_ref().is_some_and(|transforms| !transforms.names().is_empty())
     }
@@ -213,6 +220,11 @@ impl Resource {
     /// treated like `Retain`, because the two differ only when CloudFormation rolls a stack back.
     pub(super) fn is_retained(&self) -> bool {
         self.deletion_policy.is_some_and(|policy| policy != DeletionPolicy::Delete)
+    }
+
+    /// Returns whether the former resource must be kept when the template gives this one another name.
+    pub(super) fn keeps_replaced(&self) -> bool {
+        self.update_replace_policy.as_ref().is_some_and(|policy| policy != "Delete")
     }
 }
 

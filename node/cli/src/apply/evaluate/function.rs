@@ -43,6 +43,15 @@ impl Scope<'_> {
                 let name = self.text(argument, "Fn::ImportValue")?;
                 self.imports.get(&name).cloned().ok_or(TemplateError::Export(name))?
             }
+            ("Fn::GetStackOutput", _) => {
+                self.refuse_in_condition("Fn::GetStackOutput")?;
+                let part = |member: &str| self.text(&argument[member], "Fn::GetStackOutput");
+                let (stack, output) = (part("StackName")?, part("OutputName")?);
+                self.imports
+                    .get(&format!("{stack}/{output}"))
+                    .cloned()
+                    .ok_or(TemplateError::Output { stack, output })?
+            }
             ("Fn::Base64", _) => {
                 let text = self.text(argument, "Fn::Base64")?;
                 if text.contains(PLACEHOLDER) { text.into() } else { BASE64_STANDARD.encode(text).into() }

@@ -143,7 +143,10 @@ fn invalid_expressions_get_specific_errors() {
 fn outputs_and_exports_are_evaluated() {
     with_scope(|scope| {
         assert_eq!(scope.outputs().unwrap(), [("Uri".to_owned(), "host/team/app".to_owned())].into());
-        assert_eq!(scope.exports().unwrap(), [("cache:uri".to_owned(), json!("host/team/app"))].into());
+        assert_eq!(
+            scope.exports().unwrap(),
+            ["cache/Uri", "cache:uri"].map(|name| (name.to_owned(), json!("host/team/app"))).into()
+        );
     });
 }
 

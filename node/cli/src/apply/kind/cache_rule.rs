@@ -15,7 +15,7 @@ use super::{
 };
 use crate::registry::rule::describe;
 
-pub(super) static KIND: ResourceKind = ResourceKind {
+pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::PullThroughCacheRule",
     properties: &[
         property("EcrRepositoryPrefix", Shape::Text, Change::Replaces),

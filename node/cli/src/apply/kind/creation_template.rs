@@ -26,7 +26,7 @@ pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
         property("ResourceTags", TAGS, Change::InPlace),
         property("RepositoryPolicy", Shape::Document, Change::InPlace),
         property("LifecyclePolicy", Shape::Document, Change::InPlace),
-        property("CustomRoleArn", Shape::Text, Change::OnlySet),
+        property("CustomRoleArn", Shape::Text, Change::InPlace),
     ],
     identity: Identity::Named("Prefix"),
     attributes: &["Ref"],
@@ -79,7 +79,7 @@ impl ResourceHandler for Templates {
                 repository_policy: Some(document(wanted, "RepositoryPolicy").unwrap_or_default()),
                 lifecycle_policy: Some(document(wanted, "LifecyclePolicy").unwrap_or_default()),
                 applied_for: Some(verbatim(wanted, "AppliedFor").unwrap_or_default()),
-                custom_role_arn: text(wanted, "CustomRoleArn"),
+                custom_role_arn: Some(text(wanted, "CustomRoleArn").unwrap_or_default()),
                 image_scanning_configuration: None,
             };
             session.call::<UpdateRepositoryCreationTemplate>(&input).await?;

@@ -93,7 +93,12 @@ impl ResourceHandler for Gates {
     }
 
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
-        Box::pin(async move { self.create(session, change.id, change.wanted).await.map(drop) })
+        let mut wanted = change.wanted.clone();
+        // The node takes `ReportUnsigned` only together with the signers.
+        if let Some(stored) = change.live.properties.get("Signers").filter(|_| change.touches(&["ReportUnsigned"])) {
+            wanted.entry("Signers").or_insert_with(|| stored.clone());
+        }
+        Box::pin(async move { self.create(session, change.id, &wanted).await.map(drop) })
     }
 
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {

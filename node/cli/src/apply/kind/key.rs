@@ -162,6 +162,25 @@ impl ResourceHandler for Keys {
         })
     }
 
+    fn obstacles<'a>(
+        &'a self,
+        session: &'a Session,
+        key: &'a StackResource,
+        pruned: Pruned<'a>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(async move {
+            let input = KeyInput { key_id: key.physical_id.clone() };
+            if session.call::<DescribeKey>(&input).await?.key_metadata.key_state == PENDING_DELETION {
+                return Ok(Vec::new());
+            }
+            let user = repository::KIND.handler.list(session).await?.into_iter().find(|(name, live)| {
+                named_key(&live.properties).is_some_and(|arn| is_arn_of(arn, &key.physical_id))
+                    && !is_pruned(pruned, &repository::KIND, name)
+            });
+            Ok(Vec::from_iter(user.map(|(name, _)| format!("encrypts the repository {name}, which stays"))))
+        })
+    }
+
     /// Schedules the key's deletion, unless it is scheduled already.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {

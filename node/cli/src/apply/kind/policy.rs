@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use flotilla_aws::{
     ErrorCode,
-    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput, StackResource},
+    flotilla::{DeleteRoleWithPolicies, DeleteRoleWithPoliciesInput},
     iam::{ListRoles, ListRolesInput, ListUsers, ListUsersInput},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -17,6 +17,7 @@ use super::{
     super::{
         MAX_CONCURRENT_CALLS,
         evaluate::is_known,
+        plan::ResourceId,
         property::{Change, NAMES, Shape, property},
     },
     holder::{role, user},
@@ -202,6 +203,24 @@ impl ResourceHandler for Policies {
             }
         })
     }
+}
+
+/// Returns the user or role that has the resource, if that is a policy.
+pub(in crate::apply) fn holder_of(resource: &StackResource) -> Option<ResourceId> {
+    let PolicyId { kind, holder, .. } = PolicyId::parse(&resource.physical_id);
+    let kind = if kind == HolderKind::Role { &principal::ROLE } else { &principal::USER };
+    (resource.resource_type == KIND.name).then(|| (kind.name.to_owned(), holder.to_owned()))
+}
+
+/// Names the policies of a user or role that are not among the `pruned` ones.
+pub(super) async fn foreign_policies(
+    session: &Session,
+    (kind, holder): (HolderKind, &str),
+    pruned: Pruned<'_>,
+) -> Result<Vec<String>, CliError> {
+    let foreign =
+        ids_of(session, kind, holder.to_owned()).await?.into_iter().filter(|id| !is_pruned(pruned, &KIND, id));
+    Ok(foreign.map(|id| format!("has the policy {} from elsewhere", PolicyId::parse(&id).policy)).collect())
 }
 
 /// Returns the role that has the policy `id`, if that role is among the `pruned` resources.

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use flotilla_aws::iam::{
-    self, CreateRole, CreateRoleInput, CreateUser, CreateUserInput, DeleteRole, DeleteUser, DeleteUserInput, ListRoles,
-    ListRolesInput, ListUsers, ListUsersInput, RoleInput, UpdateAssumeRolePolicy, UpdateAssumeRolePolicyInput,
-    UpdateRole, UpdateRoleInput,
+    self, CreateRole, CreateRoleInput, CreateUser, CreateUserInput, DeleteRole, DeleteUser, DeleteUserInput,
+    ListAccessKeys, ListAccessKeysInput, ListRoles, ListRolesInput, ListUsers, ListUsersInput, RoleInput,
+    UpdateAssumeRolePolicy, UpdateAssumeRolePolicyInput, UpdateRole, UpdateRoleInput,
 };
 use serde_json::json;
 
@@ -141,6 +141,21 @@ impl ResourceHandler for Users {
         Box::pin(user::put_tags(session, change))
     }
 
+    fn obstacles<'a>(
+        &'a self,
+        session: &'a Session,
+        user: &'a StackResource,
+        pruned: Pruned<'a>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut found = policy::foreign_policies(session, (HolderKind::User, &user.physical_id), pruned).await?;
+            let input = ListAccessKeysInput { user_name: Some(user.physical_id.clone()), ..Default::default() };
+            let keys = session.call::<ListAccessKeys>(&input).await?.access_key_metadata;
+            found.extend(keys.iter().map(|key| format!("has the access key {}", key.access_key_id)));
+            Ok(found)
+        })
+    }
+
     /// Deletes the user. This fails if the user still has access keys. They are deliberately not deleted here, because
     /// they may still be in use.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
@@ -232,6 +247,15 @@ impl ResourceHandler for Roles {
             }
             Ok(())
         })
+    }
+
+    fn obstacles<'a>(
+        &'a self,
+        session: &'a Session,
+        role: &'a StackResource,
+        pruned: Pruned<'a>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(policy::foreign_policies(session, (HolderKind::Role, &role.physical_id), pruned))
     }
 
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {

@@ -16,7 +16,7 @@ use super::{
     *,
 };
 
-pub(super) static POLICY: ResourceKind = ResourceKind {
+pub(in crate::apply) static POLICY: ResourceKind = ResourceKind {
     name: "AWS::ECR::RegistryPolicy",
     properties: &[property("PolicyText", Shape::Document, Change::InPlace)],
     identity: Identity::Registry,

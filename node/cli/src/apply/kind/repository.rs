@@ -4,10 +4,10 @@ use flotilla_aws::{
     ecr::{
         CreateRepository, CreateRepositoryInput, DeleteLifecyclePolicy, DeleteRepository, DeleteRepositoryInput,
         DeleteRepositoryPolicy, DeleteRepositoryPolicyInput, ImageScanningConfiguration,
-        ImageTagMutabilityExclusionFilter, PutImageScanningConfiguration, PutImageScanningConfigurationInput,
-        PutImageTagMutability, PutImageTagMutabilityInput, PutLifecyclePolicy, PutLifecyclePolicyInput, Repository,
-        RepositoryCreationTemplate, RepositoryInput, SetRepositoryPolicy, SetRepositoryPolicyInput, Tag, TagResource,
-        TagResourceInput, UntagResource, UntagResourceInput,
+        ImageTagMutabilityExclusionFilter, ImagesFilter, ListImages, ListImagesInput, PutImageScanningConfiguration,
+        PutImageScanningConfigurationInput, PutImageTagMutability, PutImageTagMutabilityInput, PutLifecyclePolicy,
+        PutLifecyclePolicyInput, Repository, RepositoryCreationTemplate, RepositoryInput, SetRepositoryPolicy,
+        SetRepositoryPolicyInput, Tag, TagResource, TagResourceInput, UntagResource, UntagResourceInput,
     },
     flotilla::{DescribeRepositorySettings, DescribeRepositorySettingsInput, RepositorySettings},
 };
@@ -72,8 +72,14 @@ impl ResourceHandler for Repositories {
     fn create<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let created = session.call::<CreateRepository>(&input(id, wanted)).await?.repository;
-            if wanted.contains_key("RepositoryPolicyText") {
-                put_policy(session, id, wanted).await?;
+            if wanted.contains_key("RepositoryPolicyText")
+                && let Err(error) = put_policy(session, id, wanted).await
+            {
+                // Without its policy, the repository may be open to callers whom the template denies.
+                return Err(match self.delete(session, id, false).await {
+                    Ok(()) => error,
+                    Err(_) => CliError::Outcome(format!("{}; the repository exists without its policy", error.chain())),
+                });
             }
             if wanted.contains_key("LifecyclePolicy") {
                 put_lifecycle(session, id, wanted).await?;
@@ -113,6 +119,24 @@ impl ResourceHandler for Repositories {
                 put_tags(session, change).await?;
             }
             Ok(())
+        })
+    }
+
+    fn obstacles<'a>(
+        &'a self,
+        session: &'a Session,
+        repository: &'a StackResource,
+        _: Pruned<'a>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(async move {
+            let input = ListImagesInput {
+                repository_name: repository.physical_id.clone(),
+                max_results: Some(1),
+                filter: Some(ImagesFilter { image_status: Some("ANY".to_owned()), ..Default::default() }),
+                ..Default::default()
+            };
+            let is_kept = !repository.force && !session.call::<ListImages>(&input).await?.image_ids.is_empty();
+            Ok(Vec::from_iter(is_kept.then(|| "has images, and was applied without EmptyOnDelete".to_owned())))
         })
     }
 

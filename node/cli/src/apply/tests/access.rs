@@ -32,6 +32,9 @@ struct Versions {
 
 impl FakeIam {
     pub(super) fn answer(&mut self, operation: &str, input: &Value) -> Result<Value, &'static str> {
+        if operation == "ListAccessKeys" {
+            return Ok(json!({}));
+        }
         let Some(noun) = ["User", "Role"].into_iter().find(|noun| operation.contains(noun)) else {
             return self.policy(operation, input);
         };
@@ -191,10 +194,9 @@ async fn a_policy_removed_from_the_template_is_detached_and_manual_ones_stay() {
     );
     assert!(context.apply_ok(&without, "").await.starts_with("stack cache\n9 unchanged\n"));
 
-    // A user with a policy from outside the stack cannot be deleted. Everything else is deleted, policies before their
-    // users and roles.
     let error = context.apply("Resources: {}", "--prune").await.unwrap().outcome.unwrap_err().to_string();
-    assert!(error.starts_with("stopped at Machines (AWS::IAM::User machines): DeleteConflict"), "{error}");
+    assert!(error.ends_with("Machines (AWS::IAM::User machines) has the policy by-hand from elsewhere"), "{error}");
+    assert_eq!(context.changes(), Vec::<String>::new());
     context.cluster.lock().unwrap().access.identities.get_mut(&machines).unwrap().inline.clear();
     context.apply_ok("Resources: {}", "--prune").await;
     let cluster = context.cluster.lock().unwrap();

@@ -74,6 +74,7 @@ impl Cluster {
         }
         match operation {
             "GetCallerIdentity" => return Ok(json!({"Account": "123456789012"})),
+            "ListImages" => return Ok(json!({})),
             "GetStack" => {
                 let (version, resources) = self.stacks.get(&text("stackName")).cloned().unwrap_or((0, json!([])));
                 return Ok(json!({"version": version, "resources": resources}));

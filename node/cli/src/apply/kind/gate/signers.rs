@@ -53,12 +53,11 @@ pub(super) fn live_properties(gate: &ScanGate) -> Properties {
 
 /// Removes the differences from `live` that are only a matter of spelling, or that the template does not manage.
 pub(super) fn spell_as_wanted(wanted: &Properties, live: &mut Properties) {
-    let Some(spelled) = wanted.get("Signers") else {
-        live.insert("ReportUnsigned".to_owned(), false.into());
-        return;
-    };
-    if identities(wanted) == identities(live) {
+    if let Some(spelled) = wanted.get("Signers").filter(|_| identities(wanted) == identities(live)) {
         live.insert("Signers".to_owned(), spelled.clone());
+    }
+    if !wanted.contains_key("Signers") && !wanted.contains_key("ReportUnsigned") {
+        live.insert("ReportUnsigned".to_owned(), false.into());
     }
 }
 

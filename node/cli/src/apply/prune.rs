@@ -1,0 +1,94 @@
+//! Decides what happens to the resources that have left a template.
+//!
+//! A prune deletes gates and Denies before the things that they protect. It therefore begins only if it can finish.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_aws::flotilla::StackResource;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::{
+    MAX_CONCURRENT_CALLS,
+    kind::{ResourceKind, policy},
+    plan::{PlanStep, id},
+    supplied,
+    template::Template,
+};
+use crate::{error::CliError, session::Session};
+
+/// A resource that is not in the template, but belongs to the stack or to one of its resources.
+pub(super) struct Orphan {
+    pub(super) resource: StackResource,
+    pub(super) action: OrphanAction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OrphanAction {
+    /// Delete the resource, because of `--prune`.
+    Delete,
+    /// Delete a policy whose user or role stays. This needs no `--prune`.
+    Revoke,
+    /// Remove the resource from the stack without deleting it. This applies if the template retains it, if it existed
+    /// before the stack took it over, or if another stack has it now.
+    Release,
+    /// Keep the resource in the stack until an apply with `--prune`.
+    AwaitPrune,
+    /// Only report the resource, under `--drift`. It is a policy that was added by hand to a user or role of the stack.
+    ReportAdded,
+}
+
+impl OrphanAction {
+    pub(super) fn deletes(self) -> bool {
+        matches!(self, Self::Delete | Self::Revoke)
+    }
+}
+
+/// Returns those of the `known` resources that the steps no longer have.
+pub(super) fn find_orphans(
+    known: &[StackResource],
+    groups: &[Vec<PlanStep>],
+    (template, enabled): (&Template, &BTreeMap<String, &'static ResourceKind>),
+    prune: bool,
+) -> Vec<Orphan> {
+    let wanted = BTreeSet::from_iter(groups.iter().flatten().map(|step| id(&step.resource)));
+    let gone = Vec::from_iter(known.iter().filter(|it| !wanted.contains(&id(it)) && !supplied::is_entry(it)));
+    let gone_ids = BTreeSet::from_iter(gone.iter().map(|it| id(it)));
+    let fate = |resource: &StackResource| {
+        let declared = enabled.get(&resource.logical_id);
+        let is_revoked = policy::holder_of(resource).is_some_and(|holder| match declared {
+            Some(kind) if kind.has_child_kind(&resource.resource_type) => !gone_ids.contains(&holder),
+            _ => wanted.contains(&holder) && !resource.retain && !resource.adopted,
+        });
+        let is_replaced_and_kept =
+            declared.is_some() && template.resources.get(&resource.logical_id).is_some_and(|it| it.keeps_replaced());
+        match prune {
+            _ if is_revoked => OrphanAction::Revoke,
+            false => OrphanAction::AwaitPrune,
+            true if resource.retain || resource.adopted || is_replaced_and_kept => OrphanAction::Release,
+            true => OrphanAction::Delete,
+        }
+    };
+    gone.into_iter().map(|resource| Orphan { resource: resource.clone(), action: fate(resource) }).collect()
+}
+
+pub(super) fn with_action(orphans: &[Orphan], is_chosen: impl Fn(OrphanAction) -> bool) -> Vec<&StackResource> {
+    orphans.iter().filter(|orphan| is_chosen(orphan.action)).map(|orphan| &orphan.resource).collect()
+}
+
+/// Returns a sentence for each reason why the prune must not begin.
+pub(super) async fn obstacles(orphans: &[Orphan], session: &Session) -> Result<Vec<String>, CliError> {
+    let pruned = &with_action(orphans, OrphanAction::deletes);
+    let checks = pruned.iter().filter_map(|resource| {
+        let StackResource { logical_id, resource_type, physical_id, .. } = resource;
+        let check = ResourceKind::find(resource_type)?.handler.obstacles(session, resource, pruned);
+        Some(async move {
+            let found = match check.await {
+                // A caller may have the permission to delete what it cannot list.
+                Err(error) if error.is_not_found() || error.is_access_denied() => Vec::new(),
+                found => found?,
+            };
+            Ok(Vec::from_iter(found.iter().map(|why| format!("{logical_id} ({resource_type} {physical_id}) {why}"))))
+        })
+    });
+    stream::iter(Vec::from_iter(checks)).buffered(MAX_CONCURRENT_CALLS).try_concat().await
+}
