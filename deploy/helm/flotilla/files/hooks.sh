@@ -25,16 +25,16 @@ prepare() {
     if [ -n "${KEYS_SECRET-}" ]; then flotilla chart keys "$KEYS_SECRET" --labels "$LABELS"; fi
 }
 
-# LOGINS has the line "PREFIX SECRET PARAMETER" for each rule with a login.
+# LOGINS has the line "NAME SECRET PARAMETER" for each rule with a login. NAME is its secret in the cluster.
 # RULE_OPTIONS has the line "PREFIX OPTION..." for each rule.
 apply() {
     await_cluster
     set --
-    while read -r prefix secret parameter; do
-        [ -n "$prefix" ] || continue
+    while read -r name secret parameter; do
+        [ -n "$name" ] || continue
         login=/etc/flotilla/logins/$secret
         username=$(cat "$login/username")
-        stored=$(flotilla secret put "helm/$prefix" --username="$username" --password-file "$login/password" --json)
+        stored=$(flotilla secret put "$name" --username="$username" --password-file "$login/password" --json)
         arn=arn:${stored#*\"arn:}
         set -- "$@" --parameter "$parameter=${arn%%\"*}"
     done <<EOF

@@ -16,7 +16,9 @@
     {{- $_ := set $parameters $parameter (dict "Type" "String") }}
     {{- $_ := set $properties "CredentialArn" (dict "Ref" $parameter) }}
     {{- $logins = append $logins . }}
-    {{- $loginLines = append $loginLines (printf "%s %s %s" $prefix . $parameter) }}
+    {{- /* A new upstream's login gets a new secret, or the rule would first send it to the former upstream. */}}
+    {{- $name := printf "helm/%s/%s" $prefix (sha256sum $rule.upstream | trunc 8) }}
+    {{- $loginLines = append $loginLines (printf "%s %s %s" $name . $parameter) }}
   {{- end }}
   {{- $_ := set $resources $id (dict "Type" "AWS::ECR::PullThroughCacheRule" "Properties" $properties) }}
 
