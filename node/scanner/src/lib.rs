@@ -19,6 +19,7 @@ mod pipe;
 mod report;
 pub mod sandbox;
 mod scanner;
+mod system_files;
 mod trivy;
 mod vex;
 mod workspace;

@@ -31,6 +31,8 @@ const REPORT_LIMIT: ByteLen = ByteLen::gib(1);
 /// Maximum number of the operating system's packages whose source and architecture are reported.
 const MAX_PACKAGES: usize = 100_000;
 
+pub(crate) const UNKNOWN_SYSTEM: &str = "Trivy does not know the operating system.";
+
 /// The result of matching an image's packages against the database.
 pub struct Matched {
     pub report: Report,
@@ -108,7 +110,7 @@ pub(crate) fn parse(json: impl Read, now: Timestamp) -> Result<Matched, ScanErro
         Some(_) if read.has_os_packages && os.is_end_of_life => Coverage::EndOfLife,
         Some(_) if read.has_os_packages => Coverage::Full,
         Some(name) => Coverage::Unsupported(format!("Trivy found no list of packages that it supports in {name}.")),
-        None if !os.family.is_empty() => Coverage::Unsupported("Trivy does not know the operating system.".to_owned()),
+        None if !os.family.is_empty() => Coverage::Unsupported(UNKNOWN_SYSTEM.to_owned()),
         None if read.has_language_packages => Coverage::LanguagesOnly,
         None => Coverage::Unsupported("Trivy found neither an operating system nor any package.".to_owned()),
     };

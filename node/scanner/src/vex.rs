@@ -11,18 +11,17 @@ use crate::Matched;
 /// Returns a document with the statements that concern a vulnerability in `matched`, if there are any.
 pub(crate) fn document(documents: &Documents, images: &[VexImage], matched: &Matched) -> Option<Vec<u8>> {
     let architecture = matched.report.platform.as_ref().and_then(|it| it.split('/').nth(1)).unwrap_or_default();
-    let component = |purl: &str| json!({"@id": purl});
     let mut statements = Vec::new();
     for statement in documents.all::<Vex>().flat_map(|(_, vex)| &vex.statements) {
         for (id, vulnerable) in statement.ids.iter().filter_map(|id| matched.purls.get_key_value(id)) {
             let mut products = Vec::new();
-            for (purl, subcomponents) in &statement.products {
-                let subcomponents: Vec<Value> = subcomponents.iter().map(|purl| component(purl)).collect();
+            for (purl, parts) in &statement.products {
                 if !purl.starts_with("pkg:oci/") {
-                    products.push(json!({"@id": purl, "subcomponents": subcomponents}));
-                } else if VexImage::is_named(images, architecture, purl) {
-                    let all = || vulnerable.iter().map(|purl| component(purl)).collect();
-                    products.extend(if subcomponents.is_empty() { all() } else { subcomponents });
+                    products.push(product(purl, parts));
+                } else if VexImage::is_named(images, architecture, purl, statement.suppresses()) {
+                    // Trivy would extend a statement about a bare package to the packages that it depends on.
+                    let alone = |package: &String| product(package, std::slice::from_ref(package));
+                    products.extend(parts.iter().chain(vulnerable.iter().filter(|_| parts.is_empty())).map(alone));
                 }
             }
             statements.extend((!products.is_empty()).then(|| {
@@ -35,4 +34,8 @@ pub(crate) fn document(documents: &Documents, images: &[VexImage], matched: &Mat
     }
     let timestamp = statements.first()?["timestamp"].clone();
     Some(json!({"@context": Vex::CONTEXT, "timestamp": timestamp, "statements": statements}).to_string().into_bytes())
+}
+
+fn product(purl: &str, subcomponents: &[String]) -> Value {
+    json!({"@id": purl, "subcomponents": Vec::from_iter(subcomponents.iter().map(|purl| json!({"@id": purl})))})
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 32;
+pub const MAX_LEVEL: u16 = 33;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -264,6 +264,11 @@ impl Meta {
     /// Whether the deletion of a repository emits events for its images.
     pub(crate) fn reports_deleted_repositories(&self) -> bool {
         self.level >= 32
+    }
+
+    /// Whether the event of a scan with a gap reports a failure.
+    pub(crate) fn reports_scan_gaps(&self) -> bool {
+        self.level >= 33
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

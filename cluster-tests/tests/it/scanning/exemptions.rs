@@ -143,3 +143,59 @@ fn vex_statements_about_a_package_or_an_image_suppress_findings_until_they_are_w
     expect(json!({"CRITICAL": 1, "MEDIUM": 1}), Some("CVE-2023-4911, CVE-2023-45853"));
     assert_eq!(fixture.cluster.sum("flotilla_scan_sboms_total", &[]), 1.0, "the layers must be read only once");
 }
+
+/// Stores a document with one statement about CVE-2023-4911.
+fn state(fixture: &Fixture, status: &str, product: &Value, year: u32) {
+    let statement = json!({"vulnerability": {"name": "CVE-2023-4911"}, "products": [product], "status": status});
+    let (context, at) = ("https://openvex.dev/ns/v0.2.0", format!("{year}-01-01T00:00:00Z"));
+    let file = fixture.cluster.node(0).folder().with_file_name("vex.json");
+    fs::write(&file, json!({"@context": context, "timestamp": at, "statements": [statement]}).to_string()).unwrap();
+    fixture.must(&format!("image vex create of-{year} {}", file.display()));
+}
+
+fn await_pull(fixture: &Fixture, repository: &str, status: u16) {
+    wait_for(&format!("{repository} to answer {status}"), WAIT_TIMEOUT, || {
+        push::root(&fixture.cluster, 0).get(&manifest_path(repository, "latest")).status == status
+    });
+}
+
+#[test]
+fn a_vex_statement_follows_later_indexes_gates_and_statements() {
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let (image, child) = (images::with_old_glibc(1), images::with_old_glibc(2));
+    let index = Image::index(vec![child.clone()]);
+    state(&fixture, "not_affected", &json!({"@id": "pkg:oci/app"}), 2020);
+    state(&fixture, "not_affected", &json!({"@id": format!("pkg:oci/multi@{}", index.digest())}), 2021);
+    for (repository, image) in [(APP, &image), ("team/copy", &image), ("team/multi", &child)] {
+        fixture.scan(repository, image);
+    }
+    fixture.must("gate create team/multi --severity high");
+    await_pull(&fixture, "team/multi", 403);
+    fixture.push("team/multi", &index);
+    await_pull(&fixture, "team/multi", 200);
+
+    fixture.must("gate create team/copy --severity high");
+    await_pull(&fixture, "team/copy", 403);
+    state(&fixture, "not_affected", &json!({"@id": "pkg:deb/debian/libc6"}), 2022);
+    await_pull(&fixture, "team/copy", 200);
+    state(&fixture, "affected", &json!({"@id": "pkg:oci/app?tag=latest"}), 2023);
+    await_pull(&fixture, "team/copy", 403);
+}
+
+#[test]
+fn a_vex_statement_about_a_package_of_an_image_leaves_out_its_dependencies() {
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let package = |name: &str, more: &str| {
+        format!(
+            "Package: {name}\nStatus: install ok installed\nVersion: 2.36-9\nArchitecture: amd64\n\
+                 Maintainer: Debian <packages@lists.debian.org>\nSource: glibc\n{more}\n"
+        )
+    };
+    let status = package("libc6", "") + &package("libc-bin", "Depends: libc6\n");
+    let layer = images::layer(&[("etc/debian_version", "12.1"), ("var/lib/dpkg/status", &status)]);
+    let product = json!({"@id": "pkg:oci/app", "subcomponents": [{"@id": "pkg:deb/debian/libc-bin"}]});
+    state(&fixture, "not_affected", &product, 2020);
+    let found = fixture.scan(APP, &Image::of_layers(1, vec![layer]));
+    let listed = found["imageScanFindings"]["findings"].to_string();
+    assert!(listed.contains("libc6") && !listed.contains("libc-bin"), "{found}");
+}

@@ -58,6 +58,13 @@ fn an_image_that_trivy_cannot_check_is_reported_as_unsupported() {
     let found = ended(&fixture.aws(), "team/python");
     assert_status(&found, "ACTIVE", "only language packages were checked");
     assert_eq!(ids(&found), ["CVE-2020-14343"]);
+
+    // Trivy says nothing about a system that it does not know.
+    let arch = images::layer(&[("usr/lib/os-release", "ID=arch\n")]);
+    let found = fixture.scan("team/arch", &Image::of_layers(1, vec![arch, images::python()]));
+    assert_status(&found, "ACTIVE", "Trivy does not know the operating system");
+    let event = fixture.must("events list --json --limit 5");
+    assert!(event.contains("Its operating system's packages went unchecked"), "{event}");
     let found = fixture.scan("team/unknown", &Image::of_layers(1, vec![fedora.layers()[0].clone(), images::npm()]));
     assert_status(&found, "ACTIVE", "Its operating system's packages went unchecked.");
     assert_eq!(ids(&found), ["CVE-2021-23337"]);

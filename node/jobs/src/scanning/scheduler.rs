@@ -11,7 +11,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Period, Periodic};
 use flotilla_service::SCANNER_WAIT;
-use flotilla_state::{ImageScan, MAX_SCANNED_IMAGES, Op, ScanDetails, ScanFailure, View};
+use flotilla_state::{ImageScan, MAX_SCANNED_IMAGES, Op, ScanDetails, ScanFailure, ScanResult, View};
 use tokio::time::Instant;
 
 use super::{ScanningParts, newest_database, task};
@@ -100,7 +100,7 @@ async fn check(
 /// Queues these images:
 /// - those of gated or continuously scanned repositories that were not matched against the `newest` database;
 /// - those whose scan failed for a reason that may be gone;
-/// - those whose result is from below level 12, or from before a change of the VEX documents.
+/// - those whose result is from below level 12, or from before a change that concerns the VEX documents.
 async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>) -> Result<(), RunError> {
     let vex_version = view.documents.vex_version();
     let is_outdated = |details: Option<ScanDetails>| match details {
@@ -118,14 +118,15 @@ async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>
     if view.documents.has_findings_gates()
         || scanning.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous)
     {
-        let mut after = None;
+        let (mut after, has_vex_about_names) = (None, view.documents.has_vex_about_names());
         loop {
             let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
             let Some(last) = page.last() else { break };
             after = Some(last.name.clone());
             for name in page.into_iter().map(|repository| repository.name) {
                 if scanning.frequency_for(&name, false).0 == ScanFrequency::Continuous || view.is_gated(&name) {
-                    add_due_images(parts, view, &name, scanning.scan_type, newest, &mut due).await?;
+                    let named_since = has_vex_about_names.then(|| last_change_of_gates(view, &name)).flatten();
+                    add_due_images(parts, view, &name, (scanning.scan_type, newest, named_since), &mut due).await?;
                 }
             }
             tokio::task::yield_now().await;
@@ -184,12 +185,20 @@ pub(super) async fn queue(parts: &ScanningParts, mut due: Vec<DueImage>) -> Resu
 /// An image that is due, with the time of its last use.
 type DueImage = (Timestamp, Name, Digest);
 
+fn last_change_of_gates(view: &View, name: &Name) -> Option<Timestamp> {
+    let gates = view.documents.gates_of(&view.names_of(name));
+    let ids =
+        gates.iter().flat_map(|gate| [DocumentId::of::<Gate>, DocumentId::of::<ScanGate>].map(|id| id(&gate.scope)));
+    ids.filter_map(|id| Some(view.documents.record(&id)?.changed_at)).max()
+}
+
+/// Adds the images that were not matched against the `newest` database, and those to which the VEX documents were
+/// applied before `named_since`.
 async fn add_due_images(
     parts: &ScanningParts,
     view: &View,
     name: &Name,
-    scan_type: ScanType,
-    newest: Option<Timestamp>,
+    (scan_type, newest, named_since): (ScanType, Option<Timestamp>, Option<Timestamp>),
     due: &mut Vec<DueImage>,
 ) -> Result<(), RunError> {
     let mut after = None;
@@ -198,7 +207,15 @@ async fn add_due_images(
         let Some(last) = page.last() else { return Ok(()) };
         after = Some(last.digest);
         for image in page.iter().filter(|image| !image.media_type.is_index()) {
-            if view.tables().image_scan(name, &image.digest)?.unwrap_or_default().is_due(Some(scan_type), newest) {
+            let scan = view.tables().image_scan(name, &image.digest)?.unwrap_or_default();
+            let is_outdated = |result: ScanResult| {
+                result.details.is_some_and(|it| it.vex_version.is_some()) && Some(result.completed_at) < named_since
+            };
+            if scan.is_due(Some(scan_type), newest)
+                || named_since.is_some()
+                    && is_settled(&scan)
+                    && view.tables().scan(&image.digest)?.and_then(|record| record.result).is_some_and(is_outdated)
+            {
                 due.extend(entry(view, name.clone(), image)?);
             }
         }

@@ -97,9 +97,10 @@ pub(super) async fn run(
         None => None,
     };
     let proven: Vec<Name> = repositories.iter().filter(|it| it.1.is_none()).map(|(name, _)| name.clone()).collect();
+    let images = vex_images(&parts.view.load(), &digest, &proven)?;
     let (mut result, mut unstored) = (None, None);
     if !proven.is_empty() {
-        match Box::pin(task.scan(&proven, previous.as_ref(), old_report.as_ref())).await {
+        match Box::pin(task.scan((&proven, &images), previous.as_ref(), old_report.as_ref())).await {
             Ok(scanned) => {
                 alerts::report_findings(parts, &digest, &proven, old_report.as_deref(), &scanned.report).await?;
                 unstored = scanned.unstored.map(|scan| (scan, scanned.result.completed_at));
@@ -129,8 +130,11 @@ pub(super) async fn run(
             Err(failure) => tracing::warn!(%digest, reason = failure.reason, "failed to store the SBOM of an image"),
         }
     }
-    // The scheduler skips a running scan when the VEX documents change.
-    if details.and_then(|it| it.vex_version).is_some_and(|used| used != parts.view.load().documents.vex_version()) {
+    // A running scan is not queued again when the VEX documents change, or the facts by which they name an image.
+    if let Some(used) = details.and_then(|it| it.vex_version)
+        && (used != parts.view.load().documents.vex_version()
+            || used != (0, 0) && images != vex_images(&parts.view.load(), &digest, &proven)?)
+    {
         parts.group.propose(Op::RescanImages(proven.into_iter().map(|name| (name, digest)).collect())).await?;
     }
     Ok(TaskEnd::Recorded)
@@ -168,7 +172,7 @@ impl<'a> Task<'a> {
     /// read.
     async fn scan(
         &mut self,
-        repositories: &[Name],
+        (repositories, images): (&[Name], &[VexImage]),
         previous: Option<&ScanResult>,
         old_report: Option<&Arc<Report>>,
     ) -> Result<Scanned<'a>, NotScanned> {
@@ -185,15 +189,18 @@ impl<'a> Task<'a> {
             let result = ScanResult { completed_at: clock.now(), ..previous.clone() };
             return Ok(Scanned { result, report: report.clone(), unstored: None });
         }
-        let ((scan, matched), reused) = match self.match_analysis(analysis).await? {
+        let ((scan, mut matched), reused) = match self.match_analysis(analysis).await? {
             Some(found) => (found, previous),
             None => (self.match_layers(repositories).await?, None),
         };
+        // Only the layers show an operating system that Trivy does not know.
+        if let Some(previous) = reused.filter(|_| matched.coverage == Coverage::LanguagesOnly) {
+            matched.coverage.clone_from(&previous.coverage);
+        }
         let mut details = reused.and_then(|previous| previous.details).unwrap_or_default();
         details.has_unchecked_jars |= self.claim.has_jars && self.scanner.database(DatabaseKind::Java).is_none();
         details.vex_version = (!matched.report.findings.is_empty()).then_some(vex_version);
-        let images = vex_images(&view, &self.claim.digest, repositories).map_err(|error| not_stored(&error))?;
-        let matched = scan.complete(matched, &view.documents, &images).await;
+        let matched = scan.complete(matched, &view.documents, images).await;
         let Matched { report, coverage, is_truncated, .. } = matched.map_err(|error| self.failure(&error, true))?;
         let report = Arc::new(for_storage(report, old_report.map(Arc::as_ref), &view));
         let report_blob = match previous {
@@ -289,6 +296,10 @@ impl<'a> Task<'a> {
                 // A layer broke off, or Trivy opened one twice. Neither can happen with copies.
                 Err(_) => piped.clear(),
                 Ok(Err(ScanError::Failed(why))) if !piped.is_empty() && why.contains("no such file") => piped.clear(),
+                Ok(Ok(matched)) if matched.coverage == Coverage::LanguagesOnly => match piped.is_empty() {
+                    true => return Ok(scan.look_for_system(matched, &self.manifest).await.map(|it| (scan, it))),
+                    false => piped.clear(),
+                },
                 Ok(outcome) => return Ok(outcome.map(|matched| (scan, matched))),
             }
         }

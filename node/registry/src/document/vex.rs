@@ -29,7 +29,7 @@ pub struct VexStatement {
 }
 
 /// An image of one repository, as a statement can name it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VexImage {
     /// The image's digest, and those of the indexes that list it.
     pub digests: Vec<Digest>,
@@ -60,6 +60,10 @@ impl Vex {
 }
 
 impl VexStatement {
+    pub fn suppresses(&self) -> bool {
+        STATUSES[..2].contains(&self.status.as_str())
+    }
+
     fn parse(statement: &Value, document: &Value) -> Result<Self, &'static str> {
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let purl = |component: &Value| {
@@ -95,9 +99,9 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 impl VexImage {
     /// Returns whether `purl`, such as `pkg:oci/app@sha256:…`, names a manifest that all of `images` have.
     ///
-    /// Repositories share the manifest's report. So a name without a digest must fit every gated one: otherwise a copy
-    /// under that name would open the gates of the others.
-    pub fn is_named(images: &[Self], architecture: &str, purl: &str) -> bool {
+    /// A doubt is decided against the image. Repositories share the manifest's report, so a name that `suppresses` must
+    /// fit every gated one: otherwise a copy under that name would open the gates of the others.
+    pub fn is_named(images: &[Self], architecture: &str, purl: &str, suppresses: bool) -> bool {
         let purl = percent_decode_str(purl).decode_utf8_lossy();
         let (path, qualifiers) = purl.split_once('?').unwrap_or((&purl, ""));
         let qualifiers = || qualifiers.split('&').filter_map(|qualifier| qualifier.split_once('='));
@@ -110,10 +114,13 @@ impl VexImage {
         let fits_name = |name: &Name| {
             let is_url = |url: &str| url.split_once('/').is_some_and(|(_host, path)| path == name.as_str());
             path.strip_prefix("pkg:oci/") == name.as_str().rsplit('/').next()
-                && qualifiers().all(|(key, value)| key == "arch" || key == "repository_url" && is_url(value))
+                && qualifiers().all(|(key, value)| match key {
+                    "repository_url" => is_url(value),
+                    _ => key == "arch" || !suppresses,
+                })
         };
         let fits = |image: &Self| image.names.iter().any(fits_name);
-        images.iter().any(fits) && images.iter().filter(|image| image.is_gated).all(fits)
+        images.iter().any(fits) && images.iter().filter(|image| image.is_gated && suppresses).all(fits)
     }
 }
 
@@ -121,6 +128,22 @@ impl Documents {
     /// Returns a value that changes with every change of the VEX documents: their number and their highest revision.
     pub fn vex_version(&self) -> (u64, u64) {
         self.all::<Vex>().fold((0, 0), |(count, highest), (record, _)| (count + 1, highest.max(record.revision)))
+    }
+
+    /// Returns whether a statement names an image without its digest. Such a statement depends on the gates.
+    pub fn has_vex_about_names(&self) -> bool {
+        self.images_in_vex().any(|purl| !purl.contains('@'))
+    }
+
+    pub fn has_vex_about(&self, image: &Digest) -> bool {
+        let text = image.to_string();
+        let hex = text.split_once(':').unwrap_or_default().1;
+        self.images_in_vex().any(|purl| purl.contains(hex))
+    }
+
+    fn images_in_vex(&self) -> impl Iterator<Item = &str> {
+        let products = self.all::<Vex>().flat_map(|(_, vex)| &vex.statements).flat_map(|statement| &statement.products);
+        products.map(|(purl, _)| purl.as_str()).filter(|purl| purl.starts_with("pkg:oci/"))
     }
 }
 
@@ -166,7 +189,10 @@ mod tests {
             ("pkg:oci/app?tag=v1", false),
             ("pkg:oci/copy", false),
         ] {
-            assert_eq!(VexImage::is_named(&images, "amd64", purl), expected, "{purl}");
+            assert_eq!(VexImage::is_named(&images, "amd64", purl, true), expected, "{purl}");
+        }
+        for (purl, expected) in [("pkg:oci/app?tag=v1", true), ("pkg:oci/copy", true), ("pkg:oci/other", false)] {
+            assert_eq!(VexImage::is_named(&images, "amd64", purl, false), expected, "{purl}");
         }
     }
 }

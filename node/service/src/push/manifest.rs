@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest, ImageTooLarge, Manifest, MediaType, Name, Reference, Tag, Walk};
 use flotilla_registry::{Refusal, access::Action, image::Provenance, replica::ManifestNote};
-use flotilla_state::{Arrival, Op, Outcome, PART_LIMIT, PushImage, View};
+use flotilla_state::{Arrival, MAX_SCANNED_IMAGES, Op, Outcome, PART_LIMIT, PushImage, View};
 use tokio::time::timeout;
 
 use super::{Push, PushError};
@@ -185,7 +185,8 @@ impl Push {
             secured => secured?,
         }
         self.sync_blobs(repository, &manifest).await?;
-        let (media_type, subject) = (manifest.media_type.clone(), manifest.subject.map(|subject| subject.digest));
+        let (media_type, subject) =
+            (manifest.media_type.clone(), manifest.subject.as_ref().map(|subject| subject.digest));
         let mut push = PushImage {
             repository: repository.clone(),
             incarnation,
@@ -203,7 +204,23 @@ impl Push {
             known &= was_known;
             skipped_tags.extend(push.tag.take().filter(|_| !has_tag));
         }
+        if !known && media_type.is_index() && self.view.load().documents.has_vex_about(&digest) {
+            self.rescan_children(repository, &manifest).await?;
+        }
         Ok(Pushed { digest, media_type, subject, known, skipped_tags })
+    }
+
+    /// Applies the VEX statements about a new index to those of its images that were scanned before it arrived.
+    async fn rescan_children(&self, repository: &Name, index: &Manifest) -> Result<(), ServiceError> {
+        let mut scanned = Vec::new();
+        for child in index.child_digests() {
+            let scan = self.view.load().tables().image_scan(repository, &child)?;
+            scanned.extend(scan.filter(|scan| scan.has_result).map(|_| (repository.clone(), child)));
+        }
+        for batch in scanned.chunks(MAX_SCANNED_IMAGES) {
+            self.proposer.propose_as_node(Op::RescanImages(batch.to_vec())).await?;
+        }
+        Ok(())
     }
 
     /// Records the image. Returns whether that changed nothing, and whether the image has the push's tag.

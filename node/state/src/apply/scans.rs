@@ -280,7 +280,10 @@ impl Applier<'_, '_> {
     ) -> Result<(), StoreError> {
         if let Some(PendingScan::Requested(scan_type)) = scan.pending.take() {
             let (counts, failure) = match &outcome {
-                Ok(result) => (result.counts(scan_type), result.unsupported(scan_type)),
+                Ok(result) => {
+                    let gap = result.gap(scan_type).filter(|_| self.meta.reports_scan_gaps());
+                    (result.counts(scan_type), result.unsupported(scan_type).or(gap))
+                }
                 Err(failure) => (Default::default(), Some(failure.reason.clone())),
             };
             let (repository, tags) = (name.clone(), self.tables().known_tags(name, digest)?);

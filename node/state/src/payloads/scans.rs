@@ -221,7 +221,9 @@ impl ImageScan {
     /// `continuous` is the scan type, if a rule or a gate requires that the image always has a current scan.
     pub fn is_due(&self, continuous: Option<ScanType>, newest: Option<Timestamp>) -> bool {
         let is_new = continuous.is_some_and(|scan_type| self.requested_at(scan_type).is_none());
-        let follows_database = self.failure.as_ref().map_or(continuous.is_some(), |failure| failure.is_temporary);
+        // If an image has had a result, its failure may be the fault of a database.
+        let follows_database = continuous.is_some() && (self.has_result || self.failure.is_none())
+            || self.failure.as_ref().is_some_and(|failure| failure.is_temporary);
         let is_retried = self.failure.is_some() && self.failures < MAX_FAILURES;
         self.pending.is_none() && (is_new || is_retried || follows_database && self.database < newest)
     }

@@ -11,7 +11,10 @@ use flotilla_registry::{
 };
 
 use super::recount;
-use crate::{FinishScan, Op, Reply, ScanBlob, ScanFiles, ScanResult, ScannerRecord, UsageReport, tests::support::*};
+use crate::{
+    FinishScan, ImageScan, Op, Reply, ScanBlob, ScanFailure, ScanFiles, ScanResult, ScannerRecord, UsageReport,
+    tests::support::*,
+};
 
 /// Returns a result whose SBOM is blob 100 and whose report is the blob `report`.
 pub(super) fn result(report: u8) -> ScanResult {
@@ -181,4 +184,12 @@ fn a_gate_queues_imports_under_both_spellings_and_remembers_the_counts_of_delete
     assert_eq!(queue(&world), [second.digest, first.digest]);
     run(&mut world, Op::ExpediteScan { repository: name("hub/b"), digest: first.digest }).unwrap();
     assert_eq!(queue(&world), [first.digest, second.digest]);
+}
+
+#[test]
+fn a_failed_recheck_is_repeated_with_the_next_database_unless_the_image_never_had_a_result() {
+    let failure = Some(ScanFailure::new("Trivy failed", false));
+    let failed = ImageScan { failure, failures: 9, requested_at: [Some(START); 2], ..ImageScan::default() };
+    let is_due = |has_result| ImageScan { has_result, ..failed.clone() }.is_due(Some(ScanType::Basic), Some(START));
+    assert_eq!([true, false].map(is_due), [true, false]);
 }
