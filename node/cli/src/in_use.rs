@@ -116,7 +116,15 @@ async fn list(name: &str, session: &Session) -> Result<Report, CliError> {
         rows.extend((used.more_workloads > 0).then(|| row(format!("+{}", used.more_workloads), "-".to_owned())));
     }
     let mut report = session.report(&found, || table(["TAGS", "DIGEST", "CLUSTER", "WORKLOAD", "STATE"], rows));
-    report.notes.extend(found.uses.is_empty().then(|| "only clusters that run a reporter are covered".to_owned()));
+    if found.uses.is_empty() {
+        report.notes.push("only clusters that run a reporter are covered".to_owned());
+        // A pod may still run under a tag that has moved or is deleted.
+        if !first_uses(session, &repository, &ImageIdentifier::default()).await.is_empty() {
+            report
+                .notes
+                .push(format!("other images of {repository} are in use: name the repository alone to see them"));
+        }
+    }
     let outdated = outdated_uses_warning(found.outdated_clusters);
     report.notes.extend(outdated.map(|text| format!("{WARNING}{text}")));
     Ok(report)

@@ -52,7 +52,9 @@ fn lifecycle_rules_spare_a_running_image_whose_tag_has_moved_and_a_deletion_warn
     push::image(&node, "app", "v0", &idle);
     push::image(&node, "app", "v1", &newest);
     let pod = [used("web", "lb.example.com/app:v1", Some(format!("lb.example.com/app@{}", running.digest())))];
-    assert_eq!(report(&reporter, true, &pod)["marked"], 1);
+    assert_eq!(report(&reporter, true, &pod)["marked"], 2, "the pod's successor would pull the tag's new image");
+    assert!(run(&cluster, "in-use list app:v1").contains("no pod"));
+    assert!(run(&cluster, "in-use list app:v0").contains("other images of app are in use"));
 
     // A node may write on its own at any time, so not every attempt finds the log unchanged.
     let applied = || root.flotilla("GetStatus", &json!({}))["raft"]["lastApplied"].take();
@@ -114,8 +116,10 @@ fn names_map_as_in_a_pull_and_a_denied_repository_counts_as_unknown() {
     let (root, host) = (cluster.aws(0), cluster.node(0).host());
     hub.put("library/app", "v1", &image);
     create_rule(&root, "docker-hub", DOCKER_HUB);
-    run(&cluster, "rule set docker-hub --mirror");
     pull(&client(cluster.node(0)), APP, "v1", &image);
+    // podman's `location` and containerd's `override_path` need no `--mirror`.
+    assert_eq!(report(&root, false, &[used("short", "app:v1", None)])["marked"], 1);
+    run(&cluster, "rule set docker-hub --mirror");
     let absent = format!("sha256:{}", "0".repeat(64));
     let images = [
         used("short", "app:v1", Some(absent.clone())),

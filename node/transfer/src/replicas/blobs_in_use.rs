@@ -3,33 +3,46 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
-use flotilla_base::store::StoreError;
+use flotilla_base::{LogIndex, store::StoreError};
 use flotilla_oci::{Digest, Name};
 use flotilla_state::{Reporter, Tables, View};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-/// The set is rebuilt this often by state time, because a marked image can gain children and signatures.
-const REBUILD_INTERVAL_MS: u64 = 60_000;
-
-/// The period of state time in which a set was built, and each reporter's revision.
-type Version = (u64, Vec<(String, u64)>);
+/// A marked image can gain children and signatures, so the set is rebuilt after any change of the state. To bound that
+/// work, it lasts for this time per blob, but at most for [`MAX_AGE`].
+const AGE_PER_BLOB: Duration = Duration::from_micros(200);
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The set of blobs in use. It is built only when eviction asks, because that reads every marked manifest.
 #[derive(Default)]
-pub(crate) struct BlobsInUse(Mutex<(Version, Arc<BTreeSet<Digest>>)>);
+pub(crate) struct BlobsInUse(Mutex<Option<Built>>);
+
+struct Built {
+    blobs: Arc<BTreeSet<Digest>>,
+    /// The revision of each reporter.
+    revisions: Vec<(String, u64)>,
+    applied: LogIndex,
+    lasts_until: Instant,
+}
 
 impl BlobsInUse {
     pub(crate) fn get(&self, view: &View) -> Result<Arc<BTreeSet<Digest>>, StoreError> {
         let reporters = view.tables().reporters()?;
         let revisions = reporters.iter().map(|reporter| (reporter.cluster.clone(), reporter.revision)).collect();
-        let version = (view.meta.time.0 / REBUILD_INTERVAL_MS, revisions);
         let mut known = self.0.lock();
-        if known.0 != version {
-            *known = (version, Arc::new(collect(view.tables(), &reporters)?));
+        let is_current = |built: &&Built| built.applied == view.applied || Instant::now() < built.lasts_until;
+        if let Some(built) = known.as_ref().filter(is_current).filter(|built| built.revisions == revisions) {
+            return Ok(built.blobs.clone());
         }
-        Ok(known.1.clone())
+        let blobs = Arc::new(collect(view.tables(), &reporters)?);
+        let age = AGE_PER_BLOB.saturating_mul(blobs.len().try_into().unwrap_or(u32::MAX)).min(MAX_AGE);
+        *known =
+            Some(Built { blobs: blobs.clone(), revisions, applied: view.applied, lasts_until: Instant::now() + age });
+        Ok(blobs)
     }
 }
 

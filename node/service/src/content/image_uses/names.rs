@@ -62,15 +62,14 @@ pub(super) fn resolve(
         };
         // Once its repository is deleted, a name with an unknown host no longer counts as this registry's.
         let mut found = BTreeSet::from_iter(if by_mark { stored_in(image.name.clone())? } else { None });
-        match pull.map(namespace, &image.name) {
-            Err(ServiceError::Unmapped(_)) => {}
-            target => found.extend(
-                view.rules
-                    .spellings(&target?.repository)
-                    .into_iter()
-                    .find_map(|name| stored_in(name).transpose())
-                    .transpose()?,
-            ),
+        let repository = match (pull.map(namespace, &image.name), &image.host) {
+            // An engine can put a rule's prefix before the name, and then needs no mirror.
+            (Err(ServiceError::Unmapped(_)), Some(host)) => pull.unmirrored_cache(host, &image.name, reference)?,
+            (Err(ServiceError::Unmapped(_)), None) => None,
+            (target, _) => Some(target?.repository),
+        };
+        for name in repository.iter().flat_map(|repository| view.rules.spellings(repository)) {
+            found.extend(stored_in(name)?);
         }
         let Some(host) = &image.host else { return Ok(found) };
         for settings in migrations.iter().filter(|it| it.host == *host && it.mode == RunMode::Copy) {
@@ -104,22 +103,23 @@ pub(super) fn resolve(
             }
             Ok(BTreeSet::new())
         };
-        let mut found = find_used(false)?;
+        let found = find_used(false)?;
         if found.is_empty() {
             unknown.push(at);
             for image in find_used(true)? {
                 add_workloads(marks.entry(image).or_default(), workloads.clone(), more_workloads);
             }
         }
-        // The workload's next pod would pull the name. That matters if it is pinned, or if what runs is not stored.
-        if let Some(named) =
-            named.filter(|named| running.is_some() && (found.is_empty() || named.reference.tag().is_none()))
-        {
-            workloads.iter_mut().for_each(|workload| workload.is_running &= !found.is_empty());
-            found.extend(find(&named, &named.reference, false)?);
+        for image in &found {
+            add_workloads(marks.entry(image.clone()).or_default(), workloads.clone(), more_workloads);
         }
-        for image in found {
-            add_workloads(marks.entry(image).or_default(), workloads.clone(), more_workloads);
+        // The workload's next pod would pull the name. The runtime may also report another name for the same image.
+        if let Some(named) = named.filter(|_| running.is_some()) {
+            let is_running = !found.is_empty() && named.reference.tag().is_none();
+            workloads.iter_mut().for_each(|workload| workload.is_running &= is_running);
+            for image in find(&named, &named.reference, false)? {
+                add_workloads(marks.entry(image).or_default(), workloads.clone(), more_workloads);
+            }
         }
     }
     Ok((marks, unknown))
