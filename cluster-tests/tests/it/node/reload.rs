@@ -96,6 +96,15 @@ fn edits_that_no_restart_would_apply_are_warnings() {
     site.write("");
     reload(&node);
     assert!(!says(&node, "node.zone"));
+
+    let passphrase = site.config().with_file_name("passphrase");
+    fs::write(&passphrase, "a passphrase that is long enough").unwrap();
+    site.write(&format!("[backup]\npassphrase_file = '{}'", passphrase.display()));
+    reload(&node);
+    assert!(!says(&node, "backup.passphrase_file"));
+    fs::write(&passphrase, "").unwrap();
+    reload(&node);
+    assert!(says(&node, "backup.passphrase_file"));
 }
 
 #[test]

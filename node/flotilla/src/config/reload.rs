@@ -77,6 +77,8 @@ pub(crate) struct LiveParts<'a> {
 struct Loaded {
     config: Config,
     values: ConfigValues,
+    /// The problems that did not refuse a reload, because the former configuration has them too.
+    problems: Vec<String>,
 }
 
 #[derive(Clone)]
@@ -97,7 +99,8 @@ impl Reloader {
     pub(crate) fn load(path: Option<PathBuf>, variables: Variables) -> Result<(Config, Self), super::ConfigError> {
         let version = volume_version(path.as_deref());
         let (config, values) = Config::load(path.as_deref(), &variables)?;
-        let (started, variables) = (Arc::new(Loaded { config: config.clone(), values }), Arc::new(variables));
+        let (started, variables) =
+            (Arc::new(Loaded { config: config.clone(), values, problems: Vec::new() }), Arc::new(variables));
         Ok((config, Self { path, variables, accepted: started.clone(), started, version, retry_at: None }))
     }
 
@@ -162,18 +165,20 @@ impl Reloader {
             return Err(format!("{} is not a regular file, so it cannot be read again", path.display()));
         }
         let (config, values) = Config::load(self.path.as_deref(), &self.variables).map_err(|error| causes(&error))?;
-        let mut problems = runtime.block_on(config.problems());
+        let problems_of =
+            |config: &Config| Vec::from_iter(runtime.block_on(config.problems()).into_iter().map(|it| it.text));
+        let problems = problems_of(&config);
         if !problems.is_empty() {
             // A problem that the node already lives with must not hold up an urgent change of another key.
-            let known = runtime.block_on(self.accepted.config.problems());
-            problems.retain(|problem| known.iter().all(|known| known.text != problem.text));
-        }
-        if !problems.is_empty() {
-            return Err(Vec::from_iter(problems.into_iter().map(|problem| problem.text)).join("; "));
+            let known = problems_of(&self.accepted.config);
+            let new = Vec::from_iter(problems.iter().filter(|problem| !known.contains(problem)).cloned());
+            if !new.is_empty() {
+                return Err(new.join("; "));
+            }
         }
         let hosts = upstreams.load_hosts(config.upstream_with_plain_hosts());
         let hosts = hosts.map_err(|error| format!("upstream: {}", causes(&error)))?;
-        let new = Arc::new(Loaded { config, values });
+        let new = Arc::new(Loaded { config, values, problems });
         let listeners = self.running_with(&new).parse()?.api_config();
         listeners.check().map_err(|error| format!("these changes of [http] need a restart: {}", causes(&error)))?;
         Ok((new, listeners, hosts))
@@ -198,6 +203,8 @@ impl Reloader {
         for name in self.accepted.values.hiding_variables(&self.started.values) {
             warnings.push(format!("ignores a change of its file, because the variable {name} overrides that key"));
         }
+        warnings
+            .extend(self.accepted.problems.iter().map(|text| format!("cannot use all its settings: {}", shown(text))));
         warnings
     }
 }
