@@ -6,3 +6,4 @@ mod fixture;
 mod objects;
 mod skipped_blobs;
 mod switching;
+mod wrong_endpoint;

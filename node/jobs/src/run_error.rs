@@ -23,7 +23,10 @@ pub(crate) enum RunError {
     OtherBucketUrl { own: String, used: String },
     #[error("it reaches another bucket than node '{0}' under the same URL; check its endpoint and its credentials")]
     ForeignBucket(String),
-    #[error("it finds none of the cluster's objects, and node '{0}' has yet to confirm their loss; check its endpoint")]
+    #[error(
+        "it finds none of the cluster's objects, and node '{0}' has yet to confirm their loss; check its endpoint, \
+         and remove the nodes that are gone for good"
+    )]
     UnconfirmedLoss(String),
     #[error("the bucket has lost objects, so the disks keep their copies until all objects have been checked")]
     ObjectsMissing,
