@@ -34,10 +34,6 @@ fn a_platform_is_found_in_nested_indexes_and_in_its_plainest_variant() {
     assert!(said.contains(index.children[1].digest()), "{said}");
     site.push("app", "nested", &Image::index(vec![index, Image::index(vec![Image::oci_for("arm64", 3, &[9])])]));
     site.run("cache warm app:nested --platform linux/arm64");
-    site.push("app", "one", &Image::oci(4, &[9]));
-    site.run("cache warm app:one --platform linux/amd64");
-    let lacking = site.command("cache warm app:one --platform linux/arm64").output().unwrap();
-    assert!(!lacking.status.success() && format!("{lacking:?}").contains("but for linux/amd64"), "{lacking:?}");
 }
 
 #[test]

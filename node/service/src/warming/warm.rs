@@ -46,8 +46,6 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 const MAX_CONCURRENT_COPIES: usize = 8;
 /// Maximum number of images whose last progress is kept for the list of rollouts.
 const MAX_RECENT: usize = 32;
-/// Maximum bytes of a config that are read to find its platform.
-const MAX_CONFIG_BYTES: usize = 1 << 20;
 
 /// Warms one image at a time for a caller, by pulling it with that caller's permissions.
 pub struct Warmer {
@@ -269,9 +267,6 @@ impl Warmer {
     ) -> Result<Option<&'static str>, ServiceError> {
         let (mut image, mut walk, mut offered, mut foreign) = (image, Walk::default(), Vec::new(), BTreeSet::new());
         let mut attached = BTreeSet::new();
-        if !platforms.is_empty() {
-            offered.extend(self.platform_of(permit, target, &image).await?);
-        }
         loop {
             let manifest = Manifest::parse(Some(&image.media_type.0), &image.bytes)
                 .map_err(|_| ServiceError::Unexpected("a manifest that is served"))?;
@@ -323,26 +318,6 @@ impl Warmer {
             }
         }
         Ok(skipped)
-    }
-
-    /// Returns the platform that the config of a lone image names. An index and an artifact have none.
-    async fn platform_of(
-        &self,
-        permit: Permit<'_>,
-        target: &Target,
-        image: &ServedManifest,
-    ) -> Result<Option<Platform>, ServiceError> {
-        let config =
-            Manifest::parse(Some(&image.media_type.0), &image.bytes).ok().and_then(|it| it.blobs.into_iter().next());
-        let Some(config) = config.filter(|config| config.media_type.is_image_config()) else { return Ok(None) };
-        let (mut stream, mut json) =
-            (self.pull.blob(permit, target, &config.digest).await?.blob.into_stream(), Vec::new());
-        while json.len() < MAX_CONFIG_BYTES
-            && let Some(Ok(chunk)) = stream.chunk().await
-        {
-            json.extend(chunk);
-        }
-        Ok(serde_json::from_slice::<Platform>(&json).ok().and_then(|platform| platform.to_string().parse().ok()))
     }
 
     /// Imports an attestation, fetches its blobs, and returns them.
