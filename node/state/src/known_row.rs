@@ -1,18 +1,23 @@
 use bytes::Bytes;
-use flotilla_base::store::{StoreError, Table};
+use flotilla_base::{
+    NodeId,
+    store::{StoreError, Table},
+};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Settings,
     document::{DocumentRecord, Family},
 };
 
-use crate::{BlobRecord, KeyShare, Meta, format::*};
+use crate::{BlobRecord, KeyShare, Meta, Promotion, format::*};
 
 /// A decoded row of the replicated state, for backup tools that read rows without opening a store. Only the kinds of
 /// rows that those tools need are decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupRow {
     Meta(Meta),
+    /// The node whose promotion began the cluster epoch.
+    Promoted(NodeId),
     Settings(Settings),
     /// The record that a repository contains an image.
     Image,
@@ -41,6 +46,7 @@ impl BackupRow {
     pub fn read(table: Table, key: &[u8], row: &Bytes) -> Result<Self, StoreError> {
         Ok(match table {
             META if key == KEY_META => Self::Meta(decode_row(table, row)?),
+            META if key == KEY_PROMOTION => Self::Promoted(decode_row::<Promotion>(table, row)?.node),
             SETTINGS => Self::Settings(decode_row(table, row)?),
             IMAGES => Self::Image,
             MANIFEST_BYTES => Self::Manifest(read_digest(table, key)?, decode_verbatim(table, row)?),

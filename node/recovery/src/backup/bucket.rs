@@ -12,6 +12,7 @@
 //! - Nothing is overwritten, and no name is used twice.
 //! - A run confirms its turn after it has written into its folder, and before it writes its index. Every later run
 //!   therefore sees it, and takes a higher number. A late index cannot hide a newer one.
+//! - The turn does not exclude the other side of a promotion, so a run reads the newest index again before its own.
 //! - A run deletes only after its index is written and its turn confirmed again, and nothing of a later run. One that
 //!   fails before it has sent its index deletes only files that have its own name.
 //! - A run relies only on copies that a listed backup needs, or that are newer than the last index. A deletion of any
@@ -239,7 +240,7 @@ impl Writer for BucketWriter {
         let (machine, lacks_majority) = (&self.set.storage.machine, download.new.lacks_majority);
         let mut file = machine.temporary_file()?;
         download.run(|part| file.write_all(part).map_err(machine.scratch_error())).await?;
-        backup.cluster_epoch = order::epoch_of(&file);
+        (backup.cluster_epoch, backup.promoted_node) = order::epoch_of(Some(&file));
         order::check_is_current(&self.set, backup, lacks_majority)?;
         (backup.run, backup.number) = (Some(self.run), self.set.index.next_number(backup.log_index));
         BackupState::open(file, self.set.storage.location.join(&backup.state()))
@@ -301,6 +302,12 @@ impl Writer for BucketWriter {
     }
 
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
+        if let Some(now) = BackupSet::read(&self.set.storage).await? {
+            order::check_is_current(&now, &backup, false)?;
+            if now.backups().last().and_then(|newest| newest.run) > Some(self.run) {
+                return Err(BackupError::Overtaken);
+            }
+        }
         self.set.index.backups.push(backup);
         self.dropped = self.set.index.drop_older(self.keep).len() as u64;
         let index = self.set.index.encode();

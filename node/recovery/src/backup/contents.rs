@@ -206,7 +206,11 @@ impl BackupState {
                     }
                 }
                 BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
-                BackupRow::Key(_) | BackupRow::KeyShares(..) | BackupRow::Bucket(_) | BackupRow::Other => {}
+                BackupRow::Key(_)
+                | BackupRow::KeyShares(..)
+                | BackupRow::Bucket(_)
+                | BackupRow::Promoted(_)
+                | BackupRow::Other => {}
             }
         }
         match meta {

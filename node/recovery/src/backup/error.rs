@@ -73,6 +73,13 @@ pub(crate) enum BackupError {
     )]
     EarlierEpoch { node: u64, backup: u64 },
     #[error(
+        "no backup was made: two nodes were promoted separately, and the newest backup here is of the other one's \
+         cluster. Keep one of the two clusters, and use a separate location for this one"
+    )]
+    OtherPromotion,
+    #[error("no backup was made, because one that began later has ended first: try again")]
+    Overtaken,
+    #[error(
         "no backup was made: this node reaches no majority, and its state (entry {node}) is older than the folder's \
          newest backup (entry {backup}). Back up another node, or use a separate folder"
     )]

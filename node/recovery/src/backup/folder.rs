@@ -151,7 +151,7 @@ impl FolderWriter {
         hash: blake3::Hash,
         lacks_majority: bool,
     ) -> Result<(), BackupError> {
-        backup.cluster_epoch = File::open(&file.path).ok().as_ref().and_then(order::epoch_of);
+        (backup.cluster_epoch, backup.promoted_node) = order::epoch_of(File::open(&file.path).ok().as_ref());
         order::check_is_current(&self.set, backup, lacks_majority)?;
         let mut at_index = self.set.backups().iter().filter(|other| other.log_index == backup.log_index);
         let is_same = |other: &&BackupEntry| {

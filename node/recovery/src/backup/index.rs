@@ -65,6 +65,9 @@ pub(super) struct BackupEntry {
     pub(super) number: Option<u32>,
     #[serde(default)]
     pub(super) cluster_epoch: Option<u64>,
+    /// The id of the node whose promotion began the epoch. Two nodes that are promoted separately get the same epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) promoted_node: Option<String>,
     /// The time of the backup's state, in milliseconds since the Unix epoch.
     pub(super) taken_at_ms: Timestamp,
     pub(super) state_in_bytes: u64,

@@ -48,16 +48,22 @@ impl EntryName {
     }
 }
 
-/// Reads the cluster epoch from a state file. Returns `None` if the file cannot be read.
-pub(super) fn epoch_of(state: &File) -> Option<u64> {
-    let mut rows = StateRows::over(state).ok()?;
-    loop {
-        for (table, key, row) in &rows.page().ok()?? {
-            if let Ok(BackupRow::Meta(meta)) = BackupRow::read(*table, key, row) {
-                return Some(meta.cluster_epoch.0);
+/// Reads the cluster epoch from a state file, and the id of the node that began it. Returns neither if the file cannot
+/// be read.
+pub(super) fn epoch_of(state: Option<&File>) -> (Option<u64>, Option<String>) {
+    let (mut rows, mut found) = (state.and_then(|state| StateRows::over(state).ok()), None);
+    while let Some(Ok(Some(page))) = rows.as_mut().map(StateRows::page) {
+        for (table, key, row) in &page {
+            match (BackupRow::read(*table, key, row), found) {
+                (Ok(BackupRow::Meta(meta)), _) => found = Some((*table, meta.cluster_epoch.0)),
+                // This row follows the other in the same table.
+                (Ok(BackupRow::Promoted(node)), Some((_, epoch))) => return (Some(epoch), Some(node.to_string())),
+                (_, Some((of_meta, epoch))) if of_meta != *table => return (Some(epoch), None),
+                _ => {}
             }
         }
     }
+    (found.map(|(_, epoch)| epoch), None)
 }
 
 /// Returns the set's backups, oldest first and with their epochs.
@@ -71,7 +77,7 @@ pub(super) async fn in_order(set: &BackupSet) -> Vec<BackupEntry> {
         let mut epoch = 0;
         for backup in &mut backups {
             // A damaged backup keeps its place in time, so that a restore reports it and does not skip it.
-            epoch = set.storage.open_file(&backup.state()).await.ok().as_ref().and_then(epoch_of).unwrap_or(epoch);
+            epoch = epoch_of(set.storage.open_file(&backup.state()).await.ok().as_ref()).0.unwrap_or(epoch);
             backup.cluster_epoch = Some(epoch);
         }
         backups.sort_by_key(|backup| backup.cluster_epoch);
@@ -89,6 +95,12 @@ pub(super) fn check_is_current(set: &BackupSet, new: &BackupEntry, lacks_majorit
         && node < backup
     {
         return Err(BackupError::EarlierEpoch { node, backup });
+    }
+    if let (Some(node), Some(backup)) = (&new.promoted_node, &newest.promoted_node)
+        && new.cluster_epoch == newest.cluster_epoch
+        && node != backup
+    {
+        return Err(BackupError::OtherPromotion);
     }
     if lacks_majority && new.cluster_epoch == newest.cluster_epoch && new.log_index < newest.log_index {
         return Err(BackupError::Behind { node: new.log_index, backup: newest.log_index });

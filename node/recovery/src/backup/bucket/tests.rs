@@ -304,3 +304,24 @@ async fn backups_that_were_copied_to_the_other_medium_can_be_read_but_not_extend
         assert!(matches!(fixture.back_up_with(copied, &options(1)).await, Err(BackupError::OtherLayout(_))));
     }
 }
+
+#[tokio::test]
+async fn a_backup_that_the_other_side_of_a_promotion_overtakes_neither_hides_nor_is_hidden() {
+    for (run, epoch, refusal) in
+        [("0000000000001-00000000", 2, "of epoch 2"), ("99999999999999-00000000", 1, "began later")]
+    {
+        let fixture = start().await;
+        fixture.back_up(1).await;
+        let name = fixture.server.names("saved/backups").into_iter().find(|name| name.ends_with("/backup.json"));
+        let (server, name) = (fixture.server.clone(), name.unwrap());
+        let other_side = async move {
+            let mut objects = server.memory.objects();
+            let mut index: serde_json::Value = serde_json::from_slice(&objects[&name]).unwrap();
+            (index["backups"][0]["clusterEpoch"], index["backups"][0]["run"]) = (epoch.into(), run.into());
+            objects.insert(name, index.to_string().into());
+        };
+        fixture.server.faults.lock().after_put = Some(("/state", Box::pin(other_side)));
+        let error = fixture.back_up_with(URL, &options(1)).await.unwrap_err();
+        assert!(error.to_string().contains(refusal), "{error}");
+    }
+}
