@@ -101,6 +101,33 @@ fn blobs_and_void_pushes_return_although_the_promoted_cluster_never_had_a_key() 
 }
 
 #[test]
+fn a_node_that_is_away_when_a_void_key_returns_gets_it_afterwards() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]).start();
+    let third = cluster.newcomer(&cluster.token(&json!({}))).1.start();
+    cluster.adopt(third);
+    change_and_wait(&cluster, 0, |aws| aws.ecr("CreateRepository", &json!({"repositoryName": APP})));
+    cluster.kill(1);
+    cluster.kill(2);
+    wait_for("the void rotation", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RotateClusterKey", &json!({})).is_ok());
+    cluster.kill(0);
+    cluster.restart(1);
+    cluster.restart(2);
+    let promote = "flotilla dr promote --yes --nodes n2,n3 --data /var/lib/flotilla";
+    wait_for("the promotion", WAIT_TIMEOUT, || run_on_node(&cluster, 1, promote).is_ok() || has_rejoined(&cluster, 1));
+    wait_for("the third node to rejoin", WAIT_TIMEOUT, || has_rejoined(&cluster, 2));
+    cluster.kill(2);
+    let keys = |cluster: &Cluster, node: usize| {
+        let files = fs::read_dir(cluster.node(node).folder().join("keyring")).unwrap().flatten();
+        files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
+    };
+    let before = keys(&cluster, 1);
+    cluster.restart(0);
+    wait_for("the promoted node to get the key", 2 * WAIT_TIMEOUT, || keys(&cluster, 1) > before);
+    cluster.restart(2);
+    wait_for("the third node to get the key", WAIT_TIMEOUT, || keys(&cluster, 2) > before);
+}
+
+#[test]
 fn void_rotations_lock_no_blob_and_a_void_backup_is_not_the_newest() {
     let mut cluster = Builder::new(crate::FLOTILLA, 3).start();
     let (image, key) = (marked_image(3, 9000), cluster.aws(0).create_key());
@@ -129,6 +156,9 @@ fn void_rotations_lock_no_blob_and_a_void_backup_is_not_the_newest() {
         serde_json::from_slice(&fs::read(folder.path().join("backup.json")).unwrap()).unwrap();
     let kept = index["backups"].as_array().unwrap();
     assert!(kept.len() == 1 && kept[0]["clusterEpoch"] == 2, "the promoted cluster's backup must be kept: {index}");
+    let of_twin = index.to_string().replace(kept[0]["promotedNode"].as_str().unwrap(), "another");
+    fs::write(folder.path().join("backup.json"), of_twin).unwrap();
+    assert!(run_on_node(&cluster, SURVIVOR, &back_up).unwrap_err().contains("promoted separately"));
     cluster.aws(SURVIVOR).flotilla("RotateClusterKey", &json!({}));
     bring_back(&mut cluster);
     for node in 0..3 {

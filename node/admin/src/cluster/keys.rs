@@ -6,7 +6,7 @@
 //! - A node accepts the new key only after it has applied the removal.
 //! - Before a node hands out keys, it checks that the requester is still a member.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, Secret, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
@@ -118,7 +118,7 @@ impl Rotation {
     async fn run_key_sync(&self) {
         let mut view = self.view.clone();
         let keyring = &self.authorities.keyring;
-        let mut unshared = Some(keyring.active_key_id());
+        let (mut unshared, mut recipients) = (Some(keyring.active_key_id()), BTreeSet::new());
         let mut job = Periodic::begin(&self.host, "key_sync", Period::of(SYNC_INTERVAL));
         loop {
             let is_ahead = move |view: &View| unshared.is_some_and(|id| is_ahead(view, keyring, id));
@@ -133,7 +133,7 @@ impl Rotation {
             match changed {
                 Some(view) if !lacks_key(&view, keyring) => {
                     drop(view);
-                    if self.share_active_key().await {
+                    if self.share_active_key(&mut recipients).await {
                         unshared = None;
                     } else {
                         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -148,8 +148,9 @@ impl Rotation {
     }
 
     /// Gives the other nodes this node's active key, if the state does not know of the rotation that made it. They
-    /// could otherwise not decrypt what this node encrypts. Returns `false` if it must be tried again.
-    async fn share_active_key(&self) -> bool {
+    /// could otherwise not decrypt what this node encrypts. Returns `false` until all are among the `recipients`,
+    /// because the state does not show a node that was away that it lacks this key.
+    async fn share_active_key(&self, recipients: &mut BTreeSet<NodeId>) -> bool {
         if self.proposer.barrier().await.is_err() {
             return false;
         }
@@ -160,11 +161,10 @@ impl Rotation {
         else {
             return true;
         };
-        // Nodes that are away catch up by themselves.
         let mut nodes = self.nodes.others();
-        nodes.retain(|node| self.health.load().get(*node).is_none_or(|peer| !peer.suspect));
-        let accepted = self.change_keys(&nodes, &KeyChange::Add { id, key }).await;
-        accepted.len() == nodes.len()
+        nodes.retain(|node| !recipients.contains(node) && self.health.load().get(*node).is_none_or(|it| !it.suspect));
+        recipients.extend(self.change_keys(&nodes, &KeyChange::Add { id, key }).await);
+        self.nodes.others().iter().all(|node| recipients.contains(node))
     }
 
     /// Fails if no other node could be asked, if one did not answer, or if this node still lacks a key.
