@@ -112,13 +112,13 @@ async fn apply(options: &ApplyOptions, session: &Session, environment: &Environm
     let mut plan = plan::plan(stacks, &context, options, session).await?;
     let mut warnings = remote_warnings(&plan, &context.account, session).await;
     warnings.extend(stacks::overlap_warnings(&plan.stacks, session).await);
-    for StackPlan { stack, orphans, .. } in &plan.stacks {
+    for StackPlan { stack, .. } in &plan.stacks {
         let unknown = stack.template.unknown_sections();
         warnings.extend(unknown.map(|name| format!("{WARNING}stack '{}' has the unknown section {name}", stack.name)));
-        if options.dry_run {
-            let obstacles = prune::obstacles(orphans, session).await?.into_iter();
-            warnings.extend(obstacles.map(|why| format!("{WARNING}nothing will be pruned while {why}")));
-        }
+    }
+    if options.dry_run {
+        let obstacles = prune::obstacles(&plan.stacks, session).await?.into_iter();
+        warnings.extend(obstacles.map(|why| format!("{WARNING}nothing will be pruned while {why}")));
     }
     let mut report = if options.drift {
         let mut report = preview(&plan, options, session, "the cluster differs from the templates");
@@ -195,22 +195,15 @@ fn preview(plan: &Plan, options: &ApplyOptions, session: &Session, changes_messa
     report
 }
 
-/// Executes the plan stack by stack, and stops after the first stack that fails.
 async fn execute(plan: &mut Plan, context: &DeployContext, session: &Session) -> Report {
     let total = plan.changes();
     let mut executor =
         Executor { session, context, progress: Progress::new(), done: 0, total, imports: BTreeMap::new() };
-    let mut shown = PlanReport { stacks: Vec::new() };
-    let mut outcome = Ok(());
-    for plan in &mut plan.stacks {
-        let done = executor.apply_stack(plan).await;
-        shown.stacks.push(stack(plan, Some(&done)));
-        if let Some(failure) = done.failure {
-            outcome = Err(failure);
-            break;
-        }
-    }
+    let mut outcomes = Vec::new();
+    let outcome = executor.execute(&mut plan.stacks, &mut outcomes).await;
     executor.progress.end();
+    let shown =
+        PlanReport { stacks: plan.stacks.iter().zip(&outcomes).map(|(plan, done)| stack(plan, Some(done))).collect() };
     let mut report = session.report(&shown, || shown.text());
     report.outcome = outcome;
     report

@@ -18,7 +18,7 @@ use super::{
     kind::{DesiredResource, Pending, ResourceKind, Update, policy},
     plan::{Action, DELETION_POLICY, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
-    prune::{self, Orphan, OrphanAction},
+    prune::{self, OrphanAction},
     resource::{evaluate_resource, stand_in},
     source::Stack,
     supplied,
@@ -38,8 +38,6 @@ pub(super) struct StackOutcome {
     maybe_changed: BTreeSet<ResourceId>,
     deleted: Vec<StackResource>,
     pub(super) outputs: BTreeMap<String, String>,
-    /// The error that stopped the stack, if any.
-    pub(super) failure: Option<CliError>,
 }
 
 impl StackOutcome {
@@ -59,17 +57,34 @@ pub(super) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Applies one stack. Even if a step fails, the cluster records the resources created so far as belonging to the
-    /// stack.
-    pub(super) async fn apply_stack(&mut self, plan: &mut StackPlan) -> StackOutcome {
-        let mut done = StackOutcome::default();
-        if let Err(error) = self.try_apply_stack(plan, &mut done).await {
-            done.failure = Some(error);
+    /// Applies the stacks in order, and then prunes them in reverse, because a later one may use an earlier one's
+    /// resources. Adds an outcome for each stack that it has begun.
+    pub(super) async fn execute(
+        &mut self,
+        plans: &mut [StackPlan],
+        outcomes: &mut Vec<StackOutcome>,
+    ) -> Result<(), CliError> {
+        for plan in plans.iter_mut() {
+            let mut done = StackOutcome::default();
+            let applied = self.apply_stack(plan, &mut done).await;
+            outcomes.push(done);
+            applied?;
         }
-        done
+        let obstacles = prune::obstacles(plans, self.session).await?;
+        if !obstacles.is_empty() {
+            return Err(CliError::Outcome(format!("nothing was pruned, because {}", obstacles.join("; "))));
+        }
+        for (plan, done) in plans.iter_mut().zip(outcomes).rev() {
+            let failure = self.delete(&prune::with_action(&plan.orphans, |it| it == OrphanAction::Delete), done).await;
+            let recorded = self.record_outcome(plan, done, failure.is_none()).await;
+            failure.map_or(recorded, Err)?;
+        }
+        Ok(())
     }
 
-    async fn try_apply_stack(&mut self, plan: &mut StackPlan, done: &mut StackOutcome) -> Result<(), CliError> {
+    /// Applies one stack, but prunes nothing. Even if a step fails, the cluster records the resources created so far as
+    /// belonging to the stack.
+    async fn apply_stack(&mut self, plan: &mut StackPlan, done: &mut StackOutcome) -> Result<(), CliError> {
         // Record the resources before creating them, so that after a crash they are still known to belong to this
         // stack.
         self.record_resources(plan, &intended(plan)).await?;
@@ -83,29 +98,23 @@ impl Executor<'_> {
         }
         failure = failure.or(supplied::learn(plan, done, self.session).await.err());
         if failure.is_none() {
-            failure = self.delete_orphans(&plan.orphans, done).await;
+            failure = self.delete(&prune::with_action(&plan.orphans, |it| it == OrphanAction::Revoke), done).await;
         }
-        let is_released = |resource: &StackResource| {
-            failure.is_none()
-                && plan
-                    .orphans
-                    .iter()
-                    .any(|orphan| orphan.action == OrphanAction::Release && orphan.resource == *resource)
-        };
-        let is_kept = |resource: &&StackResource| {
-            !done.is_deleted(resource) && !was_not_created(plan, done, resource) && !is_released(resource)
-        };
-        let kept: Vec<StackResource> = intended(plan).iter().filter(is_kept).cloned().collect();
-        let remembered = self.record_resources(plan, &kept).await;
-        if let Some(failure) = failure {
-            return Err(failure);
-        }
-        remembered?;
+        let recorded = self.record_outcome(plan, done, false).await;
+        failure.map_or(recorded, Err)?;
         let scope = scope(plan, self.context, &self.imports);
         done.outputs = scope.outputs()?;
         let exports = scope.exports()?;
         self.imports.extend(exports);
         Ok(())
+    }
+
+    /// Records the resources that the stack has now. Those that the plan releases stay unless `releases`.
+    async fn record_outcome(&self, plan: &mut StackPlan, done: &StackOutcome, releases: bool) -> Result<(), CliError> {
+        let released = prune::with_action(&plan.orphans, |it| releases && it == OrphanAction::Release);
+        let mut kept = intended(plan);
+        kept.retain(|it| !done.is_deleted(it) && !was_not_created(plan, done, it) && !released.contains(&it));
+        self.record_resources(plan, &kept).await
     }
 
     async fn record_resources(&self, plan: &mut StackPlan, resources: &[StackResource]) -> Result<(), CliError> {
@@ -163,20 +172,6 @@ impl Executor<'_> {
             }
         }
         failure
-    }
-
-    /// Revokes the policies that have left their users and roles, and then prunes unless something is in the way.
-    async fn delete_orphans(&mut self, orphans: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
-        let [revoked, pruned] =
-            [OrphanAction::Revoke, OrphanAction::Delete].map(|action| prune::with_action(orphans, |it| it == action));
-        if let Some(failure) = self.delete(&revoked, done).await {
-            return Some(failure);
-        }
-        match prune::obstacles(orphans, self.session).await {
-            Ok(obstacles) if obstacles.is_empty() => self.delete(&pruned, done).await,
-            Ok(obstacles) => Some(CliError::Outcome(format!("nothing was pruned, because {}", obstacles.join("; ")))),
-            Err(error) => Some(error),
-        }
     }
 
     /// Deletes resources in the reverse order of their kinds, but a role together with its policies.

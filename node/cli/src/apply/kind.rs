@@ -77,6 +77,8 @@ impl Identity {
 
 /// All supported resource kinds. A prune deletes them from last to first, so each precedes those that can refer to it.
 pub(super) static KINDS: &[&ResourceKind] = &[
+    // A gate goes last, so that a prune that fails opens nothing.
+    &gate::KIND,
     &managed_policy::KIND,
     &principal::USER,
     &principal::ROLE,
@@ -86,7 +88,6 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &secret::KIND,
     &signing_profile::KIND,
     &repository::KIND,
-    &gate::KIND,
     &creation_template::KIND,
     &cache_rule::KIND,
     &registry::REPLICATION,

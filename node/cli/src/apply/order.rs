@@ -7,11 +7,31 @@ use serde_json::Value;
 
 use super::{
     TemplateError,
-    evaluate::references,
-    kind::{ResourceKind, cache_rule, creation_template, gate, registry, repository, signing_profile},
+    evaluate::{Scope, references},
+    kind::{LiveResource, ResourceKind, cache_rule, creation_template, gate, registry, repository, signing_profile},
     supplied::SCENARIO,
     template::{Resource, Template},
 };
+
+/// The facts about an order that the template's text does not show.
+pub(super) struct Circumstances<'a> {
+    /// The gates whose scope is a prefix.
+    prefix_gates: BTreeSet<&'a str>,
+    /// Whether the cluster's registry policy has a Deny, which the template may lift for its other resources.
+    has_deny: bool,
+}
+
+impl<'a> Circumstances<'a> {
+    pub(super) fn find(scope: &Scope<'a>, registry_policy: Option<&LiveResource>) -> Self {
+        let gates = scope.template.resources.iter().filter(|(_, resource)| resource.kind == gate::KIND.name);
+        let prefix_gates = gates.filter_map(|(name, gate)| {
+            let given = scope.value(gate.properties.get("Scope")?).ok()??;
+            ScanGate::is_prefix(given.as_str()?).then_some(name.as_str())
+        });
+        let policy = registry_policy.and_then(|live| live.properties.get("PolicyText")).map(Value::to_string);
+        Self { prefix_gates: prefix_gates.collect(), has_deny: policy.is_some_and(|text| text.contains("Deny")) }
+    }
+}
 
 /// Splits the `enabled` resources into groups. A resource depends only on resources in earlier groups.
 ///
@@ -20,6 +40,7 @@ use super::{
 pub(super) fn groups<'a>(
     template: &'a Template,
     enabled: &BTreeSet<&'a str>,
+    Circumstances { prefix_gates, has_deny }: &Circumstances<'_>,
 ) -> Result<Vec<Vec<&'a str>>, TemplateError> {
     let needs = |name: &&'a str| {
         let mut needs = BTreeSet::new();
@@ -38,10 +59,26 @@ pub(super) fn groups<'a>(
         if ready.is_empty() {
             return Err(TemplateError::DependencyCycle(waiting.into_keys().map(str::to_owned).collect()));
         }
-        let waits =
-            |test: fn(&Resource) -> bool| waiting.keys().any(|name| template.resources.get(*name).is_some_and(test));
-        let awaited = Awaited { prefix_gate: waits(gates_a_prefix), settings: waits(may_supply_settings) };
-        let rank = |name: &&str| template.resources.get(*name).map(|resource| awaited.rank(resource));
+        let awaits_gate = waiting.keys().any(|name| prefix_gates.contains(name));
+        let awaits_settings = waiting.keys().any(|name| template.resources.get(*name).is_some_and(may_supply_settings));
+        // Of the resources whose dependencies are met, those of the lowest rank go next.
+        let rank = |name: &&str| {
+            let is = |kind: &ResourceKind| template.resources.get(*name).is_some_and(|it| it.kind == kind.name);
+            match () {
+                () if is(&registry::POLICY) && *has_deny => 0,
+                // A gate may trust a signing profile by its name.
+                () if is(&signing_profile::KIND) => 1,
+                // No image must be pulled before its gate holds.
+                () if is(&cache_rule::KIND) && awaits_gate => 3,
+                // A creation template only reaches the repositories that are created after it.
+                () if is(&repository::KIND) && awaits_settings => 4,
+                // The gate of one repository needs that repository, or a cache rule that covers it.
+                () if is(&gate::KIND) && !prefix_gates.contains(name) => 5,
+                // The policy may deny what the other resources need.
+                () if is(&registry::POLICY) => 6,
+                () => 2,
+            }
+        };
         let first = ready.iter().map(rank).min();
         ready.retain(|name| Some(rank(name)) == first);
         waiting.retain(|name, _| !ready.contains(name));
@@ -51,37 +88,6 @@ pub(super) fn groups<'a>(
         groups.push(ready);
     }
     Ok(groups)
-}
-
-/// The kinds of resources that are still to be applied, and that others should wait for without naming them.
-struct Awaited {
-    prefix_gate: bool,
-    settings: bool,
-}
-
-impl Awaited {
-    /// Returns a resource's turn among those whose dependencies are met. The lowest goes first.
-    fn rank(&self, resource: &Resource) -> u8 {
-        let is = |kind: &ResourceKind| resource.kind == kind.name;
-        match resource {
-            // A gate may trust a signing profile by its name.
-            _ if is(&signing_profile::KIND) => 0,
-            // No image must be pulled before its gate holds.
-            _ if is(&cache_rule::KIND) && self.prefix_gate => 2,
-            // A creation template only reaches the repositories that are created after it.
-            _ if is(&repository::KIND) && self.settings => 3,
-            // The gate of one repository needs that repository, or a cache rule that covers it.
-            _ if is(&gate::KIND) && !gates_a_prefix(resource) => 4,
-            // The policy may deny what the other resources need.
-            _ if is(&registry::POLICY) => 5,
-            _ => 1,
-        }
-    }
-}
-
-fn gates_a_prefix(resource: &Resource) -> bool {
-    let scope = resource.properties.get("Scope").map(|scope| scope.get("Fn::Sub").unwrap_or(scope));
-    resource.kind == gate::KIND.name && scope.and_then(Value::as_str).is_some_and(ScanGate::is_prefix)
 }
 
 /// Returns whether the resource is a creation template that applies to `CreateRepository`, or may do so once its
@@ -99,7 +105,7 @@ mod tests {
     fn order(resources: &str) -> Result<Vec<Vec<String>>, TemplateError> {
         let template = Template::parse(&format!("Resources: {resources}")).unwrap();
         let enabled = template.resources.keys().map(String::as_str).filter(|name| *name != "Left").collect();
-        let groups = groups(&template, &enabled)?;
+        let groups = groups(&template, &enabled, &Circumstances { prefix_gates: ["Gate"].into(), has_deny: false })?;
         Ok(groups.into_iter().map(|group| group.into_iter().map(str::to_owned).collect()).collect())
     }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{
     ApplyOptions, MAX_CONCURRENT_CALLS, TemplateError,
     evaluate::{Attributes, DeployContext, EvaluationState, ResourceAttributes, Scope, is_known, plain},
-    kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind},
+    kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind, registry},
     order, parameter,
     property::{Change, Difference, Properties, differences},
     prune::{Orphan, OrphanAction, find_orphans},
@@ -259,7 +259,8 @@ impl Planner<'_> {
         };
         let mut groups = Vec::new();
         let mut taken: BTreeMap<ResourceId, &str> = BTreeMap::new();
-        for group in order::groups(&stack.template, &names)? {
+        let registry_policy = cluster.get(registry::POLICY.name).and_then(|live| live.values().next());
+        for group in order::groups(&stack.template, &names, &order::Circumstances::find(&scope, registry_policy))? {
             let (mut parents, mut children) = (Vec::new(), Vec::new());
             for name in group {
                 let Some(kind) = enabled.get(name).copied() else { continue };

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::{
     MAX_CONCURRENT_CALLS,
     kind::{ResourceKind, policy},
-    plan::{PlanStep, id},
+    plan::{PlanStep, StackPlan, id},
     supplied,
     template::Template,
 };
@@ -26,7 +26,7 @@ pub(super) struct Orphan {
 pub(super) enum OrphanAction {
     /// Delete the resource, because of `--prune`.
     Delete,
-    /// Delete a policy whose user or role stays. This needs no `--prune`.
+    /// Delete a policy that the template has taken from its user or role. This needs no `--prune`.
     Revoke,
     /// Remove the resource from the stack without deleting it. This applies if the template retains it, if it existed
     /// before the stack took it over, or if another stack has it now.
@@ -56,7 +56,9 @@ pub(super) fn find_orphans(
     let fate = |resource: &StackResource| {
         let declared = enabled.get(&resource.logical_id);
         let is_revoked = policy::holder_of(resource).is_some_and(|holder| match declared {
-            Some(kind) if kind.has_child_kind(&resource.resource_type) => !gone_ids.contains(&holder),
+            // A renamed user or role keeps its former self whole until the prune.
+            Some(kind) if kind.name == holder.0 => !gone_ids.contains(&holder),
+            Some(kind) if kind.has_child_kind(&resource.resource_type) => true,
             _ => wanted.contains(&holder) && !resource.retain && !resource.adopted,
         });
         let is_replaced_and_kept =
@@ -76,8 +78,8 @@ pub(super) fn with_action(orphans: &[Orphan], is_chosen: impl Fn(OrphanAction) -
 }
 
 /// Returns a sentence for each reason why the prune must not begin.
-pub(super) async fn obstacles(orphans: &[Orphan], session: &Session) -> Result<Vec<String>, CliError> {
-    let pruned = &with_action(orphans, OrphanAction::deletes);
+pub(super) async fn obstacles(plans: &[StackPlan], session: &Session) -> Result<Vec<String>, CliError> {
+    let pruned = &Vec::from_iter(plans.iter().flat_map(|plan| with_action(&plan.orphans, OrphanAction::deletes)));
     let checks = pruned.iter().filter_map(|resource| {
         let StackResource { logical_id, resource_type, physical_id, .. } = resource;
         let check = ResourceKind::find(resource_type)?.handler.obstacles(session, resource, pruned);

@@ -7,7 +7,7 @@ use flotilla_aws::flotilla::{GetStack, GetStackInput, ListStacks, ListStacksInpu
 use super::{
     kind::policy,
     plan::{Action, PlanStep, ResourceId, StackPlan, id},
-    prune::OrphanAction,
+    prune::{OrphanAction, with_action},
 };
 use crate::{
     error::CliError,
@@ -33,19 +33,29 @@ pub(super) fn contradictions(plans: &[StackPlan]) -> Vec<String> {
     problems
 }
 
-/// Returns a warning for each resource that the plans change, although another stack has applied it.
+/// Returns a warning for each other stack that has a resource which the plans adopt or change, or a policy that they
+/// would otherwise remove. The records cannot tell a live stack from one that a renamed file has left behind.
 pub(super) async fn overlap_warnings(plans: &[StackPlan], session: &Session) -> Vec<String> {
-    let is_changed = |step: &&PlanStep| matches!(step.action, Action::Update | Action::Replace);
-    let changed = Vec::from_iter(steps(plans).map(|(_, step)| step).filter(is_changed));
-    if changed.is_empty() {
+    let is_taken = |step: &&PlanStep| step.adopts || matches!(step.action, Action::Update | Action::Replace);
+    let released = plans.iter().flat_map(|plan| with_action(&plan.orphans, |it| it == OrphanAction::Release));
+    let mut concerned = Vec::from_iter(released.filter(|it| policy::holder_of(it).is_some()));
+    concerned.extend(steps(plans).map(|(_, step)| step).filter(is_taken).map(|step| &step.resource));
+    if concerned.is_empty() {
         return Vec::new();
     }
-    let others = resources_of_others(plans, session).await.unwrap_or_default();
-    let warnings = changed.into_iter().filter_map(|PlanStep { resource, .. }| {
-        let (name, stack) = (&resource.logical_id, others.get(&id(resource))?);
-        Some(format!("{WARNING}{name} belongs to the stack {stack} too, whose next apply can undo this change"))
-    });
-    warnings.collect()
+    let (others, mut examples) = (resources_of_others(plans, session).await.unwrap_or_default(), BTreeMap::new());
+    for resource in concerned {
+        if let Some(stack) = others.get(&id(resource)) {
+            examples.entry(stack).or_insert(&resource.physical_id);
+        }
+    }
+    let warning = |(stack, example)| {
+        format!(
+            "{WARNING}the stack {stack} has {example} too. Its resources and policies stay, and its next apply can \
+             undo changes. If it is obsolete, apply an empty template to it with --prune"
+        )
+    };
+    examples.into_iter().map(warning).collect()
 }
 
 /// Prevents the deletion of resources that have moved from one stack to another. The old stack only stops listing such
@@ -65,22 +75,16 @@ pub(super) async fn release_moved_resources(plans: &mut [StackPlan], session: &S
 }
 
 /// Returns the resources of the stacks that are not among `plans`, each with its stack.
-///
-/// A user or role that the plans declare has moved to them with its policies. Otherwise the record that a renamed
-/// file leaves behind would keep those policies forever.
 pub(super) async fn resources_of_others(
     plans: &[StackPlan],
     session: &Session,
 ) -> Result<BTreeMap<ResourceId, String>, CliError> {
-    let declared = BTreeSet::from_iter(steps(plans).map(|(_, step)| id(&step.resource)));
     let mut resources = BTreeMap::new();
     for other in session.call::<ListStacks>(&ListStacksInput {}).await?.stacks {
         if plans.iter().all(|plan| plan.stack.name != other.stack_name) {
             let input = GetStackInput { stack_name: other.stack_name };
             let record = session.call::<GetStack>(&input).await?.resources;
-            let moved = BTreeSet::from_iter(record.iter().map(id).filter(|id| declared.contains(id)));
-            let own = record.iter().filter(|it| policy::holder_of(it).is_none_or(|holder| !moved.contains(&holder)));
-            resources.extend(own.map(|resource| (id(resource), input.stack_name.clone())));
+            resources.extend(record.iter().map(|resource| (id(resource), input.stack_name.clone())));
         }
     }
     Ok(resources)

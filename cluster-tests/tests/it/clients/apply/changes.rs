@@ -87,9 +87,19 @@ fn a_prune_spares_the_key_of_a_repository_that_stays() {
     EncryptionConfiguration: {EncryptionType: KMS, KmsKey: !Ref Alias}}}";
     site.apply(0, resources, "");
     let said = site.apply(1, &resources.replace("Old", "New"), "--prune");
-    assert!(said.contains("encrypts the repository app"), "{said}");
+    assert!(said.contains("the key of the repository app"), "{said}");
     assert!(!site.expect(0, "repository list").contains("key unusable"));
     site.apply(0, " {}", "--prune");
+
+    let (key, users) = resources.split_once("\n  App").unwrap();
+    let app = format!("\n  App{}", users.replace("!Ref Alias", "alias/images"));
+    let apply = |keys, users| format!("apply --prune -f {} {}", site.file("keys", keys), site.file("users", users));
+    let template = app
+        .replace("Repository,", "RepositoryCreationTemplate,")
+        .replace("RepositoryName", "AppliedFor: [CREATE_ON_PUSH], Prefix");
+    site.expect(0, &apply(key, &template));
+    assert!(site.expect(1, &apply(" {}", &template)).contains("the key of the creation template app"));
+    site.expect(0, &apply(" {}", " {}"));
 }
 
 #[test]
@@ -97,8 +107,10 @@ fn a_policy_goes_with_its_declaration_and_stays_with_its_user() {
     let site = Site::start();
     site.apply(0, USER, "--stack before-the-file-was-renamed");
     site.apply(0, USER, "");
-    site.apply(0, BARE_USER, "");
-    assert!(!site.has_guard(), "the record of the former stack must not keep the policy");
+    let said = site.apply(0, BARE_USER, "");
+    assert!(site.has_guard() && said.contains("the stack before-the-file-was-renamed has user/ci/guard"), "{said}");
+    site.apply(0, " {}", "--stack before-the-file-was-renamed --prune");
+    assert!(!site.has_guard());
 
     let separate = "\n  Guard: {Type: AWS::IAM::Policy, Properties: {PolicyName: guard, Users: [!Ref User], \
         PolicyDocument: {Statement: [{Effect: Allow, Action: 'ecr:*', Resource: '*'}]}}}";
@@ -109,6 +121,15 @@ fn a_policy_goes_with_its_declaration_and_stays_with_its_user() {
     site.apply(0, USER, "");
     site.apply(0, &USER.replace("UserName: ci", "UserName: renamed"), "");
     assert!(site.has_guard(), "the former user keeps its policies until it is pruned");
+
+    let shared = "\n  Shared: {Type: AWS::IAM::ManagedPolicy, Properties: {ManagedPolicyName: shared, Users: [!Ref User], \
+        PolicyDocument: {Statement: [{Effect: Allow, Action: 'ecr:*', Resource: '*'}]}}}";
+    site.apply(0, &[BARE_USER, shared].concat(), "");
+    site.apply(0, &shared.replace("Users: [!Ref User], ", ""), "");
+    assert!(!site.expect(0, "user show ci").contains("shared"), "a user who leaves loses what a policy gave");
+    site.expect(0, "user create other");
+    site.expect(0, "user policy attach other shared");
+    assert!(site.apply(1, " {}", "--prune").contains("nothing was pruned"));
 }
 
 #[test]
@@ -135,7 +156,7 @@ fn what_a_template_retains_survives_a_prune() {
 #[test]
 fn gates_precede_cache_rules_and_the_registry_policy_comes_last() {
     let site = Site::start();
-    let gate = "\n  Gate: {Type: Flotilla::Registry::Gate, Properties: {Scope: !Sub 'own/', Severity: NONE, \
+    let gate = "\n  Gate: {Type: Flotilla::Registry::Gate, Properties: {Scope: !Join ['', [own, /]], Severity: NONE, \
         Signers: [{ProfileName: missing}]}}";
     site.apply(1, &[gate, RULE].concat(), "");
     site.expect(1, "rule show own");
@@ -144,6 +165,7 @@ fn gates_precede_cache_rules_and_the_registry_policy_comes_last() {
         Statement: [{Effect: Deny, Principal: '*', Action: 'ecr:CreateRepository', Resource: '*'}]}}}";
     let repositories: String = (0..40).map(|n| APP.replace("pp", &format!("pp{n}"))).collect();
     site.apply(0, &(repositories + policy), "");
+    site.apply(0, &[APP, &policy.replace("CreateRepository", "PutImage")].concat(), "");
 }
 
 #[test]
@@ -181,7 +203,7 @@ fn stacks_share_outputs_but_do_not_silently_overwrite_each_other() {
 
     let other = site.file("other", &APP.replace("app}", "app, ImageTagMutability: IMMUTABLE}"));
     assert!(site.expect(2, &format!("apply -f {first} {other}")).contains("stack first"));
-    assert!(site.expect(0, &format!("apply -f {other}")).contains("belongs to the stack first too"));
+    assert!(site.expect(0, &format!("apply -f {other}")).contains("the stack first has app too"));
 }
 
 #[test]

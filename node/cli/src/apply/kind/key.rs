@@ -173,11 +173,18 @@ impl ResourceHandler for Keys {
             if session.call::<DescribeKey>(&input).await?.key_metadata.key_state == PENDING_DELETION {
                 return Ok(Vec::new());
             }
-            let user = repository::KIND.handler.list(session).await?.into_iter().find(|(name, live)| {
-                named_key(&live.properties).is_some_and(|arn| is_arn_of(arn, &key.physical_id))
-                    && !is_pruned(pruned, &repository::KIND, name)
-            });
-            Ok(Vec::from_iter(user.map(|(name, _)| format!("encrypts the repository {name}, which stays"))))
+            for (kind, noun) in [(&repository::KIND, "repository"), (&creation_template::KIND, "creation template")] {
+                for (name, live) in kind.handler.list(session).await? {
+                    let Some(named) = named_key(&live.properties).filter(|_| !is_pruned(pruned, kind, &name)) else {
+                        continue;
+                    };
+                    let id = if is_alias(named) { resolve(session, named).await? } else { Some(named.to_owned()) };
+                    if id.is_some_and(|id| id == key.physical_id || is_arn_of(&id, &key.physical_id)) {
+                        return Ok(vec![format!("is the key of the {noun} {name}, which stays")]);
+                    }
+                }
+            }
+            Ok(Vec::new())
         })
     }
 

@@ -2,14 +2,15 @@ use std::collections::BTreeMap;
 
 use flotilla_aws::iam::{
     self, CreatePolicy, CreatePolicyInput, CreatePolicyVersion, CreatePolicyVersionInput, DeletePolicy,
-    DeletePolicyVersion, GetPolicyVersion, ListOfPolicyInput, ListPolicies, ListPoliciesInput, ListPolicyVersions,
-    PolicyInput, PolicyVersionInput, version_number,
+    DeletePolicyVersion, GetPolicyVersion, ListEntitiesForPolicy, ListEntitiesForPolicyInput, ListOfPolicyInput,
+    ListPolicies, ListPoliciesInput, ListPolicyVersions, PolicyInput, PolicyVersionInput, version_number,
 };
 use serde_json::json;
 
 use super::{
     super::property::{Change, Default as Otherwise, NAMES, Shape, property},
     policy,
+    policy::HolderKind,
     principal::arn,
     *,
 };
@@ -120,6 +121,26 @@ impl ResourceHandler for ManagedPolicies {
             };
             session.call::<CreatePolicyVersion>(&input).await?;
             Ok(())
+        })
+    }
+
+    fn obstacles<'a>(
+        &'a self,
+        session: &'a Session,
+        own: &'a StackResource,
+        pruned: Pruned<'a>,
+    ) -> Pending<'a, Vec<String>> {
+        Box::pin(async move {
+            let Some(live) = self.list(session).await?.remove(&own.physical_id) else { return Ok(Vec::new()) };
+            let input =
+                ListEntitiesForPolicyInput { policy_arn: arn_of(&live), max_items: Some(1000), ..Default::default() };
+            let holders = session.call::<ListEntitiesForPolicy>(&input).await?;
+            let users = holders.policy_users.into_iter().map(|user| (HolderKind::User, user.user_name));
+            let roles = holders.policy_roles.into_iter().map(|role| (HolderKind::Role, role.role_name));
+            let stays = |(kind, name): &(HolderKind, String)| {
+                !is_pruned(pruned, &policy::KIND, &policy::id(*kind, name, &input.policy_arn))
+            };
+            Ok(users.chain(roles).filter(stays).map(|(_, name)| format!("is attached to {name}")).collect())
         })
     }
 

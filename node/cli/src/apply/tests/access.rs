@@ -32,7 +32,7 @@ struct Versions {
 
 impl FakeIam {
     pub(super) fn answer(&mut self, operation: &str, input: &Value) -> Result<Value, &'static str> {
-        if operation == "ListAccessKeys" {
+        if ["ListAccessKeys", "ListEntitiesForPolicy"].contains(&operation) {
             return Ok(json!({}));
         }
         let Some(noun) = ["User", "Role"].into_iter().find(|noun| operation.contains(noun)) else {
