@@ -63,20 +63,15 @@ impl Pull {
         Ok(false)
     }
 
-    /// Returns the repository under which clients can pull an image of `host`, if a rule caches it and none mirrors
-    /// it. Of several, it prefers one that stores `reference`, and then one that exists.
+    /// Returns the repositories under which clients can pull an image of `host`, if rules cache it and none mirrors
+    /// it. Those that store `reference` come first, and then those that exist.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn unmirrored_cache(
-        &self,
-        host: &str,
-        name: &Name,
-        reference: &Reference,
-    ) -> Result<Option<Name>, ServiceError> {
+    pub fn unmirrored_caches(&self, host: &str, name: &Name, reference: &Reference) -> Result<Vec<Name>, ServiceError> {
         let view = self.context.view.load();
         if !matches!(view.rules.map(Namespace::Other(host), name), Err(MappingError::NoRule { .. })) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let mut ranked = Vec::new();
         for cache in caches_of(&view, host, name) {
@@ -86,7 +81,8 @@ impl Pull {
                 ranked.push(((!is_stored, repository.is_none()), cache));
             }
         }
-        Ok(ranked.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, cache)| cache))
+        ranked.sort_by_key(|(rank, _)| *rank);
+        Ok(ranked.into_iter().map(|(_, cache)| cache).collect())
     }
 
     /// Returns the name of a block that stops pulls of an image or a repository.

@@ -62,13 +62,13 @@ pub(super) fn resolve(
         };
         // Once its repository is deleted, a name with an unknown host no longer counts as this registry's.
         let mut found = BTreeSet::from_iter(if by_mark { stored_in(image.name.clone())? } else { None });
-        let repository = match (pull.map(namespace, &image.name), &image.host) {
+        let repositories = match (pull.map(namespace, &image.name), &image.host) {
             // An engine can put a rule's prefix before the name, and then needs no mirror.
-            (Err(ServiceError::Unmapped(_)), Some(host)) => pull.unmirrored_cache(host, &image.name, reference)?,
-            (Err(ServiceError::Unmapped(_)), None) => None,
-            (target, _) => Some(target?.repository),
+            (Err(ServiceError::Unmapped(_)), Some(host)) => pull.unmirrored_caches(host, &image.name, reference)?,
+            (Err(ServiceError::Unmapped(_)), None) => Vec::new(),
+            (target, _) => vec![target?.repository],
         };
-        for name in repository.iter().flat_map(|repository| view.rules.spellings(repository)) {
+        for name in repositories.iter().flat_map(|repository| view.rules.spellings(repository)) {
             found.extend(stored_in(name)?);
         }
         let Some(host) = &image.host else { return Ok(found) };

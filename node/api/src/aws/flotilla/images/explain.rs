@@ -41,7 +41,7 @@ impl Handle for ExplainImage {
             None => (image.namespace(), false),
         };
         let cache = match namespace {
-            Namespace::Other(host) => pull.unmirrored_cache(host, &image.name, &reference)?,
+            Namespace::Other(host) => pull.unmirrored_caches(host, &image.name, &reference)?.into_iter().next(),
             Namespace::Own => None,
         };
         // A name without a host means the cached image, as it does in other commands.
