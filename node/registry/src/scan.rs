@@ -97,10 +97,12 @@ pub enum Coverage {
     Full,
     /// All packages were checked, but the vendor no longer publishes advisories for the operating system.
     EndOfLife,
-    /// The image has no operating system, but it has language packages.
+    /// Trivy has found language packages, and no operating system.
     LanguagesOnly,
     /// The operating system's packages could not be checked, for the given reason.
     Unsupported(String),
+    /// Like `LanguagesOnly`, and a search of the layers has confirmed it. Recorded from level 33 on.
+    NoSystem,
 }
 
 impl Severity {

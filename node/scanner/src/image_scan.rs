@@ -12,8 +12,6 @@ use flotilla_registry::{
 
 use crate::{
     Database, DatabaseKind, Matched, ScanError, Scanner, Workspace, canary, java,
-    report::UNKNOWN_SYSTEM,
-    system_files,
     trivy::OFFLINE,
     vex,
     workspace::{CACHE_FILE, blob_path},
@@ -95,22 +93,6 @@ impl<'a> ImageScan<'a> {
     /// Fails if Trivy does, as it does for a layer that is neither analysed nor present, or if it exceeds a limit.
     pub async fn find_vulnerabilities(&self) -> Result<Matched, ScanError> {
         self.scanner.report(self.workspace, &self.databases, SCAN_IMAGE).await
-    }
-
-    /// Corrects the coverage of an image in which Trivy has found no operating system, if the layers have one. The
-    /// workspace must hold copies of them.
-    ///
-    /// # Errors
-    /// Fails if the disk does.
-    pub async fn look_for_system(&self, mut matched: Matched, manifest: &Manifest) -> Result<Matched, ScanError> {
-        for layer in manifest.named_blobs().skip(1) {
-            let path = self.workspace.path(blob_path(&layer.digest));
-            if self.workspace.blocking.run(move || system_files::has_system(&path)).await? {
-                matched.coverage = Coverage::Unsupported(UNKNOWN_SYSTEM.to_owned());
-                break;
-            }
-        }
-        Ok(matched)
     }
 
     /// Checks that the database knows the operating system, and applies the VEX documents among `documents`.

@@ -29,6 +29,7 @@ pub use database::{Database, DatabaseKind};
 pub use error::ScanError;
 pub use image_scan::{Analysis, ImageScan};
 pub use pipe::Pipe;
-pub use report::Matched;
+pub use report::{Matched, UNKNOWN_SYSTEM};
 pub use scanner::Scanner;
+pub use system_files::has_system_files;
 pub use workspace::Workspace;

@@ -31,7 +31,7 @@ const REPORT_LIMIT: ByteLen = ByteLen::gib(1);
 /// Maximum number of the operating system's packages whose source and architecture are reported.
 const MAX_PACKAGES: usize = 100_000;
 
-pub(crate) const UNKNOWN_SYSTEM: &str = "Trivy does not know the operating system.";
+pub const UNKNOWN_SYSTEM: &str = "Trivy does not know the operating system.";
 
 /// The result of matching an image's packages against the database.
 pub struct Matched {

@@ -266,6 +266,11 @@ impl Meta {
         self.level >= 32
     }
 
+    /// Whether a scan can record that the image's layers were searched for an operating system.
+    pub fn records_system_searches(&self) -> bool {
+        self.level >= 33
+    }
+
     /// Whether the event of a scan with a gap reports a failure.
     pub(crate) fn reports_scan_gaps(&self) -> bool {
         self.level >= 33

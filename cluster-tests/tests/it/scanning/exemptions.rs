@@ -198,4 +198,13 @@ fn a_vex_statement_about_a_package_of_an_image_leaves_out_its_dependencies() {
     let found = fixture.scan(APP, &Image::of_layers(1, vec![layer]));
     let listed = found["imageScanFindings"]["findings"].to_string();
     assert!(listed.contains("libc6") && !listed.contains("libc-bin"), "{found}");
+
+    fixture.must("gate create team/ --severity high");
+    let dependent = json!({"@id": "pkg:deb/debian/libc-bin", "subcomponents": [{"@id": "pkg:deb/debian/libc6"}]});
+    state(&fixture, "not_affected", &dependent, 2021);
+    await_pull(&fixture, APP, 200);
+    state(&fixture, "affected", &json!({"@id": "pkg:oci/app"}), 2022);
+    wait_for("both findings", WAIT_TIMEOUT, || {
+        ended(&fixture.aws(), APP)["imageScanFindings"]["findingSeverityCounts"] == json!({"CRITICAL": 2})
+    });
 }

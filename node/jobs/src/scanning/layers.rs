@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, io, time::Duration};
 
 use flotilla_base::{ByteLen, causes};
 use flotilla_oci::{Descriptor, Digest, Name};
-use flotilla_runtime::{Backoff, ByteStream};
-use flotilla_scanner::{Pipe, ScanError, Workspace};
+use flotilla_runtime::{Backoff, Blocking, ByteStream};
+use flotilla_scanner::{Pipe, ScanError, Workspace, has_system_files};
 use flotilla_service::ServiceError;
 use flotilla_state::ScanFailure;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
@@ -102,6 +102,19 @@ impl Task<'_> {
         self.read_all(copies).await
     }
 
+    /// Returns whether a layer has the files of an operating system.
+    pub(super) async fn has_system(&self, repository: &Name) -> Result<bool, ScanFailure> {
+        let mut is_found = false;
+        for layer in self.manifest.named_blobs().skip(1) {
+            let sink = Sink::SystemSearch(self.parts.host.blocking, &mut is_found);
+            self.read_all(vec![self.read_blob(repository, layer, sink).boxed()]).await?;
+            if is_found {
+                break;
+            }
+        }
+        Ok(is_found)
+    }
+
     /// Runs `trivy` while it feeds the `piped` layers to it. Fails if one of them cannot be delivered whole.
     pub(super) async fn with_pipes<T>(
         &self,
@@ -166,6 +179,8 @@ enum Sink<'a> {
     /// Keeps about [`CONFIG_LIMIT`] bytes at most.
     Memory(&'a mut Vec<u8>),
     Workspace(&'a Workspace),
+    /// Keeps whether the layer has the files of an operating system.
+    SystemSearch(Blocking, &'a mut bool),
 }
 
 impl Sink<'_> {
@@ -173,6 +188,9 @@ impl Sink<'_> {
     async fn fill(&mut self, digest: &Digest, mut content: ByteStream) -> Result<Result<(), String>, ScanError> {
         match self {
             Self::Workspace(workspace) => return workspace.add_blob(digest, content).await,
+            Self::SystemSearch(blocking, is_found) => {
+                return Ok(has_system_files(*blocking, content).await.map(|found| **is_found = found));
+            }
             Self::Memory(bytes) => bytes.clear(),
             Self::Nowhere => {}
         }

@@ -14,7 +14,7 @@ use flotilla_registry::{
     kms::PublicKey,
     scan::{Coverage, Report, SeverityCounts, Texts},
 };
-use flotilla_scanner::{Analysis, DatabaseKind, ImageScan, Matched, ScanError, Scanner};
+use flotilla_scanner::{Analysis, DatabaseKind, ImageScan, Matched, ScanError, Scanner, UNKNOWN_SYSTEM};
 use flotilla_service::ServiceError;
 use flotilla_state::{
     FinishScan, MAX_SCANNED_IMAGES, Op, ScanBlob, ScanDetails, ScanFailure, ScanFiles, ScanResult, View,
@@ -234,8 +234,12 @@ impl<'a> Task<'a> {
         Ok(Scanned { result, report, unstored })
     }
 
-    /// Returns the analysis of the `previous` scan, unless it or the SBOM is lost, or the Java index would improve it.
+    /// Returns the analysis of the `previous` scan, unless it or the SBOM is lost, the Java index would improve it, or
+    /// the layers have yet to be searched for an operating system.
     async fn stored_analysis(&self, previous: Option<&ScanResult>) -> Option<Analysis> {
+        if previous?.coverage == Coverage::LanguagesOnly && self.parts.view.load().meta.records_system_searches() {
+            return None;
+        }
         let (blobs, has_index) = (&self.parts.inputs.blobs, self.scanner.database(DatabaseKind::Java).is_some());
         let details = previous?.details.filter(|details| !(details.has_unchecked_jars && has_index))?;
         blobs.content(&previous?.sbom()?).await.ok()?;
@@ -296,10 +300,14 @@ impl<'a> Task<'a> {
                 // A layer broke off, or Trivy opened one twice. Neither can happen with copies.
                 Err(_) => piped.clear(),
                 Ok(Err(ScanError::Failed(why))) if !piped.is_empty() && why.contains("no such file") => piped.clear(),
-                Ok(Ok(matched)) if matched.coverage == Coverage::LanguagesOnly => match piped.is_empty() {
-                    true => return Ok(scan.look_for_system(matched, &self.manifest).await.map(|it| (scan, it))),
-                    false => piped.clear(),
-                },
+                Ok(Ok(mut matched)) if matched.coverage == Coverage::LanguagesOnly => {
+                    matched.coverage = match self.has_system(repository).await? {
+                        true => Coverage::Unsupported(UNKNOWN_SYSTEM.to_owned()),
+                        false if self.parts.view.load().meta.records_system_searches() => Coverage::NoSystem,
+                        false => Coverage::LanguagesOnly,
+                    };
+                    return Ok(Ok((scan, matched)));
+                }
                 Ok(outcome) => return Ok(outcome.map(|matched| (scan, matched))),
             }
         }

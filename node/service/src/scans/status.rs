@@ -142,7 +142,9 @@ impl Context<'_> {
         };
         let caveat = match result.coverage {
             Coverage::EndOfLife => " Its operating system no longer gets advisories, so findings may be missing.",
-            Coverage::LanguagesOnly => " No operating system was found, so only language packages were checked.",
+            Coverage::LanguagesOnly | Coverage::NoSystem => {
+                " No operating system was found, so only language packages were checked."
+            }
             _ => "",
         };
         let is_outdated = self.view.meta.has_scan_details() && result.details.is_none();

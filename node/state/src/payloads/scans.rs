@@ -199,7 +199,7 @@ impl ScanResult {
             // Clients read the findings only of a complete scan, and a scan that has some cannot be taken for clean.
             _ if self.details.is_some() && self.counts(scan_type) != SeverityCounts::default() => return None,
             (Coverage::Unsupported(detail), _) => detail,
-            (Coverage::LanguagesOnly, ScanType::Basic) => "The image has no operating system.",
+            (Coverage::LanguagesOnly | Coverage::NoSystem, ScanType::Basic) => "The image has no operating system.",
             _ => return None,
         };
         Some(format!("UnsupportedImageError: The operating system and/or package manager are not supported. {detail}"))
