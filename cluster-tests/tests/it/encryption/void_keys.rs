@@ -123,6 +123,12 @@ fn a_node_that_is_away_when_a_void_key_returns_gets_it_afterwards() {
     let before = keys(&cluster, 1);
     cluster.restart(0);
     wait_for("the promoted node to get the key", 2 * WAIT_TIMEOUT, || keys(&cluster, 1) > before);
+    wait_for("the returned node to suspect the third", WAIT_TIMEOUT, || {
+        let is_suspect = |node: &serde_json::Value| node["nodeName"] == cluster.name(2) && node["suspect"] == true;
+        cluster.nodes_seen_by(0).is_ok_and(|nodes| nodes.iter().any(is_suspect))
+    });
+    // The third node must miss a whole round of offers, whose end no node exposes.
+    std::thread::sleep(Duration::from_secs(11));
     cluster.restart(2);
     wait_for("the third node to get the key", WAIT_TIMEOUT, || keys(&cluster, 2) > before);
 }
