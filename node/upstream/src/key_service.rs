@@ -26,14 +26,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a reply. An encrypted data key has at most 6 KiB.
 const REPLY_LIMIT_BYTES: usize = 16 << 10;
 
-/// The error codes that say that the key must not be used. Any other failure says nothing about the key.
-const REFUSALS: [&str; 7] = [
+/// The error codes for a key that its owner has disabled, or scheduled for deletion.
+const CLOSURES: [&str; 2] = ["DisabledException", "KMSInvalidStateException"];
+/// The other error codes that say that the key must not be used. Any other failure says nothing about the key.
+const REFUSALS: [&str; 5] = [
     "AccessDeniedException",
-    "DisabledException",
     "IncorrectKeyException",
     "InvalidCiphertextException",
     "InvalidKeyUsageException",
-    "KMSInvalidStateException",
     "NotFoundException",
 ];
 
@@ -49,7 +49,10 @@ pub struct KeyService {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyServiceError {
-    /// The key is disabled, deleted or forbidden.
+    /// The key's owner has closed it for everybody, and can open it again.
+    #[error("the key service refuses it: {0}")]
+    Closed(String),
+    /// The key is deleted, or forbidden to this node.
     #[error("the key service refuses it: {0}")]
     Refused(String),
     /// The node has no AWS credentials, or they are rejected. This says nothing about the key.
@@ -99,6 +102,7 @@ impl KeyService {
         let error = ErrorBody { code: code.unwrap_or_default(), message: message.unwrap_or_default() };
         let text = quote(error.bare_code(), &error.message, keys.session_token.as_ref());
         Err(match (status.is_client_error(), error.bare_code()) {
+            (true, code) if CLOSURES.contains(&code) => KeyServiceError::Closed(text),
             (true, code) if REFUSALS.contains(&code) => KeyServiceError::Refused(text),
             (true, code) if rejects_keys(code) => {
                 self.identity.renew_soon();

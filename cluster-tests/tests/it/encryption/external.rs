@@ -135,9 +135,13 @@ fn a_region_that_cannot_use_a_key_is_not_safe() {
     wait_for("a warning at home", WAIT_TIMEOUT, || {
         cluster.aws(0).flotilla("GetStatus", &json!({}))["warnings"].to_string().contains("'n2' cannot use a KMS key")
     });
-    // A key that its owner has closed makes no region worse than another.
+    let is_home_safe = || cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][1]["safe"] == true;
+    service.set_down(true);
+    wait_for("a key that no node can use to make every region unsafe", WAIT_TIMEOUT, || !is_home_safe());
+    wait_until_behind(&cluster, image.blobs.len());
     service.set_enabled(&key, false);
-    wait_until_behind(&cluster, 0);
+    service.set_down(false);
+    wait_for("a key that its owner has closed not to count against a region", WAIT_TIMEOUT, is_home_safe);
 }
 
 #[test]

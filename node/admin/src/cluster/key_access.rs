@@ -35,8 +35,7 @@ impl Serve<GetFailingKeys> for Reports {
     }
 }
 
-/// The keys that fail on some nodes and work on others. A key that fails everywhere says nothing about a node, because
-/// its owner may have disabled it.
+/// The keys that fail on each node. A key that its owner has closed says nothing about a node, and is left out.
 #[derive(Default)]
 pub(super) struct KeyAccess {
     failing: BTreeMap<NodeId, BTreeSet<KeyId>>,
@@ -55,17 +54,24 @@ impl KeyAccess {
         Ok(locked_out.map(|(node, _)| *node).collect())
     }
 
-    /// Returns a warning for each node but `own`, which reports its keys with the causes.
+    /// Returns a warning for each node that lacks more keys than `own`, which reports its keys with the causes.
     pub(super) fn warnings(&self, nodes: &[NodeView], own: NodeId) -> Vec<String> {
-        let affected = nodes.iter().filter(|node| node.record.id != own && self.failing.contains_key(&node.record.id));
-        let text = "cannot use a KMS key that works on other nodes; run `flotilla status` against it for the cause";
+        let lacks_more =
+            |keys: &BTreeSet<KeyId>| self.failing.get(&own).is_none_or(|reported| !keys.is_subset(reported));
+        let affected = nodes.iter().filter(|node| self.failing.get(&node.record.id).is_some_and(lacks_more));
+        let text = "cannot use a KMS key; run `flotilla status` against it for the cause";
         affected.map(|node| format!("node '{}' {text}", node.record.name)).collect()
     }
 }
 
 impl Reports {
     fn own_failing_keys(&self) -> BTreeSet<KeyId> {
-        self.keys.renewal_problems().into_iter().map(|(key, _)| key).collect()
+        self.keys
+            .renewal_problems()
+            .into_iter()
+            .map(|(key, _)| key)
+            .filter(|key| !self.keys.is_closed_by_owner(*key))
+            .collect()
     }
 
     /// Asks those of `nodes` that have sent their report.
@@ -76,23 +82,16 @@ impl Reports {
         }
         let others = nodes.iter().filter(|node| node.record.id != self.node && matches!(node.report, Some(Ok(_))));
         let ask = async |node: NodeId| (node, self.peers.call::<GetFailingKeys>(node, &()).await);
-        let mut everywhere = self.own_failing_keys();
-        access.failing.insert(self.node, everywhere.clone());
+        access.failing.insert(self.node, self.own_failing_keys());
         for (node, answer) in join_all(others.map(|node| ask(node.record.id))).await {
             match answer {
-                Ok(answer) => {
-                    everywhere.retain(|key| answer.head.contains(key));
-                    access.failing.insert(node, answer.head);
-                }
+                Ok(answer) => drop(access.failing.insert(node, answer.head)),
                 // A node of 0.3.0 or older cannot tell.
                 Err(error) if error.fault() == Some(FaultKind::UnknownProtocol) => {}
                 Err(_) => access.unheard.extend([node]),
             }
         }
-        access.failing.retain(|_, keys| {
-            keys.retain(|key| !everywhere.contains(key));
-            !keys.is_empty()
-        });
+        access.failing.retain(|_, keys| !keys.is_empty());
         access
     }
 }

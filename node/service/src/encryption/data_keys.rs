@@ -139,6 +139,11 @@ impl DataKeys {
         keys.filter_map(|(_, key)| Some((key.id, problem(key)?))).collect()
     }
 
+    /// Returns whether the key service has told this node that the key's owner has closed it.
+    pub fn is_closed_by_owner(&self, key: KeyId) -> bool {
+        matches!(self.external.as_ref().and_then(|external| external.last_error(key)), Some(KeyServiceError::Closed(_)))
+    }
+
     /// Returns the public keys for which content of all these repositories is encrypted. There are none if one of the
     /// repositories is not encrypted.
     ///
@@ -169,7 +174,7 @@ impl DataKeys {
 
 pub(crate) fn from_service(error: &KeyServiceError, subject: String) -> ServiceError {
     match error {
-        KeyServiceError::Refused(_) | KeyServiceError::Credentials(_) => {
+        KeyServiceError::Closed(_) | KeyServiceError::Refused(_) | KeyServiceError::Credentials(_) => {
             ServiceError::KeyUnusable(format!("{subject}: {error}"))
         }
         KeyServiceError::Unreachable(_) => ServiceError::KeyUnreachable(format!("{subject}: {error}")),

@@ -190,7 +190,8 @@ impl ExternalKeys {
                     if had_error.as_ref() != Some(&error) {
                         tracing::warn!(key = arn, %error, "failed to renew an external key");
                     }
-                    let private_key = previous.filter(|_| !matches!(error, KeyServiceError::Refused(_)));
+                    let is_refused = matches!(error, KeyServiceError::Closed(_) | KeyServiceError::Refused(_));
+                    let private_key = previous.filter(|_| !is_refused);
                     Cached {
                         private_key,
                         last_error: Some(error),

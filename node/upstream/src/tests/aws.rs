@@ -410,7 +410,7 @@ async fn the_key_service_tells_rejected_credentials_from_a_refused_key_and_an_ou
     for _ in 0..2 {
         assert!(matches!(call(&KEYS).await, KeyServiceError::Credentials(why) if why.contains("rejected")));
     }
-    assert!(matches!(call(&KEYS).await, KeyServiceError::Refused(_)));
+    assert!(matches!(call(&KEYS).await, KeyServiceError::Closed(_)));
     assert!(matches!(call(&KEYS).await, KeyServiceError::Unreachable(_)));
 }
 
