@@ -276,6 +276,11 @@ impl Meta {
         self.level >= 33
     }
 
+    /// Whether a rule's target keeps its waiting events when it gets another destination.
+    pub(crate) fn keeps_events_of_moved_targets(&self) -> bool {
+        self.level >= 33
+    }
+
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.
     pub(crate) fn subject_in(&self, tag: &Tag) -> Option<ShortDigest> {
         tag.subject().filter(|subject| self.level >= 19 || subject.whole().is_some())

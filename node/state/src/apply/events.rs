@@ -8,7 +8,7 @@ use flotilla_base::store::StoreError;
 use flotilla_registry::{
     Refusal,
     document::{DocumentId, DocumentType},
-    event::{BusRule, Event, EventKind, EventRule},
+    event::{BusRule, BusTarget, Event, EventKind, EventRule},
 };
 
 use super::{Applier, OpError};
@@ -75,14 +75,16 @@ impl Applier<'_, '_> {
     }
 
     /// Keeps a delivery position for each target of an EventBridge rule. As in AWS, a target does not receive the
-    /// events from before it was added, nor those from while its rule was disabled.
+    /// events from before it was added, nor those from while its rule was disabled. Its waiting events follow it to a
+    /// new destination, because that is how a broken one is replaced.
     pub(super) fn track_targets(&mut self, before: Option<&BusRule>, rule: &BusRule) -> Result<(), StoreError> {
         for id in before.iter().flat_map(|before| before.targets.keys()).filter(|id| !rule.targets.contains_key(*id)) {
             self.remove(EVENT_POSITIONS, rule.subscription_name(id).into_bytes())?;
         }
         for (id, target) in &rule.targets {
             let old_target = before.filter(|before| before.enabled).and_then(|before| before.targets.get(id));
-            if old_target.is_none_or(|old| old.destination_arn != target.destination_arn) {
+            let has_moved = |old: &BusTarget| old.destination_arn != target.destination_arn;
+            if old_target.is_none_or(|old| has_moved(old) && !self.meta.keeps_events_of_moved_targets()) {
                 self.init_event_position(&rule.subscription_name(id))?;
             }
         }

@@ -147,3 +147,21 @@ fn the_target_of_an_eventbridge_rule_gets_no_events_from_while_the_rule_was_disa
     let positions = [step(true, "a"), step(true, "a"), step(false, "a"), step(true, "a"), step(true, "b")];
     assert_eq!(positions, [Some(1), Some(1), Some(1), Some(4), None]);
 }
+
+#[test]
+fn a_target_keeps_its_waiting_events_when_it_gets_another_destination() {
+    for (level, position) in [(32, 1), (33, 0)] {
+        let mut world = World::with_join_token_at(level);
+        for destination in ["broken", "working"] {
+            let target = BusTarget { destination_arn: destination.into(), role_arn: None };
+            let targets = [("a".into(), target)].into();
+            let rule = BusRule { name: "r".into(), enabled: true, targets, ..BusRule::default() };
+            let stored = world.tables().document(&DocumentId::of::<BusRule>("r")).unwrap();
+            let expect_revision = stored.map_or(0, |it| it.revision);
+            world.ok(Op::PutDocument { expect_revision, document: Box::new(rule.into()) });
+            let block = EventKind::Block { what: "a".into(), reason: String::new(), lifted: false };
+            world.ok(Op::RecordEvents(vec![block]));
+        }
+        assert_eq!(world.tables().event_position("r/a").unwrap(), Some(position), "at level {level}");
+    }
+}
