@@ -12,12 +12,11 @@ use super::{
     kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind, registry},
     order, parameter,
     property::{Change, Difference, Properties, differences},
-    prune::{Orphan, OrphanAction, find_orphans},
+    prune::{Orphan, OrphanAction, Retention, find_orphans},
     resource::evaluate_resource,
     source::Stack,
     stacks::{contradictions, release_moved_resources, resources_of_others},
     supplied::{self, Supplied},
-    template::Resource,
     validate::validate,
 };
 use crate::{error::CliError, session::Session};
@@ -299,9 +298,9 @@ impl Planner<'_> {
         // Skip the exports if there were problems, because the outputs may refer to resources that could not be
         // evaluated.
         let exports = if self.problems.is_empty() { scope.exports()? } else { BTreeMap::new() };
+        let orphans = find_orphans(&known, &groups, (&scope, enabled), self.options.prune);
         let resource_attributes = scope.resources;
         self.imports.extend(exports);
-        let orphans = find_orphans(&known, &groups, (&stack.template, enabled), self.options.prune);
         Ok(StackPlan { stack, version, supplied: supplied::read(&known), known, groups, orphans, resource_attributes })
     }
 
@@ -371,7 +370,7 @@ fn steps(
     cluster: &LiveResources,
     known: &[StackResource],
 ) -> Result<(Vec<PlanStep>, Attributes), TemplateError> {
-    let retain = scope.template.resources.get(name).is_some_and(Resource::is_retained);
+    let retain = Retention::of(scope, name)?.when_removed;
     let desired = evaluate_resource(scope, name, kind)?;
     let mut attributes = kind.handler.predict_attributes(scope.context, &desired);
     let step = |DesiredResource { kind, id, wanted }: DesiredResource| {

@@ -156,8 +156,17 @@ fn is_as_wanted(shape: &Shape, wanted: &Value, live: &Value) -> bool {
         (Shape::Record(fields), Value::Object(wanted), Value::Object(live)) => fields.iter().all(|(name, shape)| {
             wanted.get(*name).is_none_or(|wanted| is_as_wanted(shape, wanted, live.get(*name).unwrap_or(&Value::Null)))
         }),
+        (Shape::Set(_), Value::Array(wanted), Value::Array(live)) => comparable(wanted) == comparable(live),
         _ => wanted == live || (is_empty(wanted) && is_empty(live)),
     }
+}
+
+/// Returns the items of a set in a fixed order, and without their empty members.
+fn comparable(items: &[Value]) -> Vec<Value> {
+    let mut items = items.to_vec();
+    items.iter_mut().filter_map(Value::as_object_mut).for_each(|item| item.retain(|_, member| !is_empty(member)));
+    items.sort_by_cached_key(Value::to_string);
+    items
 }
 
 fn is_empty(value: &Value) -> bool {

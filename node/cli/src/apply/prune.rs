@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_aws::flotilla::StackResource;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+use serde_json::Value;
 
 use super::{
-    MAX_CONCURRENT_CALLS,
+    MAX_CONCURRENT_CALLS, TemplateError,
+    evaluate::Scope,
     kind::{ResourceKind, policy},
     plan::{PlanStep, StackPlan, id},
     supplied,
-    template::Template,
 };
 use crate::{error::CliError, session::Session};
 
@@ -43,11 +45,47 @@ impl OrphanAction {
     }
 }
 
+/// The values of `DeletionPolicy` and `UpdateReplacePolicy`. `RetainExceptOnCreate` differs from `Retain` only in a
+/// rollback, which an apply never makes.
+#[derive(PartialEq, Deserialize)]
+enum Policy {
+    Delete,
+    Retain,
+    RetainExceptOnCreate,
+    Snapshot,
+}
+
+/// The occasions on which the template forbids a prune to delete a resource.
+#[derive(Default)]
+pub(super) struct Retention {
+    pub(super) when_removed: bool,
+    /// Whether the former resource stays when the template gives this one another name.
+    when_replaced: bool,
+}
+
+impl Retention {
+    /// Evaluates the policies of the template's resource `name`.
+    pub(super) fn of(scope: &Scope<'_>, name: &str) -> Result<Self, TemplateError> {
+        let Some(resource) = scope.template.resources.get(name) else { return Ok(Self::default()) };
+        let retains = |attribute: &str, given: &Option<Value>| {
+            let Some(value) = given.as_ref().map(|given| scope.value(given)).transpose()?.flatten() else {
+                return Ok(false);
+            };
+            let invalid = |error| TemplateError::Invalid(format!("{attribute}: {error}"));
+            Ok::<_, TemplateError>(Policy::deserialize(&value).map_err(invalid)? != Policy::Delete)
+        };
+        Ok(Self {
+            when_removed: retains("DeletionPolicy", &resource.deletion_policy)?,
+            when_replaced: retains("UpdateReplacePolicy", &resource.update_replace_policy)?,
+        })
+    }
+}
+
 /// Returns those of the `known` resources that the steps no longer have.
 pub(super) fn find_orphans(
     known: &[StackResource],
     groups: &[Vec<PlanStep>],
-    (template, enabled): (&Template, &BTreeMap<String, &'static ResourceKind>),
+    (scope, enabled): (&Scope<'_>, &BTreeMap<String, &'static ResourceKind>),
     prune: bool,
 ) -> Vec<Orphan> {
     let wanted = BTreeSet::from_iter(groups.iter().flatten().map(|step| id(&step.resource)));
@@ -62,7 +100,7 @@ pub(super) fn find_orphans(
             _ => wanted.contains(&holder) && !resource.retain && !resource.adopted,
         });
         let is_replaced_and_kept =
-            declared.is_some() && template.resources.get(&resource.logical_id).is_some_and(|it| it.keeps_replaced());
+            declared.is_some() && Retention::of(scope, &resource.logical_id).map_or(true, |it| it.when_replaced);
         match prune {
             _ if is_revoked => OrphanAction::Revoke,
             false => OrphanAction::AwaitPrune,

@@ -79,7 +79,7 @@ pub(super) struct Resource {
     pub(super) condition: Option<String>,
     #[serde(default)]
     depends_on: Option<OneOrMore>,
-    deletion_policy: Option<DeletionPolicy>,
+    pub(super) deletion_policy: Option<Value>,
     #[serde(rename = "Metadata")]
     _metadata: Option<IgnoredAny>,
     #[serde(rename = "Description")]
@@ -88,16 +88,7 @@ pub(super) struct Resource {
     _creation_policy: Option<IgnoredAny>,
     #[serde(rename = "UpdatePolicy")]
     _update_policy: Option<IgnoredAny>,
-    /// A function in its place counts as `Retain`.
-    update_replace_policy: Option<Value>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-enum DeletionPolicy {
-    Delete,
-    Retain,
-    RetainExceptOnCreate,
-    Snapshot,
+    pub(super) update_replace_policy: Option<Value>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -215,17 +206,6 @@ impl Resource {
     pub(super) fn depends_on(&self) -> &[String] {
         self.depends_on.as_ref().map(OneOrMore::names).unwrap_or_default()
     }
-
-    /// Returns whether the resource must be kept when it is removed from the template. `RetainExceptOnCreate` is
-    /// treated like `Retain`, because the two differ only when CloudFormation rolls a stack back.
-    pub(super) fn is_retained(&self) -> bool {
-        self.deletion_policy.is_some_and(|policy| policy != DeletionPolicy::Delete)
-    }
-
-    /// Returns whether the former resource must be kept when the template gives this one another name.
-    pub(super) fn keeps_replaced(&self) -> bool {
-        self.update_replace_policy.as_ref().is_some_and(|policy| policy != "Delete")
-    }
 }
 
 impl Output {
@@ -248,7 +228,8 @@ mod tests {
             let template = Template::parse(text).unwrap();
             let resource = &template.resources["A"];
             assert_eq!(resource.properties["RepositoryName"], serde_json::json!({"Fn::Sub": "${X}-a"}), "{text}");
-            assert_eq!((resource.depends_on(), resource.is_retained()), (&["B".to_owned()][..], true), "{text}");
+            assert_eq!(resource.depends_on(), ["B"], "{text}");
+            assert_eq!(resource.deletion_policy, Some("Retain".into()), "{text}");
         }
     }
 

@@ -154,6 +154,33 @@ fn what_a_template_retains_survives_a_prune() {
 }
 
 #[test]
+fn a_condition_can_decide_what_a_prune_retains() {
+    let site = Site::start();
+    let repository = |name: &str, condition: &str| {
+        let policy = format!("!If [{condition}, Retain, Delete]");
+        format!(
+            "\n  {condition}App: {{Type: AWS::ECR::Repository, DeletionPolicy: {policy}, UpdateReplacePolicy: {policy}, \
+             Properties: {{RepositoryName: {name}}}}}"
+        )
+    };
+    let rest = "\nTransform: AWS::LanguageExtensions\nConditions: {Live: !Equals [a, a], Trial: !Equals [a, b]}";
+    for (live, trial) in [("live1", "trial1"), ("live2", "trial2")] {
+        site.apply(0, &[&repository(live, "Live"), &repository(trial, "Trial"), rest].concat(), "--prune");
+    }
+    site.apply(0, " {}", "--prune");
+    let left = site.expect(0, "repository list");
+    assert!(left.contains("live1") && left.contains("live2") && !left.contains("trial"), "{left}");
+}
+
+#[test]
+fn a_tag_without_a_value_is_no_lasting_difference() {
+    let site = Site::start();
+    let app = APP.replace("app}", "app, Tags: [{Key: b}, {Key: a, Value: ''}, {Key: c, Value: x}]}");
+    site.apply(0, &app, "");
+    site.apply(0, &app, "--dry-run --exit-code");
+}
+
+#[test]
 fn gates_precede_cache_rules_and_the_registry_policy_comes_last() {
     let site = Site::start();
     let gate = "\n  Gate: {Type: Flotilla::Registry::Gate, Properties: {Scope: !Join ['', [own, /]], Severity: NONE, \
