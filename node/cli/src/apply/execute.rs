@@ -57,7 +57,7 @@ pub(super) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Applies the stacks in order, and then prunes them in reverse, because a later one may use an earlier one's
+    /// Applies the stacks in order, and then prunes them together, because one may use or protect another one's
     /// resources. Adds an outcome for each stack that it has begun.
     pub(super) async fn execute(
         &mut self,
@@ -74,12 +74,16 @@ impl Executor<'_> {
         if !obstacles.is_empty() {
             return Err(CliError::Outcome(format!("nothing was pruned, because {}", obstacles.join("; "))));
         }
-        for (plan, done) in plans.iter_mut().zip(outcomes).rev() {
-            let failure = self.delete(&prune::with_action(&plan.orphans, |it| it == OrphanAction::Delete), done).await;
-            let recorded = self.record_outcome(plan, done, failure.is_none()).await;
-            failure.map_or(recorded, Err)?;
+        let pruned = plans.iter().flat_map(|plan| prune::with_action(&plan.orphans, |it| it == OrphanAction::Delete));
+        let mut deleted = Vec::new();
+        let failure = self.delete(&Vec::from_iter(pruned), &mut deleted).await;
+        let mut recorded = Ok(());
+        for (plan, done) in plans.iter_mut().zip(outcomes) {
+            let own = plan.orphans.iter().map(|orphan| &orphan.resource);
+            done.deleted.extend(own.filter(|it| deleted.contains(it)).cloned());
+            recorded = recorded.and(self.record_outcome(plan, done, failure.is_none()).await);
         }
-        Ok(())
+        failure.map_or(recorded, Err)
     }
 
     /// Applies one stack, but prunes nothing. Even if a step fails, the cluster records the resources created so far as
@@ -98,7 +102,8 @@ impl Executor<'_> {
         }
         failure = failure.or(supplied::learn(plan, done, self.session).await.err());
         if failure.is_none() {
-            failure = self.delete(&prune::with_action(&plan.orphans, |it| it == OrphanAction::Revoke), done).await;
+            let revoked = prune::with_action(&plan.orphans, |it| it == OrphanAction::Revoke);
+            failure = self.delete(&revoked, &mut done.deleted).await;
         }
         let recorded = self.record_outcome(plan, done, false).await;
         failure.map_or(recorded, Err)?;
@@ -175,7 +180,7 @@ impl Executor<'_> {
     }
 
     /// Deletes resources in the reverse order of their kinds, but a role together with its policies.
-    async fn delete(&mut self, pruned: &[&StackResource], done: &mut StackOutcome) -> Option<CliError> {
+    async fn delete(&mut self, pruned: &[&StackResource], deleted: &mut Vec<StackResource>) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
         for resource in pruned {
@@ -194,7 +199,7 @@ impl Executor<'_> {
                     Some(Err(error)) => {
                         let _ = failure.get_or_insert_with(|| stopped(resource, &error));
                     }
-                    Some(Ok(role)) => done.deleted.extend([*resource].into_iter().chain(role).cloned()),
+                    Some(Ok(role)) => deleted.extend([*resource].into_iter().chain(role).cloned()),
                     None => {}
                 }
             }

@@ -15,22 +15,48 @@ use super::{
 
 /// The facts about an order that the template's text does not show.
 pub(super) struct Circumstances<'a> {
-    /// The gates whose scope is a prefix.
     prefix_gates: BTreeSet<&'a str>,
-    /// Whether the cluster's registry policy has a Deny, which the template may lift for its other resources.
-    has_deny: bool,
+    /// Whether the template lifts a Deny of the registry policy that could stop its other resources.
+    lifts_obstacle: bool,
 }
 
 impl<'a> Circumstances<'a> {
     pub(super) fn find(scope: &Scope<'a>, registry_policy: Option<&LiveResource>) -> Self {
-        let gates = scope.template.resources.iter().filter(|(_, resource)| resource.kind == gate::KIND.name);
-        let prefix_gates = gates.filter_map(|(name, gate)| {
-            let given = scope.value(gate.properties.get("Scope")?).ok()??;
-            ScanGate::is_prefix(given.as_str()?).then_some(name.as_str())
-        });
-        let policy = registry_policy.and_then(|live| live.properties.get("PolicyText")).map(Value::to_string);
-        Self { prefix_gates: prefix_gates.collect(), has_deny: policy.is_some_and(|text| text.contains("Deny")) }
+        let stored = statements(registry_policy.and_then(|live| live.properties.get("PolicyText")).cloned());
+        let declared = scope.template.resources.values().filter(|resource| resource.kind == registry::POLICY.name);
+        let texts = declared.filter_map(|resource| scope.value(resource.properties.get("PolicyText")?).ok());
+        let wanted = Vec::from_iter(texts.flat_map(statements));
+        let lifts_obstacle = stored.iter().any(|it| may_deny_settings(it) && !wanted.contains(it));
+        Self { prefix_gates: prefix_gates(scope), lifts_obstacle }
     }
+}
+
+/// Returns the statements of a policy, which may be JSON in a string.
+fn statements(policy: Option<Value>) -> Vec<Value> {
+    let policy = policy.map(|it| it.as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or(it));
+    one_or_more(&policy.unwrap_or_default()["Statement"]).to_vec()
+}
+
+fn one_or_more(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// Returns whether a statement denies more than actions on images and layers, which an apply never needs.
+fn may_deny_settings(statement: &Value) -> bool {
+    let is_on_content =
+        |action: &Value| action.as_str().is_some_and(|it| it.ends_with("Image") || it.contains("Layer"));
+    statement["Effect"] == "Deny" && !one_or_more(&statement["Action"]).iter().all(is_on_content)
+}
+
+/// Returns the gates whose scope is a prefix. A scope that names another resource is not known yet, and may be one.
+fn prefix_gates<'a>(scope: &Scope<'a>) -> BTreeSet<&'a str> {
+    let is_prefix = |given: &Value| match scope.value(given) {
+        Ok(value) => value.as_ref().and_then(Value::as_str).is_some_and(ScanGate::is_prefix),
+        Err(_) => true,
+    };
+    let gates = scope.template.resources.iter().filter(|(_, resource)| resource.kind == gate::KIND.name);
+    let gates = gates.filter(|(_, gate)| gate.properties.get("Scope").is_some_and(is_prefix));
+    gates.map(|(name, _)| name.as_str()).collect()
 }
 
 /// Splits the `enabled` resources into groups. A resource depends only on resources in earlier groups.
@@ -40,7 +66,7 @@ impl<'a> Circumstances<'a> {
 pub(super) fn groups<'a>(
     template: &'a Template,
     enabled: &BTreeSet<&'a str>,
-    Circumstances { prefix_gates, has_deny }: &Circumstances<'_>,
+    Circumstances { prefix_gates, lifts_obstacle }: &Circumstances<'_>,
 ) -> Result<Vec<Vec<&'a str>>, TemplateError> {
     let needs = |name: &&'a str| {
         let mut needs = BTreeSet::new();
@@ -65,16 +91,18 @@ pub(super) fn groups<'a>(
         let rank = |name: &&str| {
             let is = |kind: &ResourceKind| template.resources.get(*name).is_some_and(|it| it.kind == kind.name);
             match () {
-                () if is(&registry::POLICY) && *has_deny => 0,
                 // A gate may trust a signing profile by its name.
-                () if is(&signing_profile::KIND) => 1,
+                () if is(&signing_profile::KIND) => -1,
+                // A gate may take the place of the Deny.
+                () if *lifts_obstacle && prefix_gates.contains(name) => 0,
+                () if *lifts_obstacle && is(&registry::POLICY) => 1,
                 // No image must be pulled before its gate holds.
                 () if is(&cache_rule::KIND) && awaits_gate => 3,
                 // A creation template only reaches the repositories that are created after it.
                 () if is(&repository::KIND) && awaits_settings => 4,
                 // The gate of one repository needs that repository, or a cache rule that covers it.
                 () if is(&gate::KIND) && !prefix_gates.contains(name) => 5,
-                // The policy may deny what the other resources need.
+                // The policy may deny what the other resources need, or lift a Deny that a new gate replaces.
                 () if is(&registry::POLICY) => 6,
                 () => 2,
             }
@@ -105,7 +133,8 @@ mod tests {
     fn order(resources: &str) -> Result<Vec<Vec<String>>, TemplateError> {
         let template = Template::parse(&format!("Resources: {resources}")).unwrap();
         let enabled = template.resources.keys().map(String::as_str).filter(|name| *name != "Left").collect();
-        let groups = groups(&template, &enabled, &Circumstances { prefix_gates: ["Gate"].into(), has_deny: false })?;
+        let groups =
+            groups(&template, &enabled, &Circumstances { prefix_gates: ["Gate"].into(), lifts_obstacle: false })?;
         Ok(groups.into_iter().map(|group| group.into_iter().map(str::to_owned).collect()).collect())
     }
 

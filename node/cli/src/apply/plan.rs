@@ -12,7 +12,7 @@ use super::{
     kind::{CDK_INTERNAL_TYPES, DesiredResource, KINDS, LiveResource, ResourceKind, registry},
     order, parameter,
     property::{Change, Difference, Properties, differences},
-    prune::{Orphan, OrphanAction, Retention, find_orphans},
+    prune::{Orphan, OrphanAction, Retention, find_orphans, keep_restraints},
     resource::evaluate_resource,
     source::Stack,
     stacks::{contradictions, release_moved_resources, resources_of_others},
@@ -120,7 +120,10 @@ pub(super) async fn plan(
     planner.check()?;
     match options.drift {
         true => reduce_to_drift(&mut plans, &cluster, session).await?,
-        false => release_moved_resources(&mut plans, session).await?,
+        false => {
+            release_moved_resources(&mut plans, session).await?;
+            keep_restraints(&mut plans, options.prune, session).await?;
+        }
     }
     Ok(Plan { stacks: plans, ignored: planner.ignored })
 }

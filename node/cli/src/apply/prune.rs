@@ -111,6 +111,24 @@ pub(super) fn find_orphans(
     gone.into_iter().map(|resource| Orphan { resource: resource.clone(), action: fate(resource) }).collect()
 }
 
+/// Takes back the revocations of policies that restrain a user or role which has left its template. Such a one keeps
+/// its keys and its own policies until the prune, so it would otherwise gain access.
+pub(super) async fn keep_restraints(plans: &mut [StackPlan], prune: bool, session: &Session) -> Result<(), CliError> {
+    let orphans = plans.iter().flat_map(|plan| &plan.orphans).filter(|it| it.action != OrphanAction::Release);
+    let leaving = BTreeSet::from_iter(orphans.map(|it| id(&it.resource)));
+    let revoked = plans.iter().flat_map(|plan| with_action(&plan.orphans, |it| it == OrphanAction::Revoke));
+    let revoked = Vec::from_iter(revoked.map(|it| it.physical_id.clone()));
+    for orphan in plans.iter_mut().flat_map(|plan| &mut plan.orphans) {
+        if orphan.action == OrphanAction::Revoke
+            && policy::holder_of(&orphan.resource).is_some_and(|holder| leaving.contains(&holder))
+            && policy::may_restrain(session, &orphan.resource.physical_id, &revoked).await?
+        {
+            orphan.action = if prune { OrphanAction::Delete } else { OrphanAction::AwaitPrune };
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn with_action(orphans: &[Orphan], is_chosen: impl Fn(OrphanAction) -> bool) -> Vec<&StackResource> {
     orphans.iter().filter(|orphan| is_chosen(orphan.action)).map(|orphan| &orphan.resource).collect()
 }

@@ -52,7 +52,8 @@ pub(super) async fn overlap_warnings(plans: &[StackPlan], session: &Session) -> 
     let warning = |(stack, example)| {
         format!(
             "{WARNING}the stack {stack} has {example} too. Its resources and policies stay, and its next apply can \
-             undo changes. If it is obsolete, apply an empty template to it with --prune"
+             undo changes. If it is obsolete, first complete this apply, and only then apply an empty template to it \
+             with --prune"
         )
     };
     examples.into_iter().map(warning).collect()

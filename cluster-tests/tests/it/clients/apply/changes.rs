@@ -192,7 +192,59 @@ fn gates_precede_cache_rules_and_the_registry_policy_comes_last() {
         Statement: [{Effect: Deny, Principal: '*', Action: 'ecr:CreateRepository', Resource: '*'}]}}}";
     let repositories: String = (0..40).map(|n| APP.replace("pp", &format!("pp{n}"))).collect();
     site.apply(0, &(repositories + policy), "");
-    site.apply(0, &[APP, &policy.replace("CreateRepository", "PutImage")].concat(), "");
+    let other_deny = policy.replace("CreateRepository", "BatchGetImage");
+    site.apply(0, &[APP, &other_deny].concat(), "");
+    site.apply(0, &[&APP.replace("pp", "nother"), policy].concat(), "");
+
+    site.apply(0, &other_deny, "");
+    let replacement = [gate, &policy.replace("CreateRepository", "PutImage")].concat();
+    site.apply(1, &replacement, "");
+    site.apply(0, &other_deny, "--dry-run --exit-code");
+    site.apply(0, policy, "");
+    site.apply(1, &replacement, "");
+    site.apply(0, policy, "--dry-run --exit-code");
+}
+
+#[test]
+fn a_gate_that_names_its_cache_rule_follows_it_at_once() {
+    let site = Site::start();
+    let gate = GATE.replace("Scope: app", "Scope: !Sub '${Rule}/'");
+    let mistyped = APP.replace("app}", "app, EncryptionConfiguration: {EncryptionType: KMS, KmsKey: alias/missing}}");
+    site.apply(1, &[RULE, &gate, &mistyped].concat(), "");
+    site.expect(1, "rule show own");
+}
+
+#[test]
+fn a_user_who_leaves_the_template_keeps_a_deny_until_the_prune() {
+    let site = Site::start();
+    let stays = "\n  Other: {Type: AWS::IAM::User, Properties: {UserName: other}}";
+    for (kind, name) in [("Policy", "PolicyName"), ("ManagedPolicy", "ManagedPolicyName")] {
+        let guard = format!(
+            "\n  Guard: {{Type: AWS::IAM::{kind}, Properties: {{{name}: guard, Users: [!Ref User, !Ref Other], \
+             PolicyDocument: {{Statement: [{{Effect: Deny, Action: 'ecr:PutImage', Resource: '*'}}]}}}}}}"
+        );
+        site.apply(0, &[BARE_USER, stays, &guard].concat(), "--prune");
+        let without = [stays, &guard.replace("!Ref User, ", "")].concat();
+        site.apply(0, &without, "");
+        assert!(site.has_guard(), "{kind}");
+        site.apply(0, &without, "--prune");
+        site.expect(1, "user show ci");
+
+        let grant = guard.replace("[{Effect", "[{Effect: Allow, Action: 'ecr:*', Resource: '*'}, {Effect");
+        site.apply(0, &[BARE_USER, stays, &grant].concat(), "");
+        site.apply(0, &[stays, &grant.replace("!Ref User, ", "")].concat(), "");
+        assert!(!site.has_guard(), "without its only {kind}, a user can do nothing");
+    }
+}
+
+#[test]
+fn a_prune_does_not_depend_on_the_order_of_the_stacks() {
+    let site = Site::start();
+    let grant = "\n  Grant: {Type: AWS::IAM::Policy, Properties: {PolicyName: grant, Users: [ci], \
+        PolicyDocument: {Statement: [{Effect: Allow, Action: 'ecr:*', Resource: '*'}]}}}";
+    site.expect(0, &format!("apply -f {} {}", site.file("users", BARE_USER), site.file("grants", grant)));
+    site.expect(0, &format!("apply --prune -f {} {}", site.file("grants", " {}"), site.file("users", " {}")));
+    site.expect(1, "user show ci");
 }
 
 #[test]

@@ -212,6 +212,31 @@ pub(in crate::apply) fn holder_of(resource: &StackResource) -> Option<ResourceId
     (resource.resource_type == KIND.name).then(|| (kind.name.to_owned(), holder.to_owned()))
 }
 
+/// Returns whether removing the policy `id` could give its user or role more access. A policy that both allows and
+/// denies cannot do so if the `revoked` ones are all that its holder has.
+pub(in crate::apply) async fn may_restrain(session: &Session, id: &str, revoked: &[String]) -> Result<bool, CliError> {
+    let (policy_id, none) = (PolicyId::parse(id), Properties::new());
+    let read = async {
+        let (kind, mut live) = match policy_id.is_attached() {
+            true => {
+                let mut all = managed_policy::KIND.handler.list(session).await?.into_values();
+                let found = all.find(|live| live.attributes.get("Ref").is_some_and(|arn| arn == policy_id.policy));
+                let Some(live) = found else { return Ok(true) };
+                (&managed_policy::KIND, live)
+            }
+            false => (&KIND, LiveResource { properties: Properties::new(), attributes: only_ref(id) }),
+        };
+        kind.handler.fetch_details(session, &none, &mut live).await?;
+        let Some(text) = live.properties.get(DOCUMENT).map(Value::to_string) else { return Ok(true) };
+        if !(text.contains("Deny") && text.contains("Allow")) {
+            return Ok(text.contains("Deny"));
+        }
+        let held = ids_of(session, policy_id.kind, policy_id.holder.to_owned()).await?;
+        Ok::<_, CliError>(!held.iter().all(|id| revoked.contains(id)))
+    };
+    read.await.or_else(|error| if error.is_not_found() || error.is_access_denied() { Ok(true) } else { Err(error) })
+}
+
 /// Names the policies of a user or role that are not among the `pruned` ones.
 pub(super) async fn foreign_policies(
     session: &Session,
