@@ -4,7 +4,7 @@ use cluster_tests::{
     Image,
     clients::{ObjectServer, required},
     cluster::Builder,
-    wait_for, wait_for_some,
+    wait_for,
 };
 use serde_json::json;
 
@@ -14,20 +14,30 @@ use crate::support::{common::WAIT_TIMEOUT, damage::start_accepting_pushes, runbo
 #[test]
 fn a_promotion_does_not_make_an_empty_bucket_the_clusters_while_lost_nodes_may_return() {
     let [Some(right), Some(wrong)] = [(); 2].map(|()| required(ObjectServer::minio(), "minio")) else { return };
-    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]);
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr"]);
     let mut cluster = start_accepting_pushes(builder.config(&bucket_table(&right)));
+    let third = cluster.newcomer(&cluster.token(&json!({}))).1.start();
+    cluster.adopt(third);
     let image = Image::oci(4400, &[1000]);
     push_through(&cluster, 0, APP, &image);
-    (0..2).for_each(|node| wait_until_stored(&cluster, node, count_blobs([&image])));
-    (0..2).for_each(|node| cluster.kill(node));
-    reconfigure(&cluster, 1, &bucket_table(&right), &bucket_table(&wrong));
-    cluster.restart(1);
-    let promote = "flotilla dr promote --yes --nodes n2 --data /var/lib/flotilla";
-    wait_for_some("a promotion", WAIT_TIMEOUT, || run_on_node(&cluster, 1, promote).ok());
+    (0..3).for_each(|node| wait_until_stored(&cluster, node, count_blobs([&image])));
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in [1, 2] {
+        reconfigure(&cluster, node, &bucket_table(&right), &bucket_table(&wrong));
+        cluster.restart(node);
+    }
+    let promote = "flotilla dr promote --yes --nodes n2,n3 --data /var/lib/flotilla";
+    let promoted = |node: &usize| run_on_node(&cluster, *node, promote).is_ok();
+    wait_for("a promotion", WAIT_TIMEOUT, || [1, 2].iter().any(promoted));
+    wait_for("both survivors to be active", WAIT_TIMEOUT, || {
+        let is_active = |node: &&serde_json::Value| node["state"] == "ACTIVE" && node["suspect"] != true;
+        cluster.nodes_seen_by(2).is_ok_and(|nodes| nodes.iter().filter(is_active).count() == 2)
+    });
 
     let has_written = || !wrong.list("registry/keep/").is_empty();
-    let status = || format!("{:?}", cluster.aws(1).try_flotilla("GetStatus", &json!({})));
-    wait_for("the probe", WAIT_TIMEOUT, || has_written() || status().contains("has yet to confirm their loss"));
+    let status = |node: usize| format!("{:?}", cluster.aws(node).try_flotilla("GetStatus", &json!({})));
+    let doubts = |node: usize| status(node).contains("has yet to confirm their loss");
+    wait_for("the probes", WAIT_TIMEOUT, || has_written() || (doubts(1) && doubts(2)));
     assert!(!has_written());
     cluster.aws(1).flotilla("RemoveNode", &json!({"node": "n1"}));
     wait_for("the operator's word to count", WAIT_TIMEOUT, has_written);

@@ -135,8 +135,9 @@ impl BucketJob {
         let mut others = Vec::from_iter(view.bucket().map(|bucket| bucket.nodes.clone()).unwrap_or_default());
         others.retain(|other| *other != node && view.cluster.admits(*other) && (!is_whole || is_senior(*other)));
         others.sort_by_key(|other| rank(*other));
-        // After a promotion, only lost nodes may be left to tell that this node has always reached another bucket.
-        let lost = view.cluster.missing().next().filter(|_| others.is_empty());
+        // A region's nodes share their settings, so only a lost region may be able to tell that they are all wrong.
+        let is_gone = |region: &str| view.cluster.present().all(|it| it.record.region != region);
+        let lost = view.cluster.missing().find(|lost| others.is_empty() || is_gone(&lost.record.region));
         let (mut is_confirmed, mut silent) = (others.is_empty(), lost.map(|lost| lost.record.name.clone()));
         let name = |id| view.cluster.get(id).map(|known| known.record.name.clone());
         for other in others {
