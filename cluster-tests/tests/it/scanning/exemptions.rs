@@ -203,7 +203,15 @@ fn a_vex_statement_about_a_package_of_an_image_leaves_out_its_dependencies() {
     let dependent = json!({"@id": "pkg:deb/debian/libc-bin", "subcomponents": [{"@id": "pkg:deb/debian/libc6"}]});
     state(&fixture, "not_affected", &dependent, 2021);
     await_pull(&fixture, APP, 200);
-    state(&fixture, "affected", &json!({"@id": "pkg:oci/app"}), 2022);
+    let libc = json!({"@id": "pkg:deb/debian/libc6"});
+    for (product, year) in [(libc.clone(), 2022), (json!({"@id": "pkg:oci/app", "subcomponents": [libc]}), 2024)] {
+        state(&fixture, "affected", &product, year);
+        await_pull(&fixture, APP, 403);
+        assert_eq!(ended(&fixture.aws(), APP)["imageScanFindings"]["findingSeverityCounts"], json!({"CRITICAL": 1}));
+        state(&fixture, "not_affected", &dependent, year + 1);
+        await_pull(&fixture, APP, 200);
+    }
+    state(&fixture, "affected", &json!({"@id": "pkg:oci/app"}), 2026);
     wait_for("both findings", WAIT_TIMEOUT, || {
         ended(&fixture.aws(), APP)["imageScanFindings"]["findingSeverityCounts"] == json!({"CRITICAL": 2})
     });

@@ -57,6 +57,15 @@ impl Vex {
         let statements = items(&document["statements"]).zip(1..).map(parse).collect::<Result<Vec<_>, _>>()?;
         if statements.is_empty() { Err("has no statements".to_owned()) } else { Ok(Self { name, statements }) }
     }
+
+    /// Returns whether `purl` names the `installed` package. It may leave out the version and any qualifier.
+    pub fn names_package(purl: &str, installed: &str) -> bool {
+        let [purl, installed] = [purl, installed].map(|it| percent_decode_str(it).decode_utf8_lossy());
+        let [(path, wanted), (installed, present)] =
+            [&*purl, &*installed].map(|it| it.split_once('?').unwrap_or((it, "")));
+        installed.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
+            && wanted.split_terminator('&').all(|qualifier| present.split('&').any(|it| it == qualifier))
+    }
 }
 
 impl VexStatement {
@@ -171,6 +180,14 @@ mod tests {
             let error = Vex::parse("a".into(), &document.to_string()).unwrap_err();
             assert!(error.starts_with(&format!("statement 2 needs {cause}")), "{error}");
         }
+    }
+
+    #[test]
+    fn a_package_is_named_unless_a_version_or_a_qualifier_differs() {
+        let names =
+            |rest: &str| Vex::names_package(&format!("pkg:deb/libc{rest}"), "pkg:deb/libc6@2%2B1?arch=amd64&x=y");
+        assert!(["6", "6@2+1", "6?arch=amd64", "6@2%2B1?x=y&arch=amd64"].into_iter().all(names));
+        assert!(!["", "6@2", "6?arch=arm64", "6@2+1?distro=a"].into_iter().any(names));
     }
 
     #[test]
