@@ -16,10 +16,18 @@ use crate::{Distrust, certificate};
 const MAX_PATHS: usize = 16;
 
 const NOT_PERMITTED: &str = "a certificate is used for more than it permits";
+const NOT_FOR_CODE: &str = "a certificate is not for code signing";
+
+/// The tool that made a signature. Its own verifier decides which certificates may sign.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Tool {
+    Cosign,
+    Notation,
+}
 
 /// Checks that `chain` leads from its first certificate to one of `authorities`, and that the path is valid `now`.
 /// The signing time is the signer's own claim, so it excuses nothing.
-pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestamp) -> Result<(), Distrust> {
+pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], tool: Tool, now: Timestamp) -> Result<(), Distrust> {
     let chain = Vec::from_iter(chain.iter().map_while(|der| certificate::parse(der).ok()));
     let authorities = Vec::from_iter(authorities.iter().filter_map(|der| certificate::parse(der).ok()));
     let (mut paths, mut distrust) = (vec![Vec::from_iter(chain.first())], Distrust::UnknownSigner);
@@ -29,7 +37,7 @@ pub(crate) fn validate(chain: &[Vec<u8>], authorities: &[Vec<u8>], now: Timestam
         for authority in authorities.iter().filter(|authority| has_issued(authority, last)) {
             // A self-signed certificate can be trusted as its own authority.
             let whole = Vec::from_iter(path.iter().copied().chain((authority != last).then_some(authority)));
-            match check_path(&whole, now) {
+            match check_path(&whole, now).and_then(|()| check_purpose(whole[0], tool)) {
                 Ok(()) => return Ok(()),
                 Err(other) => distrust = other,
             }
@@ -57,6 +65,23 @@ fn check_period(certificate: &X509Certificate<'_>, now: Timestamp) -> Result<(),
         (_, until) if until < now => Err(Distrust::Expired(until)),
         _ => Ok(()),
     }
+}
+
+/// Checks that the signer's certificate is meant for signing code. An authority also certifies servers and people.
+fn check_purpose(signer: &X509Certificate<'_>, tool: Tool) -> Result<(), Distrust> {
+    let purposes = signer.extended_key_usage().ok().flatten().map(|extension| extension.value);
+    let is_for_code = match tool {
+        Tool::Cosign => purposes.is_none_or(|it| it.code_signing),
+        Tool::Notation => {
+            // The two lowest bits stand for `digitalSignature` and `nonRepudiation`.
+            let only_signs = signer.key_usage().ok().flatten().is_some_and(|usage| usage.value.flags >> 2 == 0);
+            let has_other_job = purposes.is_some_and(|it| {
+                it.server_auth || it.client_auth || it.email_protection || it.time_stamping || it.ocsp_signing
+            });
+            only_signs && !has_other_job
+        }
+    };
+    if is_for_code { Ok(()) } else { Err(Distrust::Invalid(NOT_FOR_CODE.to_owned())) }
 }
 
 /// Checks a path that runs from the signer's certificate to the trusted one.
@@ -90,9 +115,7 @@ fn check_path(path: &[&X509Certificate<'_>], now: Timestamp) -> Result<(), Distr
                 ),
                 // The operator has chosen this certificate, whatever else it says.
                 _ if is_trusted_issuer => Ok(()),
-                Extension::ExtendedKeyUsage(it) => {
-                    demand(it.code_signing || is_issuer && it.any, "a certificate is not for code signing")
-                }
+                Extension::ExtendedKeyUsage(it) => demand(!is_issuer || it.code_signing || it.any, NOT_FOR_CODE),
                 Extension::CertificatePolicies(_)
                 | Extension::PolicyMappings(_)
                 | Extension::InhibitAnyPolicy(_)

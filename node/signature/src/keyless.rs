@@ -94,7 +94,7 @@ impl Root {
 
     /// Returns the identity that the evidence proves, or else the reason why it proves none.
     pub fn verify(&self, evidence: &Evidence) -> Result<Identity, String> {
-        let bundle = Bundle::deserialize(&evidence.bundle).map_err(printable)?;
+        let mut bundle = Bundle::deserialize(&evidence.bundle).map_err(printable)?;
         let material = &bundle.verification_material;
         let timestamps = &material.timestamp_verification_data.rfc3161_timestamps;
         if material.tlog_entries.len().max(timestamps.len()) > MAX_WITNESSES
@@ -106,8 +106,19 @@ impl Root {
             Digest::Sha256(_) => HashAlgorithm::Sha2256,
             Digest::Sha512(_) => HashAlgorithm::Sha2512,
         };
-        let signed = ArtifactDigest::new(algorithm, DigestBytes::new(evidence.signed.hash())).map_err(printable)?;
-        let verified = self.verifier.verify(signed, &bundle, &self.policy).map_err(printable)?;
+        let verify = |bundle: &Bundle| {
+            let signed = ArtifactDigest::new(algorithm, DigestBytes::new(evidence.signed.hash())).map_err(printable)?;
+            self.verifier.verify(signed, bundle, &self.policy).map_err(printable)
+        };
+        let has_two_proofs_of_time = !timestamps.is_empty() && !material.tlog_entries.is_empty();
+        let verified = match verify(&bundle) {
+            // The signature does not cover its timestamps, so one that cannot be verified counts as if it were absent.
+            Err(reason) if has_two_proofs_of_time => {
+                bundle.verification_material.timestamp_verification_data.rfc3161_timestamps.clear();
+                verify(&bundle).or(Err(reason))
+            }
+            verified => verified,
+        }?;
         let (issuer, subject) =
             verified.issuer().zip(verified.identity()).ok_or("its certificate names no identity")?;
         Ok(Identity { issuer: issuer.to_owned(), subject: subject.to_string() })

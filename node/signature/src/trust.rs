@@ -5,7 +5,9 @@ use flotilla_oci::Digest;
 use flotilla_registry::document::{ProfileStatus, SignatureCondition, SigningProfile, TrustedSigner};
 
 use crate::{
-    Error, Invalid, Signature, authority, certificate,
+    Error, Invalid, Signature,
+    authority::{self, Tool},
+    certificate,
     key::PublicKey,
     keyless::{self, Identity, Root},
     printable, sha256,
@@ -113,12 +115,14 @@ impl Trust {
                 check_key(key, proof)?;
                 until.filter(|until| *until < now).map_or(Ok(key), |until| Err(Distrust::Expired(until)))
             }
-            (Signer::Authority { certificates, subject }, Proof::Certified { key, chain, .. }) => {
+            (Signer::Authority { certificates, subject }, Proof::Certified { key, chain, evidence }) => {
                 let holder = certificate::holder(&certificate::parse(&chain[0]).map_err(Invalid::from)?);
                 if subject.as_ref().is_some_and(|subject| !subject.matches(&holder)) {
                     return Err(Distrust::UnknownSigner);
                 }
-                authority::validate(chain, certificates, now).map(|()| key)
+                // Only cosign's signatures come with evidence.
+                let tool = if evidence.is_some() { Tool::Cosign } else { Tool::Notation };
+                authority::validate(chain, certificates, tool, now).map(|()| key)
             }
             (Signer::Keyless { issuer, subject }, Proof::Certified { key, chain, evidence: Some(evidence) }) => {
                 // The claim is compared first, because that is cheap. The proof must then be of the same identity.

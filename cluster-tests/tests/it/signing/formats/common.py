@@ -39,7 +39,7 @@ class Holder:
         self.key = key or ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name.from_rfc4514_string(name)
         usage = usage or ("key_cert_sign" if ca else "digital_signature")
-        extensions = [(x509.BasicConstraints(ca, depth), True), (x509.KeyUsage(*(it == usage for it in USAGES)), True)]
+        extensions = [(x509.BasicConstraints(ca, depth), True), (x509.KeyUsage(*(it in usage for it in USAGES)), True)]
         if purpose := more.get("purpose", None if ca else ExtendedKeyUsageOID.CODE_SIGNING):
             extensions.append((x509.ExtendedKeyUsage([purpose]), purpose == ExtendedKeyUsageOID.TIME_STAMPING))
         signer = issuer or self

@@ -2,6 +2,7 @@
 
 import hashlib
 import subprocess
+from base64 import b64decode
 from datetime import datetime
 from pathlib import Path
 
@@ -61,7 +62,7 @@ def promise(kind, spec, time, signer):
     return body, entry, b64(signer.sign(compact(entry).encode()))
 
 
-def bundle(holder, image=IMAGE, time=SIGNED_AT, signer=log, logged=None, entries=1, predicate="cosign/sign/v1"):
+def bundle(holder, image=IMAGE, time=SIGNED_AT, signer=log, logged=None, entries=1, predicate="cosign/sign/v1", **more):
     statement = {"_type": "https://in-toto.io/Statement/v1", "subject": [{"digest": {"sha256": image[7:]}}]}
     payload = compact({**statement, "predicateType": f"https://sigstore.dev/{predicate}", "predicate": {}}).encode()
     signature = b64(holder.sign(f"DSSEv1 {len(IN_TOTO)} {IN_TOTO} {len(payload)} ".encode() + payload))
@@ -82,6 +83,9 @@ def bundle(holder, image=IMAGE, time=SIGNED_AT, signer=log, logged=None, entries
         "canonicalizedBody": b64(body),
     }
     material = {"certificate": {"rawBytes": b64(holder.der)}, "tlogEntries": [entry] * entries}
+    if "stamper" in more:
+        stamped = {"signedTimestamp": stamp(more["stamper"], b64decode(signature))}
+        material["timestampVerificationData"] = {"rfc3161Timestamps": [stamped]}
     layer = compact({"mediaType": BUNDLE, "verificationMaterial": material, "dsseEnvelope": envelope})
     return artifact("application/vnd.oci.empty.v1+json", BUNDLE, layer.encode())
 
@@ -150,3 +154,7 @@ case("a timestamp", stamped, trusted, "trusted: ", root=without_log)
 case("a timestamp instead of the root's log", stamped, trusted, refused, root=trusted_root(timestamps=[stamper]))
 case("a late timestamp", tag(holder, entries=0, stamper=stamper), trusted, refused, root=without_log)
 case("no timestamp", tag(current, entries=0), trusted, refused, root=without_log)
+stranger = Holder("CN=tsa", Holder("CN=other", ca=True), purpose=ExtendedKeyUsageOID.TIME_STAMPING)
+with_both = trusted_root(timestamps=[stamper])
+case("a stranger's timestamp beside an entry", bundle(holder, stamper=stranger), trusted, "trusted: ", root=with_both)
+case("a stranger's timestamp and no log", bundle(holder, stamper=stranger), trusted, refused, root=without_log)

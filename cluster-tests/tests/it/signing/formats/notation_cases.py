@@ -109,6 +109,7 @@ alone = Holder("CN=alone")
 case("a self-signed certificate", jws(alone), alone.as_authority(), "trusted")
 
 # Paths.
+FOR_TLS = "digital_signature key_encipherment"
 expired = Holder("CN=builds", root, period=(BEGIN, PAST))
 by_authority = {SCHEME: "notary.x509.signingAuthority", "crit": [SCHEME, AUTHENTIC], TIME: None, AUTHENTIC: SIGNED_AT}
 case("a signing authority", jws(leaf, headers=by_authority), trusted, "trusted")
@@ -120,6 +121,8 @@ for name, holder, expected in [
     ("a stranger", Holder("CN=builds", Holder("CN=other", ca=True), period=(BEGIN, PAST)), "not trusted"),
     ("a root with the same name", Holder("CN=builds", Holder("CN=root", ca=True)), "not trusted"),
     ("a server", Holder("CN=www", root, purpose=ExtendedKeyUsageOID.SERVER_AUTH), "not for code signing"),
+    ("a server without purposes", Holder("CN=www", root, usage=FOR_TLS, purpose=None), "not for code signing"),
+    ("a vendor's purpose", Holder("CN=builds", root, purpose=x509.ObjectIdentifier("1.2.3.4")), "trusted: "),
     ("a key for key agreement", Holder("CN=builds", root, usage="key_agreement"), "more than it permits"),
     ("an issuer that is no authority", Holder("CN=builds", leaf), "more than it permits"),
     (

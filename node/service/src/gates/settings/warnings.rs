@@ -29,10 +29,15 @@ pub(super) fn of(gate: &Gate, view: &View, account_id: &str, now: Timestamp) -> 
     }
     warnings.extend(signers.iter().filter_map(|signer| match signer {
         TrustedSigner::Profile(name) => profile_warning(name, &gate.scope, signers.len() == 1, view, account_id),
-        TrustedSigner::Keyless { issuer, subject }
-            if subject.matches("")
-                || ["https://github.com/*", "https://gitlab.com/*"].iter().any(|it| subject.0.starts_with(it)) =>
+        TrustedSigner::Authority { certificates, subject: Some(_) }
+            if signers.contains(&TrustedSigner::Authority { certificates: certificates.clone(), subject: None }) =>
         {
+            Some(format!(
+                "The {} narrows nothing, because the gate also trusts that whole authority.",
+                describe(signer)
+            ))
+        }
+        TrustedSigner::Keyless { issuer, subject } if admits_strangers(subject) => {
             Some(format!("The identity '{}' trusts everybody who can sign in at {issuer}.", subject.0))
         }
         _ => None,
@@ -42,6 +47,14 @@ pub(super) fn of(gate: &Gate, view: &View, account_id: &str, now: Timestamp) -> 
         Some(format!("The certificate of the {} expired at {end}, so its signatures do not count.", describe(signer)))
     }));
     warnings
+}
+
+/// Returns whether anybody can get an identity that matches. A stranger can choose all that follows its own name.
+fn admits_strangers(subject: &Glob) -> bool {
+    let starts = ["https://github.com/", "https://gitlab.com/"];
+    let leaves_owner_open = |(head, _)| starts.iter().any(|start| start.starts_with(head));
+    let is_mail = subject.0.contains('@') && !subject.0.contains('/');
+    subject.matches("stranger@stranger.com") || (!is_mail && subject.0.split_once('*').is_some_and(leaves_owner_open))
 }
 
 /// Warns of an acceptance for a repository that the gate does not cover. The caller may not be allowed to see its name.
@@ -140,6 +153,17 @@ fn coverage(filter: &Glob, scope: &str) -> Coverage {
 #[cfg(test)]
 mod tests {
     use super::{Coverage::*, *};
+
+    #[test]
+    fn an_identity_that_leaves_its_owner_open_admits_strangers() {
+        let admits = |text: &str| admits_strangers(&Glob(text.into()));
+        for open in ["*", "https://*", "*@*", "*.*", "*@refs/heads/main", "*/example/*", "https://github.com/*/app/*"] {
+            assert!(admits(open), "{open}");
+        }
+        for closed in ["*@example.com", "https://github.com/example/*", "https://git.example/*", "me@example.com"] {
+            assert!(!admits(closed), "{closed}");
+        }
+    }
 
     #[test]
     fn a_filter_covers_all_of_a_scope_or_a_part_or_nothing() {
