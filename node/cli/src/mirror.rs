@@ -145,7 +145,7 @@ pub(crate) async fn run(
     }
     let plan = match engine {
         Engine::Docker => docker::plan(&mirror_config)?,
-        Engine::Containerd => containerd::plan(&mirror_config)?,
+        Engine::Containerd => containerd::plan(&mirror_config, folder.as_deref())?,
         Engine::K3s => k3s::plan(&mirror_config)?,
         Engine::Podman | Engine::Crio => {
             let routes = if podman::are_routes(&mirror_config.registries) {

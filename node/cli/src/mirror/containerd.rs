@@ -4,7 +4,12 @@
 
 use std::{fs, path::Path};
 
-use super::plan::{Content, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host};
+use toml::{Table, Value};
+
+use super::{
+    plan::{Content, File, HEADER_COMMENT, MirrorConfig, MirrorPlan, host},
+    write,
+};
 use crate::{client::transport::Endpoint, error::CliError, files::input, session::WARNING};
 
 pub(super) const FILE: &str = "hosts.toml";
@@ -15,26 +20,28 @@ const REGISTRY_CAPABILITIES: &str = r#"["pull", "resolve", "push"]"#;
 const EMPTY_HOSTS: &str =
     "\n# containerd 1.x ignores a file without this table, and asks the registry itself.\n[host]\n";
 
-pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
+/// `output` is the folder whose files will be replaced, if any.
+pub(super) fn plan(config: &MirrorConfig, output: Option<&Path>) -> Result<MirrorPlan, CliError> {
     let folders = match config.registries.as_slice() {
         [] => vec![DEFAULT],
         registries => registries.iter().map(|registry| host(registry)).collect::<Result<_, _>>()?,
     };
-    let mirrored =
-        folders.into_iter().map(|folder| (folder, hosts(config, folder, config.fail_closed, MIRROR_CAPABILITIES)));
+    let file = |folder: &str, text: String, has_login: bool| File {
+        name: format!("{folder}/{FILE}"),
+        content: Content::Text(text),
+        private: has_login || config.authorization.is_some(),
+    };
+    let mut files = Vec::from_iter(folders.into_iter().map(|folder| {
+        let upstream = upstream(folder, output);
+        let text = hosts(config, (!config.fail_closed).then_some(&upstream), MIRROR_CAPABILITIES);
+        file(folder, text, upstream.contains_key("header"))
+    }));
     // `--ecr-hosts` lists Amazon ECR host names whose images are stored on the Flotilla nodes instead of at AWS. So
     // configure these hosts to allow pushes, and never to fall back to AWS.
-    let own = config.ecr_hosts.iter().map(|host| (host.as_str(), hosts(config, host, true, REGISTRY_CAPABILITIES)));
-    let nodes = config.nodes_behind_agent().map(|node| Ok((host(node.authority())?, node_hosts(config, node))));
-    let files = mirrored
-        .chain(own)
-        .chain(nodes.collect::<Result<Vec<_>, CliError>>()?)
-        .map(|(folder, text)| File {
-            name: format!("{folder}/{FILE}"),
-            content: Content::Text(text),
-            private: config.authorization.is_some(),
-        })
-        .collect();
+    files.extend(config.ecr_hosts.iter().map(|host| file(host, hosts(config, None, REGISTRY_CAPABILITIES), false)));
+    for node in config.nodes_behind_agent() {
+        files.push(file(host(node.authority())?, node_hosts(config, node), false));
+    }
     let mut notes = vec![
         "containerd reads these files for every pull, without a restart, if its config_path names the folder: \
          `flotilla mirror check`"
@@ -101,17 +108,46 @@ fn split(config: &MirrorConfig, closed: bool) -> (&[Endpoint], Option<&Endpoint>
     }
 }
 
-fn hosts(config: &MirrorConfig, folder: &str, closed: bool, capabilities: &str) -> String {
+/// Returns the settings with which containerd reaches the registry itself. A fallback may need an authority or a client
+/// certificate, so what the operator's own file says about this host is kept. Its other hosts are former mirrors.
+fn upstream(folder: &str, output: Option<&Path>) -> Table {
+    let own = output.and_then(|output| write::operators_text(&output.join(folder).join(FILE)));
+    let mut settings: Table = own.and_then(|text| text.parse().ok()).unwrap_or_default();
+    let (hosts, registry) = (settings.remove("host"), registry(folder));
+    let is_registry = |url: &str| authority(url).eq_ignore_ascii_case(authority(&registry));
+    if settings.get("server").is_some_and(|server| !server.as_str().is_some_and(is_registry)) {
+        settings.clear();
+    }
+    let mut hosts = hosts.iter().filter_map(Value::as_table).flatten();
+    if let Some((url, Value::Table(of_host))) = hosts.find(|(url, _)| is_registry(url)) {
+        settings.extend(of_host.clone());
+        settings.insert("server".to_owned(), url.as_str().into());
+    }
+    if folder != DEFAULT {
+        settings.entry("server").or_insert(registry.into());
+    }
+    // The operator's file may have allowed pushes in another table than the one that is kept.
+    settings.remove("capabilities");
+    settings
+}
+
+/// Returns the host and port of one of containerd's addresses, whose scheme is optional.
+fn authority(url: &str) -> &str {
+    let authority = url.split_once("://").map_or(url, |(_, rest)| rest).split('/').next().unwrap_or_default();
+    authority.strip_suffix(":443").unwrap_or(authority)
+}
+
+/// Without an `upstream`, pulls never fall back.
+fn hosts(config: &MirrorConfig, upstream: Option<&Table>, capabilities: &str) -> String {
     let mut text = HEADER_COMMENT.to_owned();
-    let (hosts, server) = split(config, closed);
+    let (hosts, server) = split(config, upstream.is_none());
     match server {
         Some(server) => {
             let settings = settings(config, server, capabilities, "");
             text.push_str(&format!("server = {}\n{settings}", quoted(&server.to_string())));
             text.push_str(&header(config, "header", ""));
         }
-        None if folder == DEFAULT => {}
-        None => text.push_str(&format!("server = {}\n", quoted(&registry(folder)))),
+        None => text.extend(upstream.map(Table::to_string)),
     }
     if hosts.is_empty() {
         text.push_str(EMPTY_HOSTS);
@@ -159,7 +195,7 @@ fn registry(host: &str) -> String {
 }
 
 pub(super) fn quoted(text: &str) -> String {
-    toml::Value::from(text).to_string()
+    Value::from(text).to_string()
 }
 
 #[cfg(test)]
@@ -170,7 +206,7 @@ mod tests {
     };
 
     fn text(config: &MirrorConfig) -> Vec<(String, String)> {
-        let plan = plan(config).unwrap();
+        let plan = plan(config, None).unwrap();
         plan.files.into_iter().map(|file| (file.name.clone(), file.content.standalone())).collect()
     }
 
@@ -197,7 +233,9 @@ mod tests {
         assert_eq!(names, ["docker.io/hosts.toml", "quay.io/hosts.toml"]);
         assert!(after_mark(&files[0].1).starts_with("server = \"https://registry-1.docker.io\"\n"));
         assert!(after_mark(&files[1].1).starts_with("server = \"https://quay.io\"\n"));
-        assert!(plan(&MirrorConfig { registries: vec!["../x".into()], ..mirror_config(&["http://a:5000"]) }).is_err());
+        assert!(
+            plan(&MirrorConfig { registries: vec!["../x".into()], ..mirror_config(&["http://a:5000"]) }, None).is_err()
+        );
     }
 
     #[test]
@@ -251,7 +289,7 @@ mod tests {
             ca = "/ca.pem"
             header = { authorization = "Basic eA==" }
         };
-        assert_eq!(toml::from_str::<toml::Table>(&files[1].1).unwrap(), expected);
+        assert_eq!(toml::from_str::<Table>(&files[1].1).unwrap(), expected);
     }
 
     #[test]
@@ -271,8 +309,8 @@ mod tests {
              \n[host.\"http://a:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n  \
              [host.\"http://a:5000\".header]\n    authorization = \"Basic eA==\"\n"
         );
-        toml::from_str::<toml::Table>(&files[0].1).unwrap();
-        assert!(plan(&config).unwrap().files[0].private);
+        toml::from_str::<Table>(&files[0].1).unwrap();
+        assert!(plan(&config, None).unwrap().files[0].private);
         let printed = text(&MirrorConfig { print_only: true, ..config });
         assert!(!printed[0].1.contains("eA=="), "a secret goes into a file, not to a terminal");
     }

@@ -136,3 +136,49 @@ async fn every_engine_takes_the_other_names_of_docker_hub() {
         assert!(matches!(entries[..], [entry] if entry.contains(location)), "{text}");
     }
 }
+
+#[tokio::test]
+async fn containerd_falls_back_with_the_settings_of_the_operators_own_file() {
+    let own = "ca = 'corp.crt'\n[host.'https://old.example']\nskip_verify = true\n\
+        [host.'https://corp.example']\nclient = 'me.pem'\nheader = {x = 'y'}\n";
+    for name in ["hosts.toml", "hosts.toml.before-claim"] {
+        let folder = tempfile::tempdir().unwrap();
+        let registry = folder.path().join("out/corp.example");
+        fs::create_dir_all(&registry).unwrap();
+        fs::write(registry.join(name), own).unwrap();
+        for _ in 0..2 {
+            let line = "containerd --output out --endpoint https://a.example --registry corp.example";
+            mirror(folder.path(), line).await.unwrap();
+            let expected = toml::toml! {
+                server = "https://corp.example"
+                ca = "corp.crt"
+                client = "me.pem"
+                header = { x = "y" }
+                [host."https://a.example"]
+                capabilities = ["pull", "resolve"]
+            };
+            assert_eq!(fs::read_to_string(registry.join("hosts.toml")).unwrap().parse(), Ok(expected), "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn containerd_falls_back_to_the_registry_and_not_to_a_former_mirror() {
+    let kubespray = "server = 'https://docker.io'\n[host.'https://registry-1.docker.io']\nskip_verify = false";
+    for (name, own, expected) in [
+        ("docker.io", kubespray, "server = 'https://registry-1.docker.io'\nskip_verify = false"),
+        ("quay.io", "server = 'https://old.example'\nca = 'old.crt'", "server = 'https://quay.io'"),
+        ("_default", "server = 'https://old.example'\nca = 'old.crt'", ""),
+        ("corp.example", "[host.'corp.example:443/v2']\nca = 'a.crt'", "server = 'corp.example:443/v2'\nca = 'a.crt'"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join(name).join("hosts.toml");
+        fs::create_dir(folder.path().join(name)).unwrap();
+        fs::write(&file, own).unwrap();
+        let line = format!("containerd --output . --endpoint https://a.example --registry {name}");
+        mirror(folder.path(), line.trim_end_matches(" --registry _default")).await.unwrap();
+        let mut written: toml::Table = fs::read_to_string(file).unwrap().parse().unwrap();
+        written.remove("host");
+        assert_eq!(Ok(written), expected.parse(), "{name}");
+    }
+}

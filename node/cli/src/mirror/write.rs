@@ -20,6 +20,8 @@ use crate::{
 };
 
 const BACKUP: &str = ".before-flotilla";
+/// The suffix under which the chart's `mirror.sh` keeps a machine's files.
+const CLAIMED: &str = ".before-claim";
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
 
@@ -122,6 +124,14 @@ fn restore(engine: Engine, path: PathBuf, backup: &Path, before: &str) -> Result
     }
     rename(backup, &path)?;
     Ok(FileChange { outcome: "restored", path })
+}
+
+/// Returns the operator's own version of a file, even if this command or the Helm chart has moved it aside.
+pub(super) fn operators_text(path: &Path) -> Option<String> {
+    let claimed = [sibling(path, "", CLAIMED), sibling(&backup_of(path), "", CLAIMED)];
+    let paths = [path.to_owned(), backup_of(&resolve_links(path.to_owned()))].into_iter().chain(claimed);
+    let mut texts = paths.filter_map(|path| read(&resolve_links(path)).ok()?);
+    texts.find(|text| !text.is_empty() && !text.starts_with(HEADER_COMMENT))
 }
 
 fn backup_of(path: &Path) -> PathBuf {
