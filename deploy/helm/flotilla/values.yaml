@@ -104,7 +104,8 @@ gates: {}
 # Further CloudFormation resources for `flotilla apply`, by logical id. They appear in a Job, so put no secret here.
 extraResources: {}
 
-# Pulls without a login. They cover only the rules above, never your own repositories.
+# Pulls without a login. They cover the names below the rules above, including the images that you push there. So a rule
+# for ROOT opens every repository.
 # To cover rules that you create by hand, list them and those above in config.access.anonymous.rules.
 anonymousPull:
   enabled: true

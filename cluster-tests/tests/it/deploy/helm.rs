@@ -223,7 +223,7 @@ fn an_upgrade_checks_the_keys_that_restart_no_pod() {
 #[test]
 fn a_failed_apply_gives_a_new_rule_its_options_and_opens_no_earlier_one() {
     let node = Builder::new(crate::FLOTILLA).start();
-    node.run(&["rule", "create", "old", "ghcr.io", "--allow", "base/*"]);
+    node.run(&["rule", "create", "old", "ghcr.io", "--allow", "base/*", "--anonymous"]);
     let properties = json!({"EcrRepositoryPrefix": "new", "UpstreamRegistryUrl": "quay.io"});
     let template = json!({"Resources": {
         "Rule": {"Type": "AWS::ECR::PullThroughCacheRule", "Properties": properties},
@@ -233,12 +233,20 @@ fn a_failed_apply_gives_a_new_rule_its_options_and_opens_no_earlier_one() {
     step.arg(chart().join("files/hooks.sh")).arg("apply").current_dir(node.folder()).env_clear();
     step.env("PATH", Path::new(crate::FLOTILLA).parent().unwrap()).env("FLOTILLA_ENDPOINT", node.endpoint());
     step.env("AWS_SHARED_CREDENTIALS_FILE", node.folder().join("credentials")).env("LOGINS", "");
-    step.env("TEMPLATE", template.to_string()).env("RULE_OPTIONS", "old --no-allow\nnew --allow=base/*");
+    step.env("TEMPLATE", template.to_string())
+        .env("RULE_OPTIONS", "old --no-allow --anonymous=false\nnew --allow=base/*");
     let output = step.output().unwrap();
     assert!(!output.status.success(), "{output:?}");
     for prefix in ["old", "new"] {
         assert!(node.run(&["rule", "show", prefix]).contains("base/*"), "{prefix}: {output:?}");
     }
+    let is_open = || {
+        let old: serde_json::Value = serde_json::from_str(&node.run(&["rule", "show", "old", "--json"])).unwrap();
+        old["options"]["anonymousAllowed"] == true
+    };
+    assert!(is_open());
+    assert!(!step.env("LOGINS", "helm/old/1 missing Login").output().unwrap().status.success());
+    assert!(!is_open(), "a rule must close before its login is stored");
 }
 
 #[test]

@@ -29,6 +29,16 @@ prepare() {
 # RULE_OPTIONS has the line "PREFIX OPTION..." for each rule.
 apply() {
     await_cluster
+    rules=$(flotilla rule list)
+    earlier=$(echo "$rules" | while read -r prefix _; do printf ' %s ' "$prefix"; done)
+    # A rule closes before it gets its login, which may read private images.
+    while read -r prefix options; do
+        case $earlier in *" $prefix "*) ;; *) continue ;; esac
+        case $LOGINS in *"helm/$prefix/"*) ;; *) continue ;; esac
+        case $options in *--anonymous=false*) flotilla rule set "$prefix" --anonymous=false >/dev/null ;; esac
+    done <<EOF
+$RULE_OPTIONS
+EOF
     set --
     while read -r name secret parameter; do
         [ -n "$name" ] || continue
@@ -40,8 +50,6 @@ apply() {
     done <<EOF
 $LOGINS
 EOF
-    rules=$(flotilla rule list)
-    earlier=$(echo "$rules" | while read -r prefix _; do printf ' %s ' "$prefix"; done)
     status=0
     printf '%s' "$TEMPLATE" | flotilla apply --file - --stack helm --prune "$@" || status=$?
     # CloudFormation has no properties for these options. After a failure, a new rule still needs its filters. An
