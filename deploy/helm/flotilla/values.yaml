@@ -77,7 +77,7 @@ tls:
   # Replace one as in docs/kubernetes.md#replace-the-ca, and not with `flotilla ca rotate --clients`.
   authorities: [ca]
 
-# Further DNS names under which clients reach the Service. They go into the certificate and http.allowed_hosts.
+# Further DNS names or IPv4 addresses of the Service. They go into the certificate and http.allowed_hosts.
 hosts: []
 
 # Cache rules by prefix. Set one to null to drop it. Besides `upstream`, a rule may have:

@@ -81,6 +81,7 @@ fn wrong_values_are_refused_with_their_name() {
         ("region: {join: ['a.example.com:5100']}", "needs existingSecret"),
         ("reporter: {enabled: true, cluster: prod}", "reporter.loginSecret"),
         ("reporter: {cluster: 'a b'}", "/reporter/cluster"),
+        ("tls:", "missing property 'tls'"),
         ("region: {dr: true}", "needs region.join"),
         ("service: {nodePort: 30500}", "need service.type NodePort"),
         ("service: {loadBalancerSourceRanges: [10.0.0.0/8]}", "needs service.type=LoadBalancer"),
@@ -98,6 +99,30 @@ fn wrong_values_are_refused_with_their_name() {
     let home = TempDir::new().unwrap();
     let without_image = helm(&tool, "template", home.path()).output().unwrap();
     assert!(String::from_utf8_lossy(&without_image.stderr).contains("set image.repository"));
+}
+
+#[test]
+fn a_key_whose_entries_are_commented_out_counts_as_empty() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let values = "{hosts: , extraResources: , config: , podLabels: , tls: {issuerRef: }, region: {join: }, \
+        networkPolicy: {enabled: true, peers: }, monitoring: {labels: }, agent: {enabled: true}, \
+        mirror: {registries: , nodeSelector: }}";
+    let short = "{networkPolicy: {enabled: true}, agent: {enabled: true}}";
+    for template in ["configmap.yaml", "statefulset.yaml", "mirror.yaml", "networkpolicy.yaml"] {
+        assert_eq!(rendered(&tool, values, template), rendered(&tool, short, template));
+    }
+}
+
+#[test]
+fn an_address_and_a_backups_schedule_take_effect_wherever_they_are_given() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let text = rendered(&tool, "{hosts: [10.1.2.3], tls: {mode: certManager, issuerRef: {name: a}}}", "tls.yaml");
+    assert!(
+        text.contains(r#"ipAddresses: ["127.0.0.1","10.1.2.3"]"#) && text.matches("10.1.2.3").count() == 1,
+        "{text}"
+    );
+    let values = "{backup: {keep: 7, passphraseSecret: a}, config: {backup: {to: 's3://abc/d'}}}";
+    assert!(rendered(&tool, values, "configmap.yaml").contains("keep = 7"));
 }
 
 #[test]

@@ -57,7 +57,7 @@ So this container declares no ports, which would keep the pod from being schedul
     - name: HOST_IP
       valueFrom: {fieldRef: {fieldPath: status.hostIP}}
     - name: ZONE
-      {{- with dig "node" "zone" "" $.Values.config }}
+      {{- with dig "node" "zone" "" ($.Values.config | default dict) }}
       value: {{ quote . }}
       {{- else }}
       valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}

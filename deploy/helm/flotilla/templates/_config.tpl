@@ -33,9 +33,11 @@
 {{/* The configuration that all nodes share, as JSON. The StatefulSet's variables add what differs between pods. */}}
 {{- define "flotilla.config" -}}
 {{- $values := .Values -}}
+{{- $given := $values.config | default dict -}}
 
+{{- $join := $values.region.join | default list -}}
 {{- $cluster := dict "bootstrap_secret_file" "/etc/flotilla/keys/bootstrap-secret" -}}
-{{- $_ := set $cluster "join" (append $values.region.join (printf "%s:5100" (include "flotilla.headlessHost" .))) -}}
+{{- $_ := set $cluster "join" (append $join (printf "%s:5100" (include "flotilla.headlessHost" .))) -}}
 {{- if not $values.region.join -}}
   {{- $seeds := list -}}
   {{- range until (min 3 $values.replicas | int) -}}
@@ -72,7 +74,7 @@
   "bucket" (dict "url" $bucket.url "endpoint" $bucket.endpoint "region" $bucket.region)
   "backup" (dict "to" $backup.to "endpoint" $backup.endpoint "region" $backup.region)
 -}}
-{{- if $backup.to -}}
+{{- if or $backup.to (dig "backup" "to" "" $given) -}}
   {{- $_ := merge $storage.backup (dict "every_seconds" $backup.everySeconds "keep" $backup.keep) -}}
 {{- end -}}
 {{- range $file := include "flotilla.secretFiles" . | fromJsonArray -}}
@@ -82,7 +84,7 @@
   {{- range $key, $value := $keys }}{{ if not $value }}{{ $_ := unset $keys $key }}{{ end }}{{ end -}}
   {{- if $keys }}{{ $_ := set $config $table $keys }}{{ end -}}
 {{- end -}}
-{{- mergeOverwrite $config (deepCopy $values.config) | toJson -}}
+{{- mergeOverwrite $config (deepCopy $given) | toJson -}}
 {{- end -}}
 
 {{/*

@@ -39,7 +39,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "flotilla.podLabels" -}}
 {{- $ := first . -}}
 {{- $common := include "flotilla.commonLabels" $ | fromJson -}}
-{{- merge (include "flotilla.selector" . | fromYaml) $.Values.podLabels $common | toYaml -}}
+{{- merge (include "flotilla.selector" . | fromYaml) ($.Values.podLabels | default dict) $common | toYaml -}}
 {{- end -}}
 
 {{/* The name of the nodes' service account, or nothing for the namespace's default one. */}}
@@ -125,7 +125,7 @@ new node would replace an unreachable member of the same name.
 {{- $service := include "flotilla.serviceHost" . -}}
 {{- $hosts := list $service (print $service "." .Values.clusterDomain) (trimSuffix ".svc" $service) $name -}}
 {{- if .Values.ingress.enabled }}{{ $hosts = append $hosts .Values.ingress.host }}{{ end -}}
-{{- concat $hosts .Values.hosts | uniq | toJson -}}
+{{- concat $hosts (.Values.hosts | default list) | uniq | toJson -}}
 {{- end -}}
 
 {{/* The names in the certificate, as a JSON list. `localhost` serves `kubectl port-forward`. */}}

@@ -22,7 +22,7 @@ The address comes first because DNS caches return a replaced pod's old one for 3
 could not reach it. The name serves when all pods have moved. With a domain or listener of the user's
 choice, the address may be unreachable or IPv6.
 */}}
-{{- $hasIp := not (or .Values.region.peerDomain (dig "peer" "listen" "" .Values.config)) }}
+{{- $hasIp := not (or .Values.region.peerDomain (dig "peer" "listen" "" (.Values.config | default dict))) }}
 - name: FLOTILLA_PEER_ADVERTISE
   value: {{ if $hasIp }}$(POD_IP):5100,{{ end }}$(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
 {{- if not $config.http.advertise }}

@@ -16,11 +16,15 @@
 {{- if and (ne $values.tls.mode "secret") $values.tls.secretName -}}
   {{- fail "tls.secretName is used only with tls.mode=secret" -}}
 {{- end -}}
-{{- if ne (eq $values.tls.mode "certManager") (hasKey $values.tls.issuerRef "name") -}}
+{{- if ne (eq $values.tls.mode "certManager") (hasKey ($values.tls.issuerRef | default dict) "name") -}}
   {{- fail "tls.mode=certManager and tls.issuerRef.name need each other" -}}
 {{- end -}}
 {{- if and $values.region.join (not $values.existingSecret) -}}
   {{- fail "region.join needs existingSecret, with a copy of the first region's keys" -}}
+{{- end -}}
+{{- $lastNode := printf "%s%s-%d" (include "flotilla.nodePrefix" .) (include "flotilla.name" .) (sub $values.replicas 1) -}}
+{{- if gt (len $lastNode) 64 -}}
+  {{- fail (printf "the node name %s has over 64 characters: shorten region.name, or set fullnameOverride" $lastNode) -}}
 {{- end -}}
 {{- if and $values.region.dr (not $values.region.join) -}}
   {{- fail "region.dr needs region.join, because a disaster recovery region cannot create the cluster" -}}
@@ -67,7 +71,7 @@
   "peer.advertise" "region.peerDomain" "http.tls" "tls"
 -}}
   {{- $path := splitList "." $key -}}
-  {{- if hasKey (dig (first $path) dict $values.config) (last $path) -}}
+  {{- if hasKey (dig (first $path) dict ($values.config | default dict)) (last $path) -}}
     {{- fail (printf "the chart sets config.%s itself: see the value %s" $key $instead) -}}
   {{- end -}}
 {{- end -}}

@@ -1,6 +1,6 @@
 {{- /* Rules, templates and gates belong to the whole cluster, so only the release that creates it applies them. */}}
 {{- if not .Values.region.join }}
-{{- $resources := deepCopy .Values.extraResources }}
+{{- $resources := deepCopy (.Values.extraResources | default dict) }}
 {{- $parameters := dict }}
 {{- $logins := list }}
 {{- $loginLines := list }}

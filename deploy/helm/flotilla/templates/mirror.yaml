@@ -28,7 +28,7 @@ spec:
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $mirror.nodeSelector | toJson }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($mirror.nodeSelector | default dict) | toJson }}
       tolerations: {{ toJson $mirror.tolerations }}
       {{- with $mirror.priorityClassName | default .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
@@ -60,7 +60,7 @@ spec:
               value: http://127.0.0.1:{{ int $agent.port }}
             {{- end }}
             - name: REGISTRIES
-              value: {{ uniq $mirror.registries | join " " | quote }}
+              value: {{ uniq ($mirror.registries | default list) | join " " | quote }}
             - name: HOSTS_DIR
               value: {{ quote $mirror.hostsDir }}
             - name: ENDPOINT

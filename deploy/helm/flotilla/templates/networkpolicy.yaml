@@ -13,7 +13,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 5100, protocol: UDP}]
-      from: {{ append $policy.peers (dict "podSelector" $nodes) | toJson }}
+      from: {{ append ($policy.peers | default list) (dict "podSelector" $nodes) | toJson }}
     - ports: [{port: 5000}, {port: 5001}]
       {{- with $policy.clients }}
       from: {{ concat . (list (dict "podSelector" $reporter) (dict "podSelector" $hooks)) | toJson }}

@@ -1,5 +1,13 @@
 {{- $name := include "flotilla.name" . }}
-{{- $names := include "flotilla.certificateNames" . | fromJsonArray }}
+{{- $names := list }}
+{{- $addresses := list "127.0.0.1" }}
+{{- range include "flotilla.certificateNames" . | fromJsonArray }}
+{{- if regexMatch "^[0-9]+(\\.[0-9]+){3}$" . }}
+{{- $addresses = append $addresses . | uniq }}
+{{- else }}
+{{- $names = append $names . }}
+{{- end }}
+{{- end }}
 {{- if and (eq .Values.tls.mode "internal") (include "flotilla.isHelm" .) }}
 {{- /*
 The chart has its own CA instead of using http.tls = "internal". The cluster's CA exists only once the nodes run, and
@@ -32,7 +40,7 @@ data:
 ---
 {{- end }}
 {{- /* Each upgrade issues a certificate for the current names. The nodes load it without a restart. */}}
-{{- $certificate := genSignedCert $name (list "127.0.0.1") $names 3650 (first $authorities) }}
+{{- $certificate := genSignedCert $name $addresses $names 3650 (first $authorities) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -52,5 +60,5 @@ spec:
   issuerRef: {{ toJson .Values.tls.issuerRef }}
   commonName: {{ $name | quote }}
   dnsNames: {{ toJson $names }}
-  ipAddresses: [127.0.0.1]
+  ipAddresses: {{ toJson $addresses }}
 {{- end }}
