@@ -89,9 +89,17 @@ configure() {
 
 # Restores the operator's files in every folder but those that the arguments name.
 release_folders_except() {
+    # One registry's folder may be a link to another's.
+    claimed=$(for folder; do printf ' %s ' "$(readlink -f "$HOSTS_DIR/$folder")"; done)
     for folder in "$HOSTS_DIR"/*; do
-        case " $* " in *" ${folder##*/} "*) continue ;; esac
+        case $claimed in *" $(readlink -f "$folder") "*) continue ;; esac
         if [ -e "$folder/flotilla-chart.claim" ]; then
+            # An operator may have written a newer file since the claim.
+            for file in "$folder/hosts.toml.before-flotilla" "$folder/hosts.toml"; do
+                [ -s "$file" ] || continue
+                case $(head -n 1 "$file") in "# Written by \`flotilla mirror\`"*) continue ;; esac
+                mv "$file" "$folder/hosts.toml.before-claim"
+            done
             rm -f "$folder/hosts.toml" "$folder/hosts.toml.before-flotilla" "$folder/flotilla-chart.claim"
             rmdir "$folder" 2>/dev/null || true
         fi
