@@ -22,9 +22,9 @@
 {{- if and $values.region.join (not $values.existingSecret) -}}
   {{- fail "region.join needs existingSecret, with a copy of the first region's keys" -}}
 {{- end -}}
-{{- $lastNode := printf "%s%s-%d" (include "flotilla.nodePrefix" .) (include "flotilla.name" .) (sub $values.replicas 1) -}}
-{{- if gt (len $lastNode) 64 -}}
-  {{- fail (printf "the node name %s has over 64 characters: shorten region.name, or set fullnameOverride" $lastNode) -}}
+{{- $node := printf "%s%s-%d" (include "flotilla.nodePrefix" .) (include "flotilla.name" .) (sub $values.replicas 1) -}}
+{{- if gt (len $node) 64 -}}
+  {{- fail (printf "the node name %s has over 64 characters: shorten region.name, or set fullnameOverride" $node) -}}
 {{- end -}}
 {{- if and $values.region.dr (not $values.region.join) -}}
   {{- fail "region.dr needs region.join, because a disaster recovery region cannot create the cluster" -}}
