@@ -39,7 +39,7 @@ jobs:
           - {arch: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
     # The program needs at least the glibc that it was built with, so build it on the oldest supported system.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 120
     permissions:
       contents: read

@@ -4,7 +4,7 @@
 # The base must provide glibc, libgcc, CA certificates, and a shell with the usual tools; the tag `debug` adds busybox.
 # The builder's glibc must not be newer than the base's. The builder needs make, which the `slim` images lack.
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian13:debug
-ARG BUILDER_IMAGE=docker.io/library/rust:1.95-bookworm
+ARG BUILDER_IMAGE=docker.io/library/rust:1.100-bookworm
 ARG TRIVY_IMAGE=docker.io/aquasec/trivy:0.70.0
 # `source` compiles the binary, and `prebuilt` takes it and its licence notices from deploy/container.
 ARG BINARY=source

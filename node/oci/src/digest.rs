@@ -110,11 +110,12 @@ impl FromStr for Digest {
             b'a'..=b'f' => Ok(c - b'a' + 10),
             _ => Err(InvalidDigest),
         };
-        if hex.len() > 128 || hex.len() % 2 != 0 {
+        let (pairs, rest) = hex.as_bytes().as_chunks();
+        if hex.len() > 128 || !rest.is_empty() {
             return Err(InvalidDigest);
         }
-        let pairs = hex.as_bytes().chunks_exact(2);
-        let hash = pairs.map(|pair| Ok(nibble(pair[0])? << 4 | nibble(pair[1])?)).collect::<Result<Vec<u8>, _>>()?;
+        let hash =
+            pairs.iter().map(|&[high, low]| Ok(nibble(high)? << 4 | nibble(low)?)).collect::<Result<Vec<u8>, _>>()?;
         Self::from_hash(algorithm, &hash)
     }
 }

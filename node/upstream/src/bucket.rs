@@ -163,7 +163,7 @@ pub fn command_line_buckets(host: &Host) -> Result<OpenBucket, String> {
     let has_own_keys = access.credentials_file.is_some() || variables.get(BUCKET_KEY_VARIABLES[0]).is_some();
     let advice = "if the AWS variables hold Flotilla's keys, put the bucket's in FLOTILLA_BUCKET_ACCESS_KEY_ID and \
                   FLOTILLA_BUCKET_SECRET_ACCESS_KEY";
-    let open = upstreams.buckets_with(access, variables, Some(advice).filter(|_| !has_own_keys));
+    let open = upstreams.buckets_with(access, variables, (!has_own_keys).then_some(advice));
     Ok(Arc::new(move |url: &str| sse.check(SSE_VARIABLES, Some(&url.parse()?)).and_then(|()| open(url))))
 }
 

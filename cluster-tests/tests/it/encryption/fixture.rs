@@ -20,7 +20,11 @@ pub const MARKER: &str = "marker-of-a-confidential-layer";
 /// Returns an uncompressed layer that has `marker` in every KiB, so that any stored part of it contains the marker.
 pub fn marked_layer(marker: &str, seed: u64, file_bytes: u64) -> Content {
     let mut bytes = Content::seeded(seed, file_bytes).bytes().to_vec();
-    bytes.chunks_exact_mut(1024).for_each(|chunk| chunk[..marker.len()].copy_from_slice(marker.as_bytes()));
+    bytes
+        .as_chunks_mut::<1024>()
+        .0
+        .iter_mut()
+        .for_each(|chunk| chunk[..marker.len()].copy_from_slice(marker.as_bytes()));
     Content::files(&[("data", 0o644, bytes.into())])
 }
 

@@ -114,7 +114,7 @@ fn range_of(response: &Response<Incoming>) -> Option<ByteRange> {
         None => (response.status() == StatusCode::OK).then_some(0)?,
     };
     let is_encoded = response.headers().contains_key(header::CONTENT_ENCODING);
-    Some(ByteRange { start, end: start.checked_add(len)? }).filter(|_| !is_encoded)
+    (!is_encoded).then_some(ByteRange { start, end: start.checked_add(len)? })
 }
 
 /// Relays a node's response, resumes it after a network outage, and reports its bytes.

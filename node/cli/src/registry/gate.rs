@@ -190,7 +190,7 @@ async fn run_once(options: GateOptions, must_be_new: bool, session: &Session) ->
             let why = format!("'{name}' already has a gate: `flotilla gate update {name}` changes it");
             return Err(CliError::Outcome(why));
         }
-        Ok(gate) => Some(gate).filter(|_| !off),
+        Ok(gate) => (!off).then_some(gate),
         Err(error) if error.service_code() == Some(ErrorCode::RESOURCE_NOT_FOUND.0) => None,
         Err(error) if error.is_not_found() && name == "list" && !off && changes.is_none() && signers.is_empty() => {
             return list(session).await;

@@ -35,7 +35,7 @@ async fn child() {
     }
     let mut out = std::io::stdout();
     writeln!(out, "ready").unwrap();
-    for n in 0u64.. {
+    for n in 0..u64::MAX {
         // Each iteration creates one rule and deletes an old one, so that the number of rules stays below the limit.
         let name = format!("k{}-{n}", std::process::id());
         super::fixtures::create(&consensus, &name).await.unwrap();

@@ -91,7 +91,7 @@ async fn a_committed_change_is_not_acknowledged_after_the_lease_expired() {
 
 /// Writes in a loop, and records in `last` the time of the latest acknowledgement and the number of acknowledgements.
 async fn write_forever(node: Arc<Consensus>, last: Arc<Mutex<(Instant, u64)>>) {
-    for n in 0.. {
+    for n in 0..u64::MAX {
         let name = format!("n{}/r{n}", node.node).parse().unwrap();
         let op = Op::CreateRepository { name, settings: Box::new(RepositorySettings::default()) };
         if node.propose(&root(), None, op).await.is_ok() {

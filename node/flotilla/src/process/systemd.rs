@@ -74,7 +74,7 @@ fn watchdog_period() -> Option<Duration> {
 }
 
 fn send(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, state) {
+    if let Err(error) = sd_notify::notify(state) {
         tracing::warn!(%error, "failed to notify the service manager");
     }
 }

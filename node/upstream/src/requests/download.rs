@@ -209,7 +209,7 @@ impl BlobResponse {
         let FinalResponse { status, headers, body, address, .. } = answer;
         let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };
         let len = headers::content_length(&headers).map(|len| len.0);
-        let range_address = Some(address).filter(|_| headers::invites_ranges(&headers));
+        let range_address = headers::invites_ranges(&headers).then_some(address);
         if status == StatusCode::OK {
             let range_address = range_address.filter(|_| from == 0);
             return Ok(Self {

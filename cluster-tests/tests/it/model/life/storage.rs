@@ -70,7 +70,7 @@ impl Storage {
 
     pub fn enforce(&self, faults: &[Fault]) {
         let bucket = if faults.contains(&Fault::BucketDeleted) { "deleted" } else { ObjectServer::BUCKET };
-        self.gateway.lead_to(Some(bucket).filter(|_| !faults.contains(&Fault::BucketDown)));
+        self.gateway.lead_to((!faults.contains(&Fault::BucketDown)).then_some(bucket));
     }
 
     pub fn has_object(&self, blob: &Content) -> bool {

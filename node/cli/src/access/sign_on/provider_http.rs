@@ -97,10 +97,10 @@ impl<'a> ProviderHttp<'a> {
         };
         let exceptions = first(&["no_proxy", "NO_PROXY"]).map_or("", |(_, value)| value);
         // The matcher treats an invalid proxy like an exception, so test the exceptions with a valid one.
-        if Matcher::builder().https("http://proxy").no(exceptions).build().intercept(uri).is_none() {
+        if Matcher::builder().https("http://proxy").no(exceptions).build_lossy().intercept(uri).is_none() {
             return Ok(None);
         }
-        match Matcher::builder().https(value).build().intercept(uri) {
+        match Matcher::builder().https(value).build_lossy().intercept(uri) {
             Some(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => Ok(Some(proxy)),
             // The value is not quoted, because it may contain a password.
             _ => Err(CliError::Usage(format!("{name} must be the http:// or https:// URL of a proxy"))),

@@ -66,7 +66,7 @@ async fn renew(known: &Login, options: &ClientOptions, environment: &Environment
     let answer = Answer::of(&reply);
     // The next refresh token is stored first, because the used one may be void now.
     refresh.token = answer.refresh_token.clone().unwrap_or(refresh.token);
-    login.refresh = Some(refresh).filter(|_| answer.error.as_deref() != Some("invalid_grant"));
+    login.refresh = (answer.error.as_deref() != Some("invalid_grant")).then_some(refresh);
     login.update(environment)?;
     if answer.id_token.is_none() {
         let why = answer.refusal().unwrap_or_else(|| format!("{} without an ID token", reply.status()));

@@ -55,7 +55,7 @@ impl Budget {
     }
 
     fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let taken = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        let taken = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
         taken.is_ok().then(|| Reservation { bytes, budget: self.clone() })
     }
 }
