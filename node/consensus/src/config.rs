@@ -34,8 +34,8 @@ impl Default for ConsensusConfig {
 
 /// A preset of Raft timers for one kind of network.
 ///
-/// One heartbeat interval must be long enough for two round trips, plus sending the largest batch of log entries, plus
-/// an fsync. Otherwise a distant member never catches up.
+/// One heartbeat interval must be long enough for two round trips and an fsync. Otherwise a distant member's answers
+/// come too late to confirm the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {

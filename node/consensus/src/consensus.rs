@@ -9,9 +9,10 @@ use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Host, Published, Publisher};
 use flotilla_state::{Founding, IdempotencyKey, MAX_LEVEL, Op, OpProperties, Outcome, Survives, View, WaitsFor};
+use openraft::async_runtime::WatchReceiver;
 use openraft::{
     EmptyNode,
-    error::{InitializeError, RaftError},
+    errors::{InitializeError, RaftError},
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -284,7 +285,7 @@ impl Consensus {
 
     async fn wait_until_applied_everywhere(&self) {
         let others: Vec<NodeId> =
-            self.raft.metrics().borrow().membership_config.nodes().map(|(node, _)| *node).collect();
+            self.raft.metrics().borrow_watched().membership_config.nodes().map(|(node, _)| *node).collect();
         let others = others.into_iter().filter(|node| *node != self.node).collect();
         let index = self.view.load().applied;
         let unconfirmed =

@@ -19,8 +19,6 @@
 //! - A cluster can require a time-limited permission to acknowledge changes (`promotion::lease`). A node then
 //!   acknowledges nothing while its permission has lapsed.
 
-#![expect(clippy::result_large_err, reason = "openraft's traits fix the types of these errors")]
-
 mod boot;
 mod catch_up;
 mod clocks;

@@ -23,6 +23,7 @@ use std::{
 use flotilla_base::NodeId;
 use flotilla_peer::{FaultKind, PeerError, Peers};
 use flotilla_runtime::{Blocking, Disk, Host, write_file};
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -266,8 +267,8 @@ impl LogCheck {
         while ticker.tick().await {
             let has_leader = leader_contact.has_happened()
                 && self.halt.health() == ConsensusHealth::Healthy
-                && writer.has_leader(&writer.raft.metrics().borrow(), leader_contact);
-            let is_leading = has_leader && writer.check_leadership(&writer.raft.metrics().borrow()).is_ok();
+                && writer.has_leader(&writer.raft.metrics().borrow_watched(), leader_contact);
+            let is_leading = has_leader && writer.check_leadership(&writer.raft.metrics().borrow_watched()).is_ok();
             self.is_leading.store(is_leading, Ordering::Relaxed);
             self.has_leader.store(has_leader, Ordering::Relaxed);
             self.has_ever_had_leader.fetch_or(has_leader, Ordering::Relaxed);

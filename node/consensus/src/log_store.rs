@@ -13,6 +13,7 @@ pub(crate) mod entry_cache;
 
 use std::{
     fmt::Debug,
+    io,
     ops::{Bound, RangeBounds},
     path::Path,
     sync::{
@@ -23,14 +24,14 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{
-    ByteLen, LogIndex, NodeId,
+    ByteLen, LogIndex,
     codec::{self, CodecError},
 };
 use flotilla_runtime::{Blocking, Disk};
 use flotilla_storage::{LogError, SegmentLog, SegmentLogConfig, Slot};
 use openraft::{
     LogState, OptionalSend, RaftLogReader,
-    storage::{LogFlushed, RaftLogStorage},
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
@@ -41,7 +42,7 @@ use crate::{
     disk_watch::watched,
     halt::Halt,
     log_store::entry_cache::EntryCache,
-    types::{Entry, LogId, StorageError, StorageIoError, TypeConfig, Vote},
+    types::{Entry, LogId, TypeConfig, Vote},
 };
 
 const FORMAT: u8 = 1;
@@ -171,22 +172,6 @@ impl LogStore {
         self.0.position.lock().0
     }
 
-    /// Makes `node` a candidate again if it was the leader. Does blocking I/O. Call this only before Raft starts.
-    ///
-    /// openraft would continue the term. If the disk was rolled back, the leader would then write other entries under
-    /// ids that it has already used.
-    pub(crate) fn resign(&self, node: NodeId) -> Result<(), StartError> {
-        let Some(vote) = self.vote().filter(|vote| vote.committed && vote.leader_id.node_id == node) else {
-            return Ok(());
-        };
-        let mut segments = self.0.segments();
-        let vote = Vote { committed: false, ..vote };
-        segments.log.save(Slot::Vote, &encode(&vote).map_err(StartError::LogRecord)?)?;
-        segments.vote = Some(vote);
-        self.0.publish(&segments);
-        Ok(())
-    }
-
     /// Marks all entries up to `id` as committed, because a snapshot contains them or this node has applied them.
     pub(crate) fn raise_committed(&self, id: LogId) {
         if Some(id) <= self.last() {
@@ -251,9 +236,8 @@ impl LogStore {
     /// Runs `work` on the log, on the blocking pool. A failure halts the node.
     async fn with_segments<T: Send + 'static>(
         &self,
-        error: fn(&LogFailure) -> StorageIoError,
         work: impl FnOnce(&LogStoreInner, &mut Segments) -> Result<T, LogFailure> + Send + 'static,
-    ) -> Result<T, StorageError> {
+    ) -> io::Result<T> {
         let inner = self.0.clone();
         let done = watched(self.0.blocking, &self.0.halt, move || {
             let mut segments = inner.segments();
@@ -261,13 +245,10 @@ impl LogStore {
             inner.publish(&segments);
             done
         });
-        done.await.map_err(|failure| {
-            self.0.halt.set(&failure);
-            error(&failure).into()
-        })
+        done.await.inspect_err(|failure| self.0.halt.set(failure)).map_err(io::Error::other)
     }
 
-    async fn read(&self, from: u64, end: u64, limit_bytes: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn read(&self, from: u64, end: u64, limit_bytes: u64) -> io::Result<Vec<Entry>> {
         if from >= end {
             return Ok(Vec::new());
         }
@@ -276,18 +257,15 @@ impl LogStore {
         if let Some(entries) = self.0.recent().range(from, end, limit_bytes) {
             return Ok(entries);
         }
-        self.with_segments(
-            |failure| StorageIoError::read_logs(failure),
-            move |_, segments| {
-                let from = from.max(segments.purged.map_or(0, |purged| purged.index.saturating_add(1)));
-                let end = end.min(segments.last.map_or(0, |last| last.index.saturating_add(1)));
-                if from >= end {
-                    return Ok(Vec::new());
-                }
-                let records = segments.log.read(LogIndex(from), LogIndex(end), limit_bytes)?;
-                records.iter().map(|(_, bytes)| Ok(decode(bytes)?)).collect()
-            },
-        )
+        self.with_segments(move |_, segments| {
+            let from = from.max(segments.purged.map_or(0, |purged| purged.index.saturating_add(1)));
+            let end = end.min(segments.last.map_or(0, |last| last.index.saturating_add(1)));
+            if from >= end {
+                return Ok(Vec::new());
+            }
+            let records = segments.log.read(LogIndex(from), LogIndex(end), limit_bytes)?;
+            records.iter().map(|(_, bytes)| Ok(decode(bytes)?)).collect()
+        })
         .await
     }
 }
@@ -311,7 +289,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -325,7 +303,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from, end, u64::MAX).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.vote())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.read(start, end, MAX_APPEND_BYTES).await
     }
 }
@@ -333,7 +315,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let segments = self.0.segments();
         Ok(LogState { last_purged_log_id: segments.purged, last_log_id: segments.last })
     }
@@ -342,24 +324,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
-        self.with_segments(
-            |failure| StorageIoError::write_vote(failure),
-            move |_, segments| {
-                segments.log.save(Slot::Vote, &encode(&vote)?)?;
-                segments.vote = Some(vote);
-                Ok(())
-            },
-        )
+        self.with_segments(move |_, segments| {
+            segments.log.save(Slot::Vote, &encode(&vote)?)?;
+            segments.vote = Some(vote);
+            Ok(())
+        })
         .await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.vote())
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(id) = committed else { return Ok(()) };
         {
             let (committed, saved) = &mut *self.0.committed.lock();
@@ -369,88 +344,75 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             *saved = id.index;
         }
-        self.with_segments(
-            |failure| StorageIoError::write_logs(failure),
-            move |_, segments| Ok(segments.log.save(Slot::Committed, &encode(&id)?)?),
-        )
-        .await
+        self.with_segments(move |_, segments| Ok(segments.log.save(Slot::Committed, &encode(&id)?)?)).await
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.0.committed.lock().0)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut entries: Vec<Entry> = entries.into_iter().collect();
-        self.with_segments(
-            |failure| StorageIoError::write_logs(failure),
-            move |inner, segments| {
-                // Skip entries that a snapshot has already replaced.
-                entries.retain(|entry| segments.purged.is_none_or(|purged| entry.log_id.index > purged.index));
-                let records = entries
-                    .iter()
-                    .map(|entry| Ok((LogIndex(entry.log_id.index), encode(entry)?)))
-                    .collect::<Result<Vec<_>, CodecError>>()?;
-                segments.log.append(&records)?;
-                segments.last = entries.last().map(|entry| entry.log_id).or(segments.last);
-                let mut recent = inner.recent();
-                for (entry, (_, record)) in entries.into_iter().zip(&records) {
-                    inner.bytes_since_compaction.fetch_add(record.len() as u64, Ordering::Relaxed);
-                    recent.push(entry, record.len());
-                }
-                Ok(())
-            },
-        )
+        self.with_segments(move |inner, segments| {
+            // Skip entries that a snapshot has already replaced.
+            entries.retain(|entry| segments.purged.is_none_or(|purged| entry.log_id.index > purged.index));
+            let records = entries
+                .iter()
+                .map(|entry| Ok((LogIndex(entry.log_id.index), encode(entry)?)))
+                .collect::<Result<Vec<_>, CodecError>>()?;
+            segments.log.append(&records)?;
+            segments.last = entries.last().map(|entry| entry.log_id).or(segments.last);
+            let mut recent = inner.recent();
+            for (entry, (_, record)) in entries.into_iter().zip(&records) {
+                inner.bytes_since_compaction.fetch_add(record.len() as u64, Ordering::Relaxed);
+                recent.push(entry, record.len());
+            }
+            Ok(())
+        })
         .await?;
-        callback.log_io_completed(Ok(()));
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.with_segments(
-            |failure| StorageIoError::write_logs(failure),
-            move |inner, segments| {
-                inner.recent().clear();
-                segments.log.truncate(LogIndex(log_id.index))?;
-                segments.last = match segments.log.last() {
-                    Some(last) => {
-                        let left = segments.log.read(last, LogIndex(last.0.saturating_add(1)), u64::MAX)?;
-                        left.first().map(|(_, bytes)| decode::<Entry>(bytes)).transpose()?.map(|entry| entry.log_id)
-                    }
-                    None => None,
-                };
-                segments.last = segments.last.max(segments.purged);
-                Ok(())
-            },
-        )
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        self.with_segments(move |inner, segments| {
+            inner.recent().clear();
+            segments.log.truncate(LogIndex(last_kept.map_or(0, |id| id.index.saturating_add(1))))?;
+            segments.last = match segments.log.last() {
+                Some(last) => {
+                    let left = segments.log.read(last, LogIndex(last.0.saturating_add(1)), u64::MAX)?;
+                    left.first().map(|(_, bytes)| decode::<Entry>(bytes)).transpose()?.map(|entry| entry.log_id)
+                }
+                None => None,
+            };
+            segments.last = segments.last.max(segments.purged);
+            Ok(())
+        })
         .await
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         // openraft asks to purge these entries while it is still installing the snapshot that replaces them. Wait until
         // the snapshot is on disk. If the installation fails, the entries are still needed.
         let mut snapshot_end = self.0.snapshot_end.clone();
         tokio::select! {
             biased;
             end = snapshot_end.wait_for(|end| *end >= Some(log_id)) => {
-                end.map(drop).map_err(|_| StorageIoError::write_logs(&LogFailure::NoSnapshot(log_id)))?;
+                end.map(drop).map_err(|_| io::Error::other(LogFailure::NoSnapshot(log_id)))?;
             }
-            () = self.0.halt.wait() => return Err(StorageIoError::write_logs(&LogFailure::NoSnapshot(log_id)).into()),
+            () = self.0.halt.wait() => return Err(io::Error::other(LogFailure::NoSnapshot(log_id))),
         }
-        self.with_segments(
-            |failure| StorageIoError::write_logs(failure),
-            move |inner, segments| {
-                inner.recent().purge(log_id.index);
-                segments.log.purge(LogIndex(log_id.index), &encode(&log_id)?)?;
-                segments.purged = segments.purged.max(Some(log_id));
-                segments.last = segments.last.max(segments.purged);
-                Ok(())
-            },
-        )
+        self.with_segments(move |inner, segments| {
+            inner.recent().purge(log_id.index);
+            segments.log.purge(LogIndex(log_id.index), &encode(&log_id)?)?;
+            segments.purged = segments.purged.max(Some(log_id));
+            segments.last = segments.last.max(segments.purged);
+            Ok(())
+        })
         .await
     }
 }

@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::ByteLen;
 use flotilla_peer::Health;
 use flotilla_runtime::{Blocking, Published};
 use flotilla_state::{COMMAND_LIMIT, View};
+use openraft::async_runtime::WatchReceiver;
 use tokio::{
     sync::watch,
     time::{MissedTickBehavior, interval, timeout},
@@ -21,6 +22,7 @@ use crate::{
     metrics::Metrics,
     network::rollback_check::{PingReader, RollbackChecker},
     proposal::leader_client::LeaderClient,
+    types::{RaftMetrics, TypeConfig},
 };
 
 /// How often the positions of the other nodes are saved.
@@ -71,7 +73,7 @@ impl Maintenance {
                     if changed.is_err() {
                         // Raft's own task has ended without a last report, as it does after a panic.
                         if !*self.stopping.borrow() {
-                            self.halt.set(&openraft::error::Fatal::<NodeId>::Panicked);
+                            self.halt.set(&openraft::errors::Fatal::<TypeConfig>::Panicked);
                         }
                         return;
                     }
@@ -81,7 +83,7 @@ impl Maintenance {
             if is_clock {
                 self.check_clock(&mut failed_checks).await;
                 let (leader, applied) = {
-                    let now = raft.borrow();
+                    let now = raft.borrow_watched();
                     (now.current_leader, now.last_applied)
                 };
                 pings.read(&self.peers_health.load(), leader, applied, &self.rollback_checker);
@@ -97,7 +99,7 @@ impl Maintenance {
         }
     }
 
-    async fn on_raft_metrics(&self, now: &openraft::RaftMetrics<NodeId, openraft::EmptyNode>) {
+    async fn on_raft_metrics(&self, now: &RaftMetrics) {
         if let Err(fatal) = &now.running_state
             && !*self.stopping.borrow()
         {
@@ -136,7 +138,7 @@ impl Maintenance {
         let writer = &self.leader_client.writer;
         let clock_status = writer.clock_status(writer.clock.now());
         self.metrics.observe_clock(clock_status);
-        let leads = writer.raft.metrics().borrow().current_leader == Some(writer.node);
+        let leads = writer.raft.metrics().borrow_watched().current_leader == Some(writer.node);
         let ClockStatus::Skewed(offset_ms) = clock_status else {
             *failed_checks = 0;
             return;
@@ -172,6 +174,12 @@ pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<
         election_timeout_max: millis(longest),
         // Elections are started by `election::candidacy` instead.
         enable_elect: false,
+        // A restarted leader must pass the pre-vote too, because its disk may have been rolled back.
+        enable_leader_restore: Some(false),
+        // Lets a member whose disk was rolled back catch up.
+        allow_log_reversion: Some(true),
+        // A member must answer heartbeats while it installs a snapshot. This queue holds only ranges of the log.
+        enable_unbounded_state_machine_buffer: Some(true),
         // `Maintenance` triggers snapshots by log size instead of entry count, because entries vary in size up to 64
         // KiB.
         snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -19,6 +19,7 @@ use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::Published;
 use flotilla_state::{ClusterNode, MAX_UNSETTLED_EPOCHS, Op, View};
 use leader_candidates::LeaderCandidates;
+use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
 pub(crate) use plan::{MembershipSnapshot, MembershipStep, NodeInfo, plan};
 use profile_check::ProfileCheck;
@@ -32,8 +33,9 @@ use crate::{
     clocks::ClockStatus,
     log_store::LogStore,
     network::{contacts::MemberContacts, protocol::APPEND_TIMEOUT},
-    proposal::{leader_client::LeaderClient, proposal_batcher::PendingOp, writer::RaftMetricsSnapshot},
+    proposal::{leader_client::LeaderClient, proposal_batcher::PendingOp},
     ticker::Ticker,
+    types::RaftMetrics,
 };
 
 /// How long to wait for one step of a membership change. A timeout does not cancel the step; the next check sees how
@@ -191,7 +193,7 @@ impl MembershipManager {
     }
 
     fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
-        let metrics = self.leader_client.writer.raft.metrics().borrow().clone();
+        let metrics = self.leader_client.writer.raft.metrics().borrow_watched().clone();
         if self.leader_client.writer.check_leadership(&metrics).is_err() {
             // If this node is no longer the leader, discard `leader_state`. It holds timers, such as how long each node
             // has been silent. They must start from zero if this node leads again.
@@ -223,7 +225,7 @@ impl MembershipManager {
 
     fn membership_snapshot(
         &self,
-        metrics: &RaftMetricsSnapshot,
+        metrics: &RaftMetrics,
         view: &View,
         leader_state: &mut LeaderState,
     ) -> MembershipSnapshot {

@@ -1,6 +1,5 @@
 //! openraft's network layer, implemented over [`Peers`].
 
-mod append;
 pub(crate) mod contacts;
 pub(crate) mod protocol;
 pub(crate) mod rollback_check;
@@ -21,21 +20,20 @@ use flotilla_runtime::{Blocking, BoxFuture, ByteStream, File, StreamError};
 use futures_core::Stream;
 use openraft::{
     EmptyNode,
-    error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{Backoff, RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
+    raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, watch},
     time::{sleep, timeout},
 };
 
-use self::append::Appender;
 use crate::{
     log_check::LogCheck,
     network::{
         contacts::MemberContacts,
-        protocol::{Install, SnapshotHeader, Vote as VoteProtocol},
+        protocol::{Append, Ballot, Install, SnapshotHeader, Vote as VoteProtocol},
         rollback_check::RollbackChecker,
     },
     promotion::fence::Fence,
@@ -70,7 +68,6 @@ pub(crate) struct Network {
 pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
-    appender: Appender,
 }
 
 impl MemberClient {
@@ -82,29 +79,43 @@ impl MemberClient {
     }
 }
 
-type RpcError = RPCError<NodeId, EmptyNode, RaftError<NodeId>>;
+type RpcError = RPCError<TypeConfig>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
-        MemberClient { network: self.clone(), target, appender: Appender::new(self.clone(), target) }
+        MemberClient { network: self.clone(), target }
     }
 }
 
-impl RaftNetwork<TypeConfig> for MemberClient {
+impl RaftNetworkV2<TypeConfig> for MemberClient {
+    type SnapshotData = SnapshotFile;
+
+    /// Takes as long as a slow link needs. openraft sends heartbeats meanwhile, and limits their time itself.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
+        _: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         self.compare_logs(request.vote).await.map_err(rpc_error)?;
-        let answer = self.appender.append(request, option.hard_ttl()).await;
-        answer.inspect_err(|_| self.network.log_check.compare_again(self.target)).map_err(rpc_error)
+        let (network, target) = (&self.network, self.target);
+        let answer = network.peers.call::<Append>(target, &request).await.inspect_err(|error| {
+            network.fence.check_error(target, error);
+            network.log_check.compare_again(target);
+        });
+        let result = answer.map_err(rpc_error)?.head.into_result(&request);
+        network.contacts.record(target);
+        result.ok_or_else(|| rpc_error(PeerError::unreachable(target, "its answer does not fit the entries")))
     }
 
-    async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
-        let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let ballot = Ballot { vote: request.vote, last_log_id: request.last_log_id };
+        let answer = self.network.peers.call::<VoteProtocol>(self.target, &ballot).await;
         match &answer {
             // Remember the other node's vote. If that node later lacks the vote, its disk was rolled back. A crash
             // alone cannot lose the vote, because the node wrote it to disk before it answered.
@@ -120,11 +131,11 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let unreachable = |error: PeerError| StreamingError::Unreachable(Unreachable::new(&error));
         self.network.log_check.compare_again(self.target);
         self.compare_logs(vote).await.map_err(unreachable)?;
-        let SnapshotFile(file) = *snapshot.snapshot;
+        let SnapshotFile(file) = snapshot.snapshot;
         let Ok(len) = file.len() else {
             return Err(unreachable(PeerError::unreachable(self.target, "the snapshot's file cannot be read")));
         };
@@ -151,8 +162,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.network.retry_delay))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.network.retry_delay)))
     }
 }
 

@@ -24,6 +24,7 @@ use std::{
 use flotilla_base::{Epoch, LogIndex, NodeId, count};
 use flotilla_peer::{FaultKind, PeerError, Protocol};
 use flotilla_state::{ClusterNode, Promotion};
+use openraft::async_runtime::WatchReceiver;
 use tokio::task::JoinSet;
 
 use crate::{
@@ -268,7 +269,7 @@ impl Consensus {
     pub(crate) fn followed_leader(&self) -> Option<NodeId> {
         let writer = &self.leader_client.writer;
         let metrics = self.raft.metrics();
-        let now = metrics.borrow();
+        let now = metrics.borrow_watched();
         match now.current_leader {
             Some(leader) if leader == self.node => writer.check_leadership(&now).is_ok().then_some(leader),
             leader => leader.filter(|_| self.leader_contact.elapsed() < writer.quorum_timeout),
@@ -297,7 +298,7 @@ impl Consensus {
             return Err(PromotionError::HasLeader(node));
         }
         let answering: BTreeSet<NodeId> = follows.into_keys().collect();
-        let voters = self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
+        let voters = self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
         let elects = |set: &BTreeSet<NodeId>| set.intersection(&answering).count() * 2 > set.len();
         match voters.last() {
             Some(newest) if voters.iter().all(elects) => {
@@ -344,7 +345,7 @@ impl Consensus {
         if promised * 2 <= among.len() && !by_force {
             return Err(PromotionError::TooFew { promised, of: among.len() });
         }
-        let last = last.unwrap_or_default();
+        let last = last.unwrap_or_else(|| crate::types::log_id(0, NodeId(0), 0));
         let last_term_and_leader = (last.leader_id.term, last.leader_id.node_id);
         Ok(PromotionConsent {
             epoch,

@@ -8,11 +8,7 @@
 //! - The file `state/current` points to it.
 //! - Both the snapshot and the log exist, so the state can be rebuilt from them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use flotilla_base::{
     LogIndex,
@@ -20,7 +16,7 @@ use flotilla_base::{
 };
 use flotilla_runtime::{File, Host};
 use flotilla_state::{Refounding, Tables};
-use openraft::{CommittedLeaderId, EmptyNode, Membership};
+use openraft::{EmptyNode, Membership};
 
 use crate::{
     RefoundError, SnapshotError, StartError, StateRows,
@@ -32,7 +28,7 @@ use crate::{
         pointer::set_current_generation,
         store_factory::{Generation, SledStoreFactory, StoreFactory},
     },
-    types::{LogId, StoredMembers, Vote},
+    types::{LogId, StoredMembers, Vote, log_id},
 };
 
 /// The number of the store that receives the restored state.
@@ -104,8 +100,8 @@ fn write_state(
         return Err(SnapshotError::Newer { state, program });
     }
     let node = refounding.node.id;
-    let end = LogId::new(CommittedLeaderId::new(TERM, node), rows.applied().0);
-    let membership = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, EmptyNode {})]));
+    let end = log_id(TERM, node, rows.applied().0);
+    let membership = Membership::from(BTreeMap::from([(node, EmptyNode {})]));
     let record = AppliedRecord { applied: Some(end), members: StoredMembers::new(Some(end), membership) };
     refounding.finish(&*generation, LogIndex(end.index), &record.encode()?)?;
     generation.make_durable()?;

@@ -12,6 +12,7 @@ pub(crate) mod download;
 pub(crate) mod export;
 mod folder;
 mod frames;
+pub(crate) mod named_meta;
 pub(crate) mod receive;
 
 pub(crate) use folder::SnapshotFolder;

@@ -7,6 +7,7 @@ use flotilla_base::{NodeId, OpId, causes};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Publisher;
 use flotilla_state::Op;
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
@@ -93,7 +94,6 @@ pub(crate) async fn start(
             // Switch to a new `boot` number, or this process's first operation would get that id too.
             boot = next_boot(&own_host, &dir)?;
         }
-        recovered.log.resign(node)?;
         let lone_clock = clock_may_jump.then(|| LoneClock::open(&own_host, &dir.join("raft")));
         Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted, lone_clock))
     });
@@ -290,8 +290,8 @@ async fn replay_if_sole_voter(raft: &Raft, node: NodeId, halt: &Halt) -> Result<
     if !alone {
         return Ok(false);
     }
-    if raft.metrics().borrow().current_leader != Some(node) {
-        raft.trigger().elect().await.map_err(|_| stopped())?;
+    if raft.metrics().borrow_watched().current_leader != Some(node) {
+        raft.trigger().elect(false).await.map_err(|_| stopped())?;
     }
     let wait = raft.wait(Some(REPLAY_TIMEOUT));
     let caught_up = wait.metrics(

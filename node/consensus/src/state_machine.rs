@@ -16,6 +16,7 @@ pub(crate) mod state_hash_check;
 pub(crate) mod store_factory;
 
 use std::{
+    io,
     path::PathBuf,
     sync::{
         Arc,
@@ -30,7 +31,11 @@ use flotilla_base::{
 };
 use flotilla_runtime::{Blocking, Disk, Publisher};
 use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, WaitsFor, apply_at_level};
-use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
+use futures_util::{Stream, TryStreamExt};
+use openraft::{
+    EntryPayload, OptionalSend,
+    storage::{EntryResponder, RaftStateMachine},
+};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
@@ -50,10 +55,7 @@ use crate::{
         pointer::set_current_generation,
         store_factory::{Generation, StoreFactory},
     },
-    types::{
-        Entry, LogId, Replies, Snapshot, SnapshotFile, SnapshotMeta, StorageError, StorageIoError, StoredMembers,
-        TypeConfig,
-    },
+    types::{Entry, LogId, Replies, Snapshot, SnapshotFile, SnapshotMeta, StoredMembers, TypeConfig},
 };
 
 /// Maximum bytes of log entries applied in one store batch. This bounds the memory for the changes that are collected
@@ -268,20 +270,19 @@ impl AppliedState {
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
+    type SnapshotData = SnapshotFile;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembers), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembers)> {
         let applied = self.0.applied();
         Ok((applied.record.applied, applied.record.members.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Replies>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
+        let (entries, responders): (Vec<Entry>, Vec<_>) = entries.try_collect().await?;
         let inner = self.0.clone();
-        let last = entries.last().map(|entry| entry.log_id).unwrap_or_default();
         let done = watched(self.0.blocking, &self.0.halt, move || {
             inner.mark_applied(&entries)?;
             inner.history.record(&entries);
@@ -299,10 +300,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             done
         });
-        done.await.map_err(|failure| {
-            self.0.halt.set(&failure);
-            StorageIoError::apply(last, &failure).into()
-        })
+        let replies = done.await.inspect_err(|failure| self.0.halt.set(failure)).map_err(io::Error::other)?;
+        for (responder, replies) in responders.into_iter().zip(replies) {
+            if let Some(responder) = responder {
+                responder.send(replies);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -313,24 +317,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotBuilder::new(self.0.clone(), frozen)
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        let inner = self.0.clone();
-        let file = self.0.blocking.run(move || inner.snapshots.create_receive_file()).await;
-        file.map(Box::new).map_err(|error| StorageIoError::write_snapshot(None, &error).into())
-    }
-
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<SnapshotFile>) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
         let (inner, own) = (self.0.clone(), meta.clone());
         let done = self.0.blocking.run(move || catch_store_panic(|| inner.install(&own, &snapshot))).await;
-        done.map_err(|error| {
-            self.0.halt.set(&error);
-            StorageIoError::write_snapshot(Some(meta.signature()), &error).into()
-        })
+        done.inspect_err(|error| self.0.halt.set(error)).map_err(io::Error::other)
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let inner = self.0.clone();
         let current = self.0.blocking.run(move || inner.snapshots.for_sending()).await;
-        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) }))
+        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: file }))
     }
 }

@@ -1,12 +1,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{LogIndex, NodeId};
+use openraft::async_runtime::WatchReceiver;
 
-use crate::{
-    Consensus, ConsensusHealth,
-    clocks::ClockStatus,
-    proposal::writer::{ISOLATED_AFTER, RaftMetricsSnapshot},
-};
+use crate::{Consensus, ConsensusHealth, clocks::ClockStatus, proposal::writer::ISOLATED_AFTER, types::RaftMetrics};
 
 /// This node's status in the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,18 +51,18 @@ impl Consensus {
     /// Returns [`ConsensusStatus::is_isolated`]. This is cheap enough to call for every pull, as it takes only a few
     /// briefly held locks.
     pub fn is_isolated(&self) -> bool {
-        self.check_isolated(&self.raft.metrics().borrow())
+        self.check_isolated(&self.raft.metrics().borrow_watched())
     }
 
     /// Returns whether this node is to do the cluster-wide work. It must be Raft's leader, must not be isolated, and
     /// its clock must not be wrong. A leader with a wrong clock soon hands over.
     pub fn leads(&self) -> bool {
         let writer = &self.leader_client.writer;
-        let is_leader = self.raft.metrics().borrow().current_leader == Some(self.node);
+        let is_leader = self.raft.metrics().borrow_watched().current_leader == Some(self.node);
         is_leader && !self.is_isolated() && !matches!(writer.clock_status(writer.clock.now()), ClockStatus::Skewed(_))
     }
 
-    fn check_isolated(&self, raft: &RaftMetricsSnapshot) -> bool {
+    fn check_isolated(&self, raft: &RaftMetrics) -> bool {
         let writer = &self.leader_client.writer;
         let leader_lost_majority = || raft.current_leader.is_some_and(|leader| writer.has_lost_majority(leader));
         let starts_alone = || !*self.caught_up.load() && self.lacks_voter_majority(raft);
@@ -77,7 +74,7 @@ impl Consensus {
     /// Returns the voters, or `None` while they are being changed.
     pub fn settled_voters(&self) -> Option<BTreeSet<NodeId>> {
         let metrics = self.raft.metrics();
-        let raft = metrics.borrow();
+        let raft = metrics.borrow_watched();
         match raft.membership_config.membership().get_joint_config().as_slice() {
             [voters] if *raft.membership_config.log_id() <= raft.last_applied => Some(voters.clone()),
             _ => None,
@@ -88,7 +85,7 @@ impl Consensus {
     ///
     /// A node that starts in this situation counts as isolated at once. It then serves what it has, instead of waiting
     /// [`ISOLATED_AFTER`] for a leader.
-    fn lacks_voter_majority(&self, raft: &RaftMetricsSnapshot) -> bool {
+    fn lacks_voter_majority(&self, raft: &RaftMetrics) -> bool {
         let hears_leader = self.leader_contact.elapsed() < self.leader_client.writer.quorum_timeout;
         !hears_leader && self.leader_client.misses_half_of_voters(raft)
     }
@@ -96,7 +93,7 @@ impl Consensus {
     pub fn status(&self) -> ConsensusStatus {
         let clock_status = self.leader_client.writer.clock_status(self.leader_client.writer.clock.now());
         let metrics = self.raft.metrics();
-        let raft = metrics.borrow();
+        let raft = metrics.borrow_watched();
         let is_leader = raft.current_leader == Some(self.node) && !self.is_left_behind();
         let leads = self.leader_client.writer.check_leadership(&raft).is_ok();
         let membership = raft.membership_config.membership();
@@ -126,7 +123,7 @@ impl Consensus {
             log_bytes: self.log.len_bytes(),
             is_isolated: self.check_isolated(&raft),
             leader_heard: if leads { Duration::ZERO } else { self.leader_contact.elapsed() },
-            last_quorum_ack: raft.millis_since_quorum_ack.filter(|_| is_leader).map(Duration::from_millis),
+            last_quorum_ack: self.leader_client.writer.since_majority(&raft).filter(|_| is_leader),
             clock_offset_ms: match clock_status {
                 ClockStatus::InSync(offset) | ClockStatus::Skewed(offset) => Some(offset),
                 ClockStatus::Unknown => None,

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::Timestamp;
 use flotilla_registry::access::PrincipalArn;
 use flotilla_state::Op;
+use openraft::async_runtime::WatchReceiver;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -34,7 +35,7 @@ pub(crate) async fn run(writer: Arc<LeaderWriter>, queue: mpsc::Sender<PendingOp
             next_tick = Instant::now() + TICK_INTERVAL;
         }
         let view = writer.view.load();
-        if !view.is_founded() || writer.check_leadership(&writer.raft.metrics().borrow()).is_err() {
+        if !view.is_founded() || writer.check_leadership(&writer.raft.metrics().borrow_watched()).is_err() {
             continue;
         }
         let reading = writer.read_clock();

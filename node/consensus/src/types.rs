@@ -4,7 +4,10 @@ use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_runtime::File;
 use flotilla_state::Reply;
+use openraft::{EmptyNode, async_runtime::WatchReceiver, type_config::alias};
 use serde::{Deserialize, Serialize};
+
+use crate::state_machine::StateMachine;
 
 /// An encoded `state::CommandBatch`. It stays encoded until it is applied. A node can therefore store and forward
 /// commands that only a newer release understands.
@@ -14,6 +17,12 @@ pub(crate) struct Proposal(pub Bytes);
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Proposal({} bytes)", self.0.len())
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
     }
 }
 
@@ -31,23 +40,28 @@ impl fmt::Debug for SnapshotFile {
     }
 }
 
-openraft::declare_raft_types!(
-    pub(crate) TypeConfig:
-        D = Proposal,
-        R = Replies,
-        NodeId = NodeId,
-        Node = openraft::EmptyNode,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = SnapshotFile,
-        AsyncRuntime = openraft::TokioRuntime,
-);
+openraft::declare_raft_types!(pub(crate) TypeConfig: D = Proposal, R = Replies, NodeId = NodeId, Node = EmptyNode);
 
-pub(crate) type LogId = openraft::LogId<NodeId>;
-pub(crate) type Vote = openraft::Vote<NodeId>;
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
-pub(crate) type StoredMembers = openraft::StoredMembership<NodeId, openraft::EmptyNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::EmptyNode>;
-pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
-pub(crate) type StorageError = openraft::StorageError<NodeId>;
-pub(crate) type StorageIoError = openraft::StorageIOError<NodeId>;
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type StoredMembers = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
+pub(crate) type MetricsReceiver = alias::WatchReceiverOf<TypeConfig, RaftMetrics>;
+
+pub(crate) fn log_id(term: u64, leader: NodeId, index: u64) -> LogId {
+    LogId::new(Vote::new(term, leader).leader_id, index)
+}
+
+/// Waits until Raft's metrics meet `condition`. Returns `false` if Raft ends first. Cancel safe.
+pub(crate) async fn wait_for_metrics(metrics: &mut MetricsReceiver, condition: impl Fn(&RaftMetrics) -> bool) -> bool {
+    while !condition(&metrics.borrow_and_update()) {
+        if metrics.changed().await.is_err() {
+            return false;
+        }
+    }
+    true
+}

@@ -166,7 +166,7 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     );
     assert!(machine.run("docker-credential-flotilla --help").contains("credential helper"));
     let licenses = machine.run("cat /usr/share/doc/flotilla/THIRD-PARTY-LICENSES");
-    for notice in ["\n== openraft v0.9.", "Copyright (c) Tokio Contributors", "aws-lc/third_party/fiat/LICENSE"] {
+    for notice in ["\n== openraft v0.10.", "Copyright (c) Tokio Contributors", "aws-lc/third_party/fiat/LICENSE"] {
         assert!(licenses.contains(notice), "{notice}");
     }
     assert!(!licenses.contains("== proptest "), "the program does not contain the crates of its tests");

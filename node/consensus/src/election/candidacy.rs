@@ -20,6 +20,7 @@ use std::{
 use flotilla_base::NodeId;
 use flotilla_peer::{FaultKind, PeerError, Peers};
 use flotilla_runtime::Entropy;
+use openraft::async_runtime::WatchReceiver;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -49,8 +50,8 @@ pub(crate) struct Candidacy {
     log_check: Arc<LogCheck>,
     /// Number of snapshots being received or installed. While this is above zero, this node starts no election.
     ///
-    /// The leader sends no heartbeats while it sends a snapshot, so it looks dead. An election would raise the term.
-    /// openraft would then reject the snapshot as outdated, and the whole transfer would be wasted.
+    /// A leader of release 0.3.0 sends no heartbeats beside a snapshot, so it looks dead. An election would raise the
+    /// term. openraft would then reject the snapshot as outdated, and the whole transfer would be wasted.
     snapshots: AtomicUsize,
 }
 
@@ -87,7 +88,7 @@ impl Candidacy {
         let writer = &self.leader_client.writer;
         let (shortest, longest) = profile.election();
         let random_timeout = || shortest + (longest - shortest).mul_f64(entropy.unit());
-        let current_vote = || writer.raft.metrics().borrow().vote;
+        let current_vote = || writer.raft.metrics().borrow_watched().vote;
         let (mut vote, mut voted_at) = (current_vote(), Instant::now());
         let (mut timeout, mut attempts) = (random_timeout(), 0);
         loop {
@@ -113,7 +114,7 @@ impl Candidacy {
                 && self.may_start_election()
                 && current_vote() == vote
             {
-                if writer.raft.trigger().elect().await.is_err() {
+                if writer.raft.trigger().elect(false).await.is_err() {
                     return;
                 }
                 (timeout, attempts, voted_at) = (random_timeout(), attempts + 1, Instant::now());
@@ -139,8 +140,16 @@ impl Candidacy {
 
     async fn wins_pre_vote(&self) -> bool {
         let own = self.leader_client.writer.node;
-        let voters =
-            self.leader_client.writer.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
+        let voters = self
+            .leader_client
+            .writer
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .clone();
         let all: BTreeSet<NodeId> = voters.iter().flatten().copied().collect();
         if !all.contains(&own) {
             return false;

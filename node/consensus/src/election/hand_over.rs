@@ -1,18 +1,17 @@
 //! Transfers leadership to another node, so that the cluster does not have to wait for an election timeout.
-//!
-//! A leader that hands over within 0.8 s of its election (3 s with the `wan` profile) is bound by its own leader lease.
-//! With five voters, the next election then takes up to 4 s.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use flotilla_base::NodeId;
-use openraft::error::Fatal;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 use tokio::time::timeout;
 
 use crate::{
     Consensus,
     network::protocol::TakeOver,
     proposal::{leader_client::LeaderClient, writer::LeaderWriter},
+    types::{TypeConfig, wait_for_metrics},
 };
 
 /// Maximum number of nodes that the leader asks, one after another, to become the new leader.
@@ -61,7 +60,7 @@ impl LeaderClient {
         let writer = &self.writer;
         let own = writer.node;
         let metrics = writer.raft.metrics();
-        if metrics.borrow().current_leader != Some(own) {
+        if metrics.borrow_watched().current_leader != Some(own) {
             return true;
         }
         // From here on, proposals wait for the next leader.
@@ -76,8 +75,8 @@ impl LeaderClient {
         {
             asked.push(next);
             let mut seen = metrics.clone();
-            let another = seen.wait_for(|now| now.current_leader.is_some_and(|leader| leader != own));
-            let another = async { timeout(attempt_timeout, another).await.is_ok_and(|now| now.is_ok()) };
+            let another = wait_for_metrics(&mut seen, |now| now.current_leader.is_some_and(|leader| leader != own));
+            let another = async { timeout(attempt_timeout, another).await == Ok(true) };
             let refused = async {
                 if let Err(error) = self.peers.call::<TakeOver>(next, &()).await {
                     tracing::debug!(node = %next, %error, "a node did not take over leadership");
@@ -96,18 +95,18 @@ impl LeaderClient {
             }
         }
         drop(leaving);
-        match metrics.borrow().current_leader {
+        match metrics.borrow_watched().current_leader {
             Some(leader) if leader != own => tracing::info!(%leader, "handed leadership over to another node"),
             _ => tracing::debug!(?asked, "leadership was not handed over"),
         }
-        handed_over || metrics.borrow().current_leader != Some(own)
+        handed_over || metrics.borrow_watched().current_leader != Some(own)
     }
 
     /// Chooses the next leader: the reachable voter with the longest log, preferring nodes that are not about to stop.
     /// Skips nodes in `asked`. If `candidates` is given, chooses only among them.
     fn successor(&self, candidates: Option<&BTreeSet<NodeId>>, asked: &[NodeId]) -> Option<NodeId> {
         let metrics = self.writer.raft.metrics();
-        let now = metrics.borrow();
+        let now = metrics.borrow_watched();
         let matched = now.replication.as_ref()?;
         let health = self.writer.health.load();
         let is_eligible = |node: &NodeId| {
@@ -129,17 +128,18 @@ impl Consensus {
     ///
     /// The first election may fail, because nodes refuse to vote for a short time after hearing from the old leader.
     /// This node then tries again as soon as that time is over, before any other node would start an election.
-    pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
+    pub(crate) async fn take_over(&self) -> Result<(), Fatal<TypeConfig>> {
         let mut metrics = self.raft.metrics();
         // The other nodes refuse to vote for `quorum_timeout` after they last heard from the old leader. Wait slightly
         // longer than that before the next attempt. The wait still ends before any other node starts its own election.
         let lease = self.leader_client.writer.quorum_timeout * 17 / 16;
         for _ in 0..ELECTION_ATTEMPTS {
-            self.raft.trigger().elect().await?;
+            self.raft.trigger().elect(false).await?;
             // Wait until this node has won the election, which openraft shows by marking the vote as committed.
             // `current_leader` alone could be a stale value from before the election.
-            let elected = metrics.wait_for(|now| now.vote.is_committed() && now.current_leader == Some(self.node));
-            if timeout(lease, elected).await.is_ok_and(|now| now.is_ok()) {
+            let elected =
+                wait_for_metrics(&mut metrics, |now| now.vote.is_committed() && now.current_leader == Some(self.node));
+            if timeout(lease, elected).await == Ok(true) {
                 break;
             }
         }

@@ -11,7 +11,7 @@ use flotilla_base::{
 use flotilla_peer::{Class, Kind, Protocol};
 use flotilla_runtime::{ByteStream, StreamError};
 use flotilla_state::Command;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteResponse};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -45,9 +45,9 @@ pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 protocol!(
     /// Up to 128 KiB of log entries, or a heartbeat.
-    Append = 0x0101, Raft, APPEND_TIMEOUT, AppendEntriesRequest<TypeConfig> => AppendEntriesResponse<NodeId>, after_seen false
+    Append = 0x0101, Raft, APPEND_TIMEOUT, AppendEntriesRequest<TypeConfig> => AppendResponse, after_seen false
 );
-protocol!(Vote = 0x0102, Raft, VOTE_TIMEOUT, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
+protocol!(Vote = 0x0102, Raft, VOTE_TIMEOUT, Ballot => VoteResponse<TypeConfig>, after_seen false);
 protocol!(
     /// Installs a snapshot. The request body is the snapshot file. The deadline is long because it covers the entire
     /// transfer. The `network` module aborts a stalled transfer much earlier.
@@ -151,6 +151,45 @@ protocol!(
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
+/// A candidate's request for a vote. openraft's own type has a further member, which earlier releases cannot decode.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Ballot {
+    pub vote: RaftVote,
+    pub last_log_id: Option<LogId>,
+}
+
+/// The answer to an append, in the form that all releases know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// No release sends this. It keeps the numbers of the later variants.
+    Unused,
+    Conflict,
+    HigherVote(RaftVote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl AppendResponse {
+    /// Returns `None` if this cannot be the answer to `request`.
+    pub(crate) fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
+        match self {
+            Self::Success => Some(Ok(request.last_log_id())),
+            Self::Unused => None,
+            Self::Conflict => Some(Err(AppendError::Conflict { log_id: request.prev_log_id?, hint: None })),
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseRequest {
     /// The cluster epoch that the requester wants to start by taking over the cluster. Each takeover raises the epoch.
@@ -182,6 +221,7 @@ pub(crate) enum PromiseResponse {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     pub vote: RaftVote,
+    #[serde(with = "crate::snapshot::named_meta")]
     pub meta: SnapshotMeta,
     pub len: ByteLen,
 }
@@ -235,5 +275,32 @@ impl Replies {
             }
         }
         Ok(codec::decode_version(REPLIES_FORMAT, REPLIES_LIMIT, &bytes)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{StoredMembers, log_id};
+
+    fn bytes<T: Serialize>(message: &T) -> Vec<u8> {
+        codec::encode(1, message).unwrap()
+    }
+
+    /// The tuples spell out what release 0.3.0 sends and expects.
+    #[test]
+    fn messages_keep_the_layout_of_the_releases() {
+        let (vote, last) = (RaftVote::new_committed(2, NodeId(3)), Some(log_id(2, NodeId(3), 4)));
+        let (old_vote, old_last) = ((2u64, NodeId(3), true), Some((2u64, NodeId(3), 4u64)));
+        assert_eq!(bytes(&Ballot { vote, last_log_id: last }), bytes(&(old_vote, old_last)));
+        assert_eq!(bytes(&VoteResponse::<TypeConfig>::new(vote, last, true)), bytes(&(old_vote, true, old_last)));
+        assert_eq!(bytes(&AppendResponse::Success), bytes(&0u32));
+        assert_eq!(bytes(&AppendResponse::Conflict), bytes(&2u32));
+        assert_eq!(bytes(&AppendResponse::HigherVote(vote)), bytes(&(3u32, old_vote)));
+
+        let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembers::default() };
+        let name = format!("0000000000000002-{}-0000000000000004", NodeId(3));
+        let old_header = (old_vote, old_last, StoredMembers::default(), name, ByteLen(5));
+        assert_eq!(bytes(&SnapshotHeader { vote, meta, len: ByteLen(5) }), bytes(&old_header));
     }
 }

@@ -24,6 +24,7 @@ use flotilla_base::{
 };
 use flotilla_peer::Health;
 use flotilla_runtime::{Blocking, Disk, read_file, write_file};
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -269,7 +270,7 @@ impl Consensus {
     /// That needs a majority without it, so a node that knows of none lets it catch up under its current id instead.
     pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
         let Err(reason) = self.rollback_checker.check(from, greeting) else { return Ok(()) };
-        let leader = self.raft.metrics().borrow().current_leader;
+        let leader = self.raft.metrics().borrow_watched().current_leader;
         if self.leader_contact.has_happened() && self.hears_leader() && leader != Some(from) {
             return Err(reason);
         }

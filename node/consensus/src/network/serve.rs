@@ -1,14 +1,15 @@
 //! Handles the other members' requests.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use flotilla_base::{Epoch, LogIndex, NodeId, causes};
 use flotilla_peer::{Answer, Fault, FaultKind, Peer, Router, Serve};
 use flotilla_runtime::ByteStream;
 use flotilla_state::Command;
+use openraft::async_runtime::WatchReceiver;
 use openraft::{
-    error::RaftError,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
+    errors::RaftError,
+    raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
 };
 
 use crate::{
@@ -16,9 +17,10 @@ use crate::{
     catch_up::progress::IncomingSnapshot,
     log_check::LogReport,
     network::protocol::{
-        Append, AskProgress, AskPromise, CaughtUp, CompareLogs, FetchState, FollowedLeader, HasLeaderContact, HashAt,
-        Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex,
-        ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
+        Append, AppendResponse, AskProgress, AskPromise, Ballot, CaughtUp, CompareLogs, FetchState, FollowedLeader,
+        HasLeaderContact, HashAt, Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse, Propose,
+        ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader, StateDiffers,
+        TakeOver, Vote,
     },
     promotion::promise::Promise,
     proposal::writer::WriteError,
@@ -75,11 +77,11 @@ impl Consensus {
 
     pub(crate) fn hears_leader(&self) -> bool {
         let writer = &self.leader_client.writer;
-        writer.check_leadership(&self.raft.metrics().borrow()).is_ok()
+        writer.check_leadership(&self.raft.metrics().borrow_watched()).is_ok()
             || self.leader_contact.elapsed() < writer.quorum_timeout
     }
 
-    fn raft_fault(&self, error: &RaftError<NodeId>) -> Fault {
+    fn raft_fault(&self, error: &RaftError<TypeConfig>) -> Fault {
         let why = self.halt.reason().map_or_else(|| causes(error), str::to_owned);
         Fault::new(FaultKind::Failed, why)
     }
@@ -92,7 +94,7 @@ fn other_log() -> Fault {
 /// Prevents a node from acting for another one in Raft. Checks that the leader or candidate named in `vote` is `from`,
 /// the authenticated sender.
 fn check_vote_sender(from: Peer, vote: &RaftVote) -> Result<(), Fault> {
-    if vote.leader_id().voted_for() == Some(from.node) {
+    if vote.leader_id.node_id == from.node {
         return Ok(());
     }
     Err(Fault::new(FaultKind::Malformed, "the vote belongs to another node"))
@@ -104,7 +106,7 @@ impl Serve<Append> for Consensus {
         from: Peer,
         request: AppendEntriesRequest<TypeConfig>,
         _: ByteStream,
-    ) -> Result<Answer<AppendEntriesResponse<NodeId>>, Fault> {
+    ) -> Result<Answer<AppendResponse>, Fault> {
         check_vote_sender(from, &request.vote)?;
         if !request.entries.is_empty()
             && let Some(committed) = request.leader_commit.min(self.log.last())
@@ -115,17 +117,18 @@ impl Serve<Append> for Consensus {
         self.check_history(from)?;
         // openraft would take any entry at a committed index for the one that it has. A replaced leader may have other
         // entries there, and must be told that it was replaced.
-        let is_replaced = self.raft.metrics().borrow().vote > request.vote;
+        let is_replaced = self.raft.metrics().borrow_watched().vote > request.vote;
         if !is_replaced && self.state.history.contradicts_append(request.prev_log_id, &request.entries) {
             return Err(other_log());
         }
         self.rollback_checker.record_vote(from.node, request.vote);
-        let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
+        let appended = self.raft.append_entries(request).await;
+        let response = AppendResponse::from(appended.map_err(|error| self.raft_fault(&error))?);
         // Check again, because during the append this node may have promised to let another node take over the cluster.
         // That node may lack these entries, and its takeover would discard them. So do not acknowledge them to the old
         // leader.
         self.check_promise()?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, AppendResponse::HigherVote(_)) {
             self.notice_return();
             self.leader_contact.record();
         }
@@ -137,9 +140,9 @@ impl Serve<Vote> for Consensus {
     async fn serve(
         self: Arc<Self>,
         from: Peer,
-        request: VoteRequest<NodeId>,
+        request: Ballot,
         _: ByteStream,
-    ) -> Result<Answer<VoteResponse<NodeId>>, Fault> {
+    ) -> Result<Answer<VoteResponse<TypeConfig>>, Fault> {
         check_vote_sender(from, &request.vote)?;
         self.check_promise()?;
         self.check_history(from)?;
@@ -147,6 +150,11 @@ impl Serve<Vote> for Consensus {
             return Err(other_log());
         }
         self.rollback_checker.record_vote(from.node, request.vote);
+        // A leader refuses to vote while a majority follows it, unless it has asked for the election.
+        let is_handing_over = self.leader_client.writer.is_handing_over.load(Ordering::Relaxed);
+        let own = Some(self.raft.metrics().borrow_watched().vote).filter(|own| own.leader_id.node_id == self.node);
+        let leadership_transfer_from = own.filter(|_| is_handing_over);
+        let request = VoteRequest { vote: request.vote, last_log_id: request.last_log_id, leadership_transfer_from };
         self.raft.vote(request).await.map(Answer::head).map_err(|error| self.raft_fault(&error))
     }
 }
@@ -165,7 +173,7 @@ impl Serve<Install> for Consensus {
         self.check_history(from)?;
         let busy = |_| Fault::new(FaultKind::Busy, "another snapshot is being received");
         let _permit = self.snapshot_permits.try_acquire().map_err(busy)?;
-        let own = self.raft.metrics().borrow().vote;
+        let own = self.raft.metrics().borrow_watched().vote;
         if own > vote {
             return Ok(Answer::head(own));
         }
@@ -181,7 +189,7 @@ impl Serve<Install> for Consensus {
                 tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
                 Fault::failed(&error)
             })?;
-            let snapshot = Snapshot { meta, snapshot: Box::new(file.for_installing()) };
+            let snapshot = Snapshot { meta, snapshot: file.for_installing() };
             match self.raft.install_full_snapshot(vote, snapshot).await {
                 Ok(response) => Ok(Answer::head(response.vote)),
                 Err(fatal) => Err(self.raft_fault(&RaftError::Fatal(fatal))),
@@ -252,7 +260,7 @@ impl Serve<AskProgress> for Consensus {
 
 impl Serve<TakeOver> for Consensus {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        if self.raft.metrics().borrow().current_leader != Some(from.node) {
+        if self.raft.metrics().borrow_watched().current_leader != Some(from.node) {
             return Err(Fault::new(FaultKind::Malformed, "only the leader can hand over leadership"));
         }
         self.check_promise()?;
@@ -272,7 +280,7 @@ impl Serve<HashAt> for Consensus {
 
 impl Serve<StateDiffers> for Consensus {
     async fn serve(self: Arc<Self>, from: Peer, (index, hash): HashPoint, _: ByteStream) -> Result<Answer<()>, Fault> {
-        if self.raft.metrics().borrow().current_leader != Some(from.node) {
+        if self.raft.metrics().borrow_watched().current_leader != Some(from.node) {
             return Err(Fault::new(FaultKind::Malformed, "only the leader compares states"));
         }
         // The leader says that this node's state hash is wrong, and `hash` is the right one. Compare them again before

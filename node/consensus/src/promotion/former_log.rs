@@ -10,11 +10,11 @@ use flotilla_base::{LogIndex, codec::CodecError};
 use flotilla_runtime::Disk;
 use flotilla_state::{CommandBatch, Promotion};
 use flotilla_storage::{LogError, LogReader, Slot};
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 
 use crate::{
     log_store::decode,
-    types::{Entry, LogId, Proposal},
+    types::{Entry, LogId, Proposal, log_id},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +83,7 @@ impl FormerLog {
 /// first.
 fn last_log_id_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
-    LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)
+    log_id(term, leader, promotion.last.0)
 }
 
 impl Iterator for FormerLog {

@@ -24,6 +24,7 @@ use std::{
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_runtime::Clock;
 use flotilla_state::ClusterNode;
+use openraft::async_runtime::WatchReceiver;
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -111,7 +112,7 @@ impl RecoveryLease {
         // Do not renew the lease while the cluster has no working leader. The lease permits this node to acknowledge
         // changes, but without a leader there are none to acknowledge. Renewing would only delay a disaster recovery,
         // which must wait for the lease to expire.
-        if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
+        if !writer.has_leader(&writer.raft.metrics().borrow_watched(), &self.leader_contact) {
             return;
         }
         let nodes: BTreeSet<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();

@@ -6,6 +6,7 @@ use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::Peers;
 use flotilla_runtime::{Drain, Published};
 use flotilla_state::{Command, Op, View};
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
@@ -15,9 +16,9 @@ use crate::{
     promotion::fence::Fence,
     proposal::{
         proposal_batcher::RETRY_AFTER,
-        writer::{LeaderWriter, RaftMetricsSnapshot, WriteError},
+        writer::{LeaderWriter, WriteError},
     },
-    types::Replies,
+    types::{MetricsReceiver, RaftMetrics, Replies, wait_for_metrics},
 };
 
 /// The delay before a retry if the leader has not changed.
@@ -85,13 +86,13 @@ impl LeaderClient {
         loop {
             // The pause comes first, so that a leader still logs the commands. They can commit after its restart.
             sleep(RETRY_DELAY).await;
-            if self.misses_half_of_voters(&self.writer.raft.metrics().borrow()) {
+            if self.misses_half_of_voters(&self.writer.raft.metrics().borrow_watched()) {
                 return;
             }
         }
     }
 
-    pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetricsSnapshot) -> bool {
+    pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetrics) -> bool {
         let (health, membership) = (self.writer.health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|it| *it != self.writer.node && health.is_suspect(*it)).count();
         silent > 0 && silent * 2 >= membership.voter_ids().count()
@@ -137,7 +138,9 @@ impl LeaderClient {
                 }
                 // Follow only the first redirect at once: the one from the node that Raft believes to be the leader.
                 // Wait after any further redirect, or two nodes that point at each other would cause a busy loop.
-                SendOutcome::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
+                SendOutcome::Redirected(to) if leader == metrics.borrow_watched().current_leader => {
+                    redirected = Some(to);
+                }
                 SendOutcome::Redirected(_) | SendOutcome::Retry => {
                     if timeout_at(deadline, wait_before_retry(&mut metrics, followed)).await.is_err() {
                         return Err(unavailable());
@@ -181,7 +184,7 @@ impl LeaderClient {
         tokio::select! {
             sent = timeout(attempt_timeout, self.forward(leader, commands.to_vec())) => sent.unwrap_or(SendOutcome::Retry),
             // Stop waiting when a new leader appears, because the old one is unlikely to answer.
-            _ = metrics.wait_for(|now| now.current_leader.is_some_and(|now| now != leader && Some(now) != followed)) => SendOutcome::Retry,
+            _ = wait_for_metrics(&mut metrics, |now| now.current_leader.is_some_and(|now| now != leader && Some(now) != followed)) => SendOutcome::Retry,
         }
     }
 
@@ -230,7 +233,7 @@ impl LeaderClient {
             match read {
                 ReadIndexResponse::Index(index) => return index,
                 ReadIndexResponse::NotLeader(Some(to))
-                    if leader == metrics.borrow().current_leader && Some(to) != leader =>
+                    if leader == metrics.borrow_watched().current_leader && Some(to) != leader =>
                 {
                     redirected = Some(to);
                 }
@@ -244,11 +247,11 @@ impl LeaderClient {
 
 /// Waits until Raft reports a new leader, but at most for [`RETRY_DELAY`]. `followed` is the leader that it reported
 /// before.
-async fn wait_before_retry(metrics: &mut tokio::sync::watch::Receiver<RaftMetricsSnapshot>, followed: Option<NodeId>) {
+async fn wait_before_retry(metrics: &mut MetricsReceiver, followed: Option<NodeId>) {
     // It does not matter whether the leader changes or the time runs out. The caller looks up the leader again in both
     // cases.
-    let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
-    let raft_stopped = timeout(RETRY_DELAY, changed).await.is_ok_and(|now| now.is_err());
+    let changed = wait_for_metrics(metrics, |now| now.current_leader.is_some() && now.current_leader != followed);
+    let raft_stopped = timeout(RETRY_DELAY, changed).await.is_ok_and(|is_running| !is_running);
     if raft_stopped {
         // Raft has shut down, so the wait returned immediately. Sleep to keep the caller from spinning.
         sleep(RETRY_DELAY).await;
@@ -259,13 +262,16 @@ impl LeaderWriter {
     /// Confirms with a majority that this node is still the leader. Returns the log index that a node must have applied
     /// before it can serve an up-to-date read.
     pub(crate) async fn confirm_read_index(&self) -> ReadIndexResponse {
-        use openraft::error::{CheckIsLeaderError, RaftError};
+        use openraft::{
+            ReadPolicy,
+            errors::{LinearizableReadError, RaftError},
+        };
         if self.promises.is_given() {
             return ReadIndexResponse::NoQuorum;
         }
-        match self.raft.get_read_log_id().await {
-            Ok((read, _)) => ReadIndexResponse::Index(LogIndex(read.map_or(0, |id| id.index))),
-            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
+        match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+            Ok((read, _)) => ReadIndexResponse::Index(LogIndex(read.log_id().index)),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 ReadIndexResponse::NotLeader(forward.leader_id.filter(|leader| *leader != self.node))
             }
             Err(_) => ReadIndexResponse::NoQuorum,

@@ -13,9 +13,13 @@ use flotilla_peer::Health;
 use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::{ClusterNode, Command, CommandBatch, Op, View};
-use openraft::{EmptyNode, RaftMetrics, error::ClientWriteError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{
+    Instant as _,
+    errors::{ClientWriteError, ForwardReason},
+    impls::ProgressResponder,
+};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::{
     clocks,
@@ -24,7 +28,7 @@ use crate::{
     lone_clock::{LoneClock, Reading},
     promotion::promise::PromiseStore,
     proposal::op_ids::OpIdAllocator,
-    types::{Proposal, Raft, Replies},
+    types::{MetricsReceiver, Proposal, Raft, RaftMetrics, Replies, wait_for_metrics},
 };
 
 /// The replicated state has its own clock, which log entries move forward. This is the largest step that a normal entry
@@ -38,8 +42,6 @@ const TIME_UNDO_LEVEL: u16 = 11;
 
 /// After this long without a leader, a node counts as isolated and may be serving outdated data.
 pub(crate) const ISOLATED_AFTER: Duration = Duration::from_secs(10);
-
-pub(crate) type RaftMetricsSnapshot = RaftMetrics<NodeId, EmptyNode>;
 
 /// Appends entries to the Raft log on the leader.
 pub(crate) struct LeaderWriter {
@@ -83,7 +85,7 @@ impl LeaderWriter {
     ///
     /// The future may be dropped safely, but the entry may then still be committed.
     pub(crate) async fn write(&self, commands: Vec<Command>) -> Result<(LogIndex, Replies), WriteError> {
-        self.check_leadership(&self.raft.metrics().borrow())?;
+        self.check_leadership(&self.raft.metrics().borrow_watched())?;
         if self.is_handing_over.load(Ordering::Relaxed) {
             return Err(WriteError::NoQuorum);
         }
@@ -92,7 +94,7 @@ impl LeaderWriter {
     }
 
     /// Checks that this node is the leader and that a majority has confirmed this recently.
-    pub(crate) fn check_leadership(&self, now: &RaftMetricsSnapshot) -> Result<(), WriteError> {
+    pub(crate) fn check_leadership(&self, now: &RaftMetrics) -> Result<(), WriteError> {
         if now.running_state.is_err() {
             return Err(WriteError::Stopped);
         }
@@ -102,22 +104,29 @@ impl LeaderWriter {
         if self.promises.is_given() {
             return Err(WriteError::NoQuorum);
         }
-        match now.millis_since_quorum_ack {
-            Some(millis) if Duration::from_millis(millis) <= self.quorum_timeout => Ok(()),
+        match self.since_majority(now) {
+            Some(elapsed) if elapsed <= self.quorum_timeout => Ok(()),
             _ => Err(WriteError::NoQuorum),
         }
     }
 
+    /// Returns the time since a majority last confirmed that this node leads.
+    pub(crate) fn since_majority(&self, now: &RaftMetrics) -> Option<Duration> {
+        let confirmed = now.last_quorum_acked?;
+        let is_majority = now.membership_config.membership().voter_ids().eq([self.node]);
+        Some(if is_majority { Duration::ZERO } else { confirmed.elapsed() })
+    }
+
     /// Returns the leader as far as this node knows. Returns `None` if that leader has been silent for so long that a
     /// new one should have been elected.
-    pub(crate) fn leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> Option<NodeId> {
+    pub(crate) fn leader(&self, now: &RaftMetrics, leader_contact: &LastContact) -> Option<NodeId> {
         let is_heard = |leader: &NodeId| *leader == self.node || leader_contact.elapsed() <= self.quorum_timeout * 2;
         now.current_leader.filter(is_heard)
     }
 
     /// Returns whether the cluster has a working leader, which may be this node. A leader that is known to have lost
     /// its majority does not count.
-    pub(crate) fn has_leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> bool {
+    pub(crate) fn has_leader(&self, now: &RaftMetrics, leader_contact: &LastContact) -> bool {
         let other = || self.leader(now, leader_contact).filter(|leader| *leader != self.node);
         self.check_leadership(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
     }
@@ -134,11 +143,18 @@ impl LeaderWriter {
 
     /// Returns the voters other than this node.
     pub(crate) fn other_voters(&self) -> Vec<NodeId> {
-        self.raft.metrics().borrow().membership_config.membership().voter_ids().filter(|id| *id != self.node).collect()
+        self.raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .voter_ids()
+            .filter(|id| *id != self.node)
+            .collect()
     }
 
     fn is_only_voter(&self) -> bool {
-        self.raft.metrics().borrow().membership_config.membership().voter_ids().eq([self.node])
+        self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().eq([self.node])
     }
 
     /// Reads the clock, with the caution of [`LoneClock`] if no other voter checks it.
@@ -182,7 +198,7 @@ impl LeaderWriter {
     }
 
     pub(crate) fn clock_status(&self, now: Timestamp) -> ClockStatus {
-        let voters = self.raft.metrics().borrow().membership_config.membership().voter_ids().collect();
+        let voters = self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect();
         clocks::check_clock(self.node, now, &voters, &self.health.load())
     }
 
@@ -228,7 +244,8 @@ impl LeaderWriter {
         // Encoding fails if the batch is too large for one log entry. This node's own batches always fit, but one
         // forwarded by another node might not.
         let bytes = batch.encode().map_err(|_| WriteError::Unknown)?;
-        let response = self.raft.client_write_ff(Proposal(bytes)).await.map_err(|_| WriteError::Stopped)?;
+        let (responder, response) = ProgressResponder::complete_only();
+        self.raft.client_write_ff(Proposal(bytes), Some(responder)).await.map_err(|_| WriteError::Stopped)?;
         let mut metrics = self.raft.metrics();
         tokio::select! {
             biased;
@@ -237,7 +254,10 @@ impl LeaderWriter {
                 // of the cluster for disaster recovery. The entry is lost if the node that takes over does not have it.
                 Ok(Ok(_)) if self.promises.is_given() => Err(WriteError::Unknown),
                 Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
-                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(WriteError::NotLeader(forward.leader_id)),
+                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(match forward.reason {
+                    ForwardReason::LeaseExpired => WriteError::NoQuorum,
+                    _ => WriteError::NotLeader(forward.leader_id),
+                }),
                 Ok(Err(_)) => Err(WriteError::Unknown),
                 Err(_) => Err(WriteError::Stopped),
             },
@@ -248,12 +268,12 @@ impl LeaderWriter {
     /// Waits until this node is no longer the leader, or no longer reaches a majority. A pending write uses this to
     /// give up. openraft alone would let the write wait forever, because a leader that is cut off never learns that it
     /// was replaced.
-    async fn leadership_lost(&self, metrics: &mut watch::Receiver<RaftMetricsSnapshot>) -> WriteError {
-        match metrics.wait_for(|now| self.check_leadership(now).is_err()).await.map(|now| self.check_leadership(&now)) {
-            Ok(Ok(()) | Err(WriteError::NotLeader(_) | WriteError::NoQuorum | WriteError::Unknown)) => {
-                WriteError::Unknown
-            }
-            Ok(Err(WriteError::Stopped)) | Err(_) => WriteError::Stopped,
+    async fn leadership_lost(&self, metrics: &mut MetricsReceiver) -> WriteError {
+        let is_running = wait_for_metrics(metrics, |now| self.check_leadership(now).is_err()).await;
+        if is_running && metrics.borrow_watched().running_state.is_ok() {
+            WriteError::Unknown
+        } else {
+            WriteError::Stopped
         }
     }
 

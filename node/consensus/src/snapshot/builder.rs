@@ -21,7 +21,7 @@ use crate::{
         applied_record::AppliedRecord,
         marker_files::{Marker, catch_store_panic, is_damage},
     },
-    types::{Snapshot, StorageError, StorageIoError, TypeConfig},
+    types::{Snapshot, SnapshotFile, TypeConfig},
 };
 
 /// The delay before a failed snapshot is retried. It is a compromise: a full disk takes a while to clear, but the log
@@ -58,7 +58,7 @@ impl StateMachineInner {
         let meta = AppliedRecord::load(frozen)?.snapshot_meta();
         let (meta, file) = self.snapshots.write(&meta, &self.until_stopped(frozen))?;
         self.is_unchecked.store(false, Ordering::Relaxed);
-        Ok(Snapshot { meta, snapshot: Box::new(file) })
+        Ok(Snapshot { meta, snapshot: file })
     }
 
     /// Runs `work`, which reads all rows. If they are damaged, consensus halts, and the next start rebuilds them.
@@ -114,7 +114,9 @@ impl Rows for UntilStopped<'_> {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut stopping = self.inner.builder_context.stopping.clone();
         let mut unreadable = 0;
         loop {
@@ -153,7 +155,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             tokio::select! {
                 () = tokio::time::sleep(RETRY_DELAY) => {}
                 _ = stopping.wait_for(|stopping| *stopping) => {
-                    return Err(StorageIoError::write_snapshot(None, &error).into());
+                    return Err(io::Error::other(error));
                 }
             }
         }

@@ -177,7 +177,7 @@ impl SnapshotFolder {
             self.discard(&temp);
             return Ok(newer);
         }
-        let path = self.dir.join(format!("{}.{SUFFIX}", meta.snapshot_id));
+        let path = self.dir.join(format!("{}.{SUFFIX}", super::named_meta::name(meta)));
         self.disk.rename(&temp, &path).map_err(self.io("rename", &path))?;
         self.disk.sync_dir(&self.dir).map_err(self.io("sync the folder of", &path))?;
         self.end.send_replace(meta.last_log_id);

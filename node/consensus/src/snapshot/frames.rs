@@ -30,7 +30,7 @@ const HASH_BYTES: u64 = 32;
 
 #[derive(Serialize, Deserialize)]
 enum Frame {
-    Head(SnapshotMeta),
+    Head(#[serde(with = "super::named_meta")] SnapshotMeta),
     Rows(Vec<(u8, Bytes, Bytes)>),
     End { rows: u64 },
 }

@@ -37,9 +37,6 @@ impl AppliedRecord {
     }
 
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
-        let id = self.applied.map_or_else(String::new, |id| {
-            format!("{:016x}-{}-{:016x}", id.leader_id.term, id.leader_id.node_id, id.index)
-        });
-        SnapshotMeta { last_log_id: self.applied, last_membership: self.members.clone(), snapshot_id: id }
+        SnapshotMeta { last_log_id: self.applied, last_membership: self.members.clone() }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_base::{LogIndex, NodeId};
 use flotilla_peer::Peers;
+use openraft::async_runtime::WatchReceiver;
 use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
@@ -50,7 +51,7 @@ impl StateHashChecker {
         let writer = &self.leader_client.writer;
         let (others, voters): (Vec<NodeId>, Vec<NodeId>) = {
             let metrics = writer.raft.metrics();
-            let now = metrics.borrow();
+            let now = metrics.borrow_watched();
             if writer.check_leadership(&now).is_err() {
                 return;
             }

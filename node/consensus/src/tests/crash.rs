@@ -86,7 +86,7 @@ struct LaggingMember {
 }
 
 fn again(snapshot: &Snapshot) -> Snapshot {
-    Snapshot { meta: snapshot.meta.clone(), snapshot: Box::new(SnapshotFile(snapshot.snapshot.0.clone())) }
+    Snapshot { meta: snapshot.meta.clone(), snapshot: SnapshotFile(snapshot.snapshot.0.clone()) }
 }
 
 /// Creates a lagging member. With `has_state` it has installed an earlier snapshot; otherwise it is empty.

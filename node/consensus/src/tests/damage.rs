@@ -18,10 +18,9 @@ fn rows(memory: &InMemoryStore) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
 fn write_snapshot(memory: &InMemoryStore) -> (MemoryDisk, std::path::PathBuf) {
     let disk = MemoryDisk::default();
     let folder = snapshot::SnapshotFolder::open(std::sync::Arc::new(disk.clone()), "/s".into()).unwrap();
-    let mut meta = AppliedRecord::default().snapshot_meta();
-    meta.snapshot_id = "one".into();
+    let meta = AppliedRecord::default().snapshot_meta();
     folder.write(&meta, memory).unwrap();
-    (disk, Path::new("/s/one.snapshot").to_owned())
+    (disk, Path::new("/s").join(snapshot::named_meta::name(&meta) + ".snapshot"))
 }
 
 fn sample() -> InMemoryStore {

@@ -7,7 +7,7 @@ use flotilla_base::{ClusterId, Epoch, LogIndex, NodeId, OpId, Timestamp};
 use flotilla_runtime::MemoryDisk;
 use flotilla_state::{Command, CommandBatch, Op, Promotion};
 use flotilla_storage::SegmentLogConfig;
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::EntryPayload;
 use tokio::sync::watch;
 
 use super::{
@@ -18,7 +18,7 @@ use crate::{
     FormerLog,
     halt::Halt,
     log_store::LogStore,
-    types::{Entry, LogId, Proposal, Vote},
+    types::{Entry, Proposal, Vote, log_id},
 };
 
 /// Long enough for every follower to give up on a dead leader.
@@ -53,7 +53,7 @@ fn created_rules(disk: &MemoryDisk, promotion: Option<&Promotion>) -> Vec<String
 fn entry(term: u64, index: u64, prefix: &str) -> Entry {
     let command = Command { id: OpId::default(), acked_below: 0, by: root(), idempotency: None, op: rule(prefix) };
     let batch = CommandBatch { at: Timestamp(NOON), commands: vec![command] };
-    let log_id = LogId::new(CommittedLeaderId::new(term, id(term)), index);
+    let log_id = log_id(term, id(term), index);
     Entry { log_id, payload: EntryPayload::Normal(Proposal(batch.encode().unwrap())) }
 }
 
@@ -84,7 +84,7 @@ fn entries_of_a_later_leader_diverge_whatever_their_index() {
 fn a_log_purged_past_the_divergence_point_reports_missing_entries() {
     let machine = Machine::new(id(1));
     let (disk, dir) = (machine.host().disk, Machine::dir().join("raft"));
-    let end = LogId::new(CommittedLeaderId::new(3, id(3)), 7);
+    let end = log_id(3, id(3), 7);
     LogStore::create_purged(disk.clone(), &dir, end, &Vote::new(3, id(3))).unwrap();
     let lacks = |promotion: Option<&Promotion>| FormerLog::open(disk.clone(), &dir, promotion).unwrap().missing_up_to();
     assert_eq!(lacks(Some(&promotion(9, (1, id(1))))), Some(LogIndex(7)));

@@ -5,6 +5,7 @@ use flotilla_base::{
     store::{Batch, Store, Table},
 };
 use flotilla_runtime::{Disk, read_file};
+use openraft::async_runtime::WatchReceiver;
 
 use super::fixtures::{Machine, NODE, create, has_rule};
 use crate::{Consensus, StateRows, state_machine::store_factory::StoreFactory};
@@ -57,7 +58,7 @@ async fn changes_until_a_snapshot(size: ByteLen) -> usize {
     let consensus = machine.founded().await;
     machine.stores.set_size(size);
     for changes in 0..1000 {
-        if consensus.raft.metrics().borrow().snapshot.is_some() {
+        if consensus.raft.metrics().borrow_watched().snapshot.is_some() {
             return changes;
         }
         // A refused change takes as much log as another one.

@@ -1,7 +1,7 @@
 use flotilla_base::LogIndex;
 use flotilla_registry::Refusal;
 use flotilla_runtime::Host;
-use openraft::EmptyNode;
+use openraft::{EmptyNode, async_runtime::WatchReceiver};
 use prometheus_client::registry::Registry;
 
 use super::fixtures::{Machine, NODE, create, founding, has_rule, state_hash};

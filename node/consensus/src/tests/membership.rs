@@ -155,8 +155,10 @@ async fn an_interrupted_voter_change_is_finished_by_the_next_leader() {
     group.hub.set_delay(Duration::from_millis(10));
     let mut metrics = leader.raft.metrics();
     let is_joint = |joint: usize| joint == 2;
-    let joint = metrics.wait_for(|now| is_joint(now.membership_config.membership().get_joint_config().len()));
-    tokio::time::timeout(LONG_TIMEOUT, joint).await.unwrap().map(drop).unwrap();
+    let joint = crate::types::wait_for_metrics(&mut metrics, |now| {
+        is_joint(now.membership_config.membership().get_joint_config().len())
+    });
+    assert!(tokio::time::timeout(LONG_TIMEOUT, joint).await.unwrap());
     group.kill(leader.node).await;
     let mut again = group.start(leader.node).await;
     let wait = |consensus: &crate::Consensus| consensus.raft.wait(Some(LONG_TIMEOUT));

@@ -128,11 +128,10 @@ async fn a_promoted_node_writes_a_snapshot_for_rejoining_nodes() {
     let again = promote_and_restart(&mut group, 4).await;
     let begun = again.view().load().tables().promotion().unwrap().unwrap();
     let mut metrics = again.raft.metrics();
-    let written = metrics.wait_for(|now| now.snapshot.is_some_and(|at| at.index > begun.last.0));
-    tokio::time::timeout(LONG_TIMEOUT, written)
-        .await
-        .expect("the promoted node must write a snapshot of the new epoch")
-        .unwrap();
+    let written =
+        crate::types::wait_for_metrics(&mut metrics, |now| now.snapshot.is_some_and(|at| at.index > begun.last.0));
+    let written = tokio::time::timeout(LONG_TIMEOUT, written).await;
+    assert_eq!(written, Ok(true), "the promoted node must write a snapshot of the new epoch");
 }
 
 /// A request that waits for a majority would delay the restart, and no change is possible until the restart.

@@ -1,5 +1,6 @@
 use flotilla_base::{ByteLen, LogIndex, NodeId, store::StoreError};
 use flotilla_state::MAX_LEVEL;
+use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 
 use super::fixtures::{Machine, NODE, create, has_rule, state_hash};
@@ -13,7 +14,7 @@ async fn compacted(machine: &Machine) -> std::sync::Arc<Consensus> {
     let wait = consensus.raft.wait(None);
     let mut n = 0;
     // Create rules until the log has been purged at least once.
-    while consensus.raft.metrics().borrow().purged.is_none() {
+    while consensus.raft.metrics().borrow_watched().purged.is_none() {
         create(&consensus, &format!("r{n}")).await.unwrap();
         n += 1;
         assert!(n < 50, "the log was never compacted");
@@ -133,7 +134,7 @@ async fn received(member: &Consensus, sent: &crate::types::Snapshot, damaged: bo
     if damaged {
         bytes[200] ^= 1;
     }
-    let file = member.raft.begin_receiving_snapshot().await.unwrap();
+    let file = member.state.snapshots.create_receive_file().unwrap();
     file.0.write_at(0, &bytes).unwrap();
     crate::types::Snapshot { meta: sent.meta.clone(), snapshot: file }
 }

@@ -6,7 +6,10 @@ use flotilla_base::NodeId;
 use flotilla_runtime::Host;
 use flotilla_state::MAX_LEVEL;
 use flotilla_storage::SegmentLogConfig;
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::{
+    StorageError,
+    testing::log::{StoreBuilder, Suite},
+};
 use prometheus_client::registry::Registry;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -23,7 +26,7 @@ use crate::{
         StateMachine,
         store_factory::{SledStoreFactory, StoreFactory},
     },
-    types::{LogId, StorageError, TypeConfig},
+    types::{TypeConfig, log_id},
 };
 
 fn control() -> SnapshotBuilderContext {
@@ -33,8 +36,7 @@ fn control() -> SnapshotBuilderContext {
 /// Reopens the log as if a snapshot covered every entry, because the suite purges entries without taking a snapshot.
 fn reopen_purgeable(host: &Host, dir: &Path, original: LogStore) -> LogStore {
     drop(original);
-    let everything = LogId { index: u64::MAX, ..LogId::default() };
-    let everything = LogId { leader_id: openraft::LeaderId::new(u64::MAX, NodeId(u64::MAX)), ..everything };
+    let everything = log_id(u64::MAX, NodeId(u64::MAX), u64::MAX);
     let end = watch::channel(Some(everything)).1;
     let (dir, config) = (dir.join("raft"), SegmentLogConfig::default());
     LogStore::open(host.disk.clone(), host.blocking, &dir, config, Halt::default(), end).unwrap()
@@ -43,7 +45,7 @@ fn reopen_purgeable(host: &Host, dir: &Path, original: LogStore) -> LogStore {
 struct InMemory;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
-    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
         let machine = Machine::new(NodeId(0));
         let home: Arc<dyn StoreFactory> = Arc::new(machine.stores.clone());
         let found = recover(&machine.host(), &Machine::dir(), &machine.config, home, control(), MAX_LEVEL).unwrap();
@@ -55,7 +57,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
 struct OnDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let home: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.path().join("state")).unwrap());
         let (host, config) = (Host::system(), ConsensusConfig::default());
@@ -65,12 +67,12 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
     }
 }
 
-#[test]
-fn log_and_state_machine_pass_the_suite_in_memory() {
-    Suite::test_all(InMemory).unwrap();
+#[tokio::test]
+async fn log_and_state_machine_pass_the_suite_in_memory() {
+    Suite::test_all(InMemory).await.unwrap();
 }
 
-#[test]
-fn log_and_state_machine_pass_the_suite_on_disk() {
-    Suite::test_all(OnDisk).unwrap();
+#[tokio::test]
+async fn log_and_state_machine_pass_the_suite_on_disk() {
+    Suite::test_all(OnDisk).await.unwrap();
 }
