@@ -352,7 +352,7 @@ impl Consensus {
         if self.fence.restart_reason().is_none() {
             let _ = timeout(DRAIN_TIMEOUT, self.hand_over()).await;
         }
-        if self.raft.shutdown().await.is_err() {
+        if self.raft.try_shutdown().await.is_err() {
             tracing::warn!("consensus ended with a panic");
         }
         let state = self.state.clone();

@@ -258,7 +258,7 @@ impl LogCheck {
             tracing::error!(%error, "failed to mark this node's log as forked");
         }
         self.halt.set(&StartError::Forked { marker: self.marker.clone() });
-        if writer.raft.shutdown().await.is_err() {
+        if writer.raft.try_shutdown().await.is_err() {
             tracing::warn!("consensus ended with a panic");
         }
     }

@@ -49,8 +49,7 @@ const FORMAT: u8 = 1;
 /// Maximum size of a log record. It fits the largest batch of commands plus its header. Records of Raft membership are
 /// far smaller, even with a hundred nodes.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
-/// Maximum bytes of log entries in one message to a follower. It is small, because a heartbeat has to wait until the
-/// previous message has been sent.
+/// Maximum bytes of log entries in one message to a follower. It is small, so that a slow link can carry it in time.
 const MAX_APPEND_BYTES: u64 = 128 << 10;
 /// The committed index is saved once per this many log entries. Saving it for every entry would cost an extra disk sync
 /// each time. In between, progress is recorded only in the `applied_mark` file, which is cheaper to write.
@@ -396,8 +395,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        // openraft asks to purge these entries while it is still installing the snapshot that replaces them. Wait until
-        // the snapshot is on disk. If the installation fails, the entries are still needed.
+        // Never purge entries before the snapshot that replaces them is on disk.
         let mut snapshot_end = self.0.snapshot_end.clone();
         tokio::select! {
             biased;

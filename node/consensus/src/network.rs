@@ -68,6 +68,7 @@ pub(crate) struct Network {
 pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
+    is_for_heartbeats: bool,
 }
 
 impl MemberClient {
@@ -77,6 +78,20 @@ impl MemberClient {
         let compared = self.network.log_check.compare_once(self.target, vote).await;
         compared.inspect_err(|error| self.network.fence.check_error(self.target, error))
     }
+
+    async fn append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResult<TypeConfig>, PeerError> {
+        self.compare_logs(request.vote).await?;
+        let (network, target) = (&self.network, self.target);
+        let answer = network.peers.call::<Append>(target, request).await.inspect_err(|error| {
+            network.fence.check_error(target, error);
+            network.log_check.compare_again(target);
+        })?;
+        network.contacts.record(target, request.entries.is_empty());
+        answer
+            .head
+            .into_result(request)
+            .ok_or_else(|| PeerError::unreachable(target, "its answer does not fit the entries"))
+    }
 }
 
 type RpcError = RPCError<TypeConfig>;
@@ -85,28 +100,33 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
-        MemberClient { network: self.clone(), target }
+        MemberClient { network: self.clone(), target, is_for_heartbeats: false }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
+        MemberClient { network: self.clone(), target, is_for_heartbeats: true }
     }
 }
 
 impl RaftNetworkV2<TypeConfig> for MemberClient {
     type SnapshotData = SnapshotFile;
 
-    /// Takes as long as a slow link needs. openraft sends heartbeats meanwhile, and limits their time itself.
+    /// Entries take as long as a slow link needs, because heartbeats travel beside them.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        self.compare_logs(request.vote).await.map_err(rpc_error)?;
-        let (network, target) = (&self.network, self.target);
-        let answer = network.peers.call::<Append>(target, &request).await.inspect_err(|error| {
-            network.fence.check_error(target, error);
-            network.log_check.compare_again(target);
-        });
-        let result = answer.map_err(rpc_error)?.head.into_result(&request);
-        network.contacts.record(target);
-        result.ok_or_else(|| rpc_error(PeerError::unreachable(target, "its answer does not fit the entries")))
+        if !self.is_for_heartbeats {
+            return self.append(&request).await.map_err(rpc_error);
+        }
+        // Its answer would count towards a majority, although the member cannot help to commit anything.
+        if self.network.contacts.awaits_snapshot(self.target) {
+            return Err(rpc_error(PeerError::unreachable(self.target, "it needs a snapshot")));
+        }
+        // openraft sends the next heartbeat only after this one has ended.
+        let answer = timeout(option.hard_ttl() * 2, self.append(&request)).await;
+        answer.unwrap_or(Err(PeerError::TimedOut(self.target))).map_err(rpc_error)
     }
 
     async fn vote(
@@ -133,6 +153,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let unreachable = |error: PeerError| StreamingError::Unreachable(Unreachable::new(&error));
+        self.network.contacts.begin_snapshot(self.target);
         self.network.log_check.compare_again(self.target);
         self.compare_logs(vote).await.map_err(unreachable)?;
         let SnapshotFile(file) = snapshot.snapshot;
@@ -147,7 +168,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             closed = pin!(cancel) => Err(closed.into()),
             answer = exchange => match answer {
                 Ok(answer) => {
-                    self.network.contacts.record(self.target);
+                    self.network.contacts.record(self.target, false);
                     Ok(SnapshotResponse::new(answer.head))
                 }
                 Err(error) => {

@@ -335,7 +335,9 @@ impl Consensus {
             }
         }
         // Wait for Raft to finish any write that is in progress, so that the end of this node's log is final.
-        self.raft.with_raft_state(|_| ()).await.map_err(|_| PromotionError::Stopped)?;
+        while self.accepted_log_end().await.map_err(|_| PromotionError::Stopped)? != self.log.last() {
+            tokio::time::sleep(self.heartbeat).await;
+        }
         let last = self.log.last();
         if let Some((longer, node)) = longest.filter(|(longer, _)| Some(*longer) > last) {
             let entries = longer.index.saturating_sub(last.map_or(0, |last| last.index)).max(1);

@@ -114,6 +114,10 @@ pub(crate) fn recover(
             max_level,
         )?,
     };
+    // openraft would install a snapshot that is ahead of the state, even a damaged one, instead of using a whole log.
+    if record.applied < snapshot_end && log.purged().is_none() {
+        snapshots.withhold();
+    }
     markers.remove(Marker::Damaged).map_err(mark_error)?;
     if let Some(boot) = boot {
         // Without the marker, the start after a crash only takes longer.

@@ -50,8 +50,8 @@ pub(crate) struct Candidacy {
     log_check: Arc<LogCheck>,
     /// Number of snapshots being received or installed. While this is above zero, this node starts no election.
     ///
-    /// A leader of release 0.3.0 sends no heartbeats beside a snapshot, so it looks dead. An election would raise the
-    /// term. openraft would then reject the snapshot as outdated, and the whole transfer would be wasted.
+    /// The leader sends no heartbeats while it sends a snapshot, so it looks dead. An election would raise the term.
+    /// openraft would then reject the snapshot as outdated, and the whole transfer would be wasted.
     snapshots: AtomicUsize,
 }
 

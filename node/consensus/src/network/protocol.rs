@@ -68,8 +68,8 @@ protocol!(
 );
 protocol!(
     /// Asks the leader for a log index. Once the asking node has applied the log up to that index, its reads show all
-    /// changes that were acknowledged before it asked.
-    ReadIndex = 0x0105, Control, Duration::from_secs(1), () => ReadIndexResponse, after_seen false
+    /// changes that were acknowledged before it asked. This takes three round trips if a heartbeat is under way.
+    ReadIndex = 0x0105, Control, Duration::from_millis(1500), () => ReadIndexResponse, after_seen false
 );
 
 protocol!(

@@ -8,7 +8,7 @@ use flotilla_runtime::ByteStream;
 use flotilla_state::Command;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{
-    errors::RaftError,
+    errors::{Fatal, RaftError},
     raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
 };
 
@@ -73,6 +73,11 @@ impl Consensus {
             return Err(other_log());
         }
         Ok(())
+    }
+
+    /// Returns where the log will end once the entries and the snapshot that Raft has accepted are written.
+    pub(crate) async fn accepted_log_end(&self) -> Result<Option<LogId>, Fatal<TypeConfig>> {
+        self.raft.with_raft_state(|state| state.log_ids.last().copied()).await
     }
 
     pub(crate) fn hears_leader(&self) -> bool {
@@ -189,9 +194,10 @@ impl Serve<Install> for Consensus {
                 tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
                 Fault::failed(&error)
             })?;
+            self.check_promise()?;
             let snapshot = Snapshot { meta, snapshot: file.for_installing() };
             match self.raft.install_full_snapshot(vote, snapshot).await {
-                Ok(response) => Ok(Answer::head(response.vote)),
+                Ok(response) => self.check_promise().map(|()| Answer::head(response.vote)),
                 Err(fatal) => Err(self.raft_fault(&RaftError::Fatal(fatal))),
             }
         };
@@ -287,7 +293,7 @@ impl Serve<StateDiffers> for Consensus {
         // halting, because a snapshot may have replaced this node's state in the meantime.
         if self.state.hashes.at(index).is_some_and(|own| own != hash) {
             self.halt.set(&Diverged(index));
-            if self.raft.shutdown().await.is_err() {
+            if self.raft.try_shutdown().await.is_err() {
                 tracing::warn!("consensus ended with a panic");
             }
         }
@@ -344,10 +350,8 @@ impl Serve<AskPromise> for Consensus {
             return Ok(Answer::head(PromiseResponse::ToAnother(other)));
         }
         tracing::warn!(to = %from.node, epoch = epoch.0, "promised to support another node's promotion without the lost nodes");
-        // Wait for Raft to finish any write that is in progress, so that the end of the log reported below is final.
-        let written = self.raft.with_raft_state(|_| ()).await;
-        written.map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))?;
-        Ok(Answer::head(PromiseResponse::Given { last: self.log.last(), fenced_in: self.lease.grants_expire_in() }))
+        let last = self.accepted_log_end().await.map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))?;
+        Ok(Answer::head(PromiseResponse::Given { last, fenced_in: self.lease.grants_expire_in() }))
     }
 }
 

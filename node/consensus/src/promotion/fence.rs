@@ -107,7 +107,7 @@ impl Fence {
             _ = stopped => return,
             reason = self.wait() => reason,
         };
-        if matches!(reason, RestartReason::LeftBehind { .. }) && raft.shutdown().await.is_err() {
+        if matches!(reason, RestartReason::LeftBehind { .. }) && raft.try_shutdown().await.is_err() {
             tracing::warn!("consensus ended with a panic");
         }
     }

@@ -1,5 +1,4 @@
-//! Combines this node's operations into shared log entries. This saves disk syncs, because openraft writes and syncs
-//! each entry separately.
+//! Combines this node's operations into shared log entries. This saves messages and disk syncs.
 //!
 //! The batcher gives each operation an id, sends the batch, and returns each result to its caller. It waits for more
 //! operations only while an earlier entry is in flight. Otherwise it sends immediately, because waiting only pays off

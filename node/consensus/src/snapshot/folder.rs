@@ -77,6 +77,11 @@ impl SnapshotFolder {
         self.opened.lock().as_ref().map(|(meta, file)| (meta.clone(), SnapshotFile(file.0.clone())))
     }
 
+    /// Offers no snapshot until the next one is written.
+    pub(crate) fn withhold(&self) {
+        *self.opened.lock() = None;
+    }
+
     /// Reads the whole snapshot. Fails if it is damaged or unreadable, or if there was one and it is gone.
     pub(crate) fn check(&self) -> Result<(), SnapshotError> {
         let is_expected = self.end.borrow().is_some();

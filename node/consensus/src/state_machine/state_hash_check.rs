@@ -67,7 +67,7 @@ impl StateHashChecker {
             // A majority of the voters differs from this leader, so treat the leader's own state as the wrong one.
             self.leader_client.hand_over().await;
             self.halt.set(&Diverged(*index));
-            if writer.raft.shutdown().await.is_err() {
+            if writer.raft.try_shutdown().await.is_err() {
                 tracing::warn!("consensus ended with a panic");
             }
             return;

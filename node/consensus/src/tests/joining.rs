@@ -195,3 +195,31 @@ async fn a_node_joins_although_the_leaders_snapshot_is_damaged_or_missing() {
         create(&leader, "after").await.unwrap();
     }
 }
+
+/// Returns a group in which node 2 has returned after the leader has purged what it lacks.
+async fn slow_return() -> (Group, Arc<Consensus>) {
+    let group = Group::with_config(2, |machine| machine.config.compact_after = ByteLen::kib(2)).await;
+    group.join_all().await;
+    let leader = group.leader().await;
+    sleep(Duration::from_secs(2)).await;
+    group.isolate(id(2));
+    for n in 0..30 {
+        create(&leader, &format!("before{n}")).await.unwrap();
+    }
+    sleep(Duration::from_secs(15)).await;
+    group.set_snapshot_duration(Duration::from_secs(25));
+    group.hub.heal();
+    sleep(Duration::from_secs(8)).await;
+    (group, leader)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_keeps_the_log_for_a_returning_node_too() {
+    let (_group, leader) = slow_return().await;
+    let purged = leader.log.purged();
+    for n in 0..30 {
+        create(&leader, &format!("r{n}")).await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+    }
+    assert_eq!(leader.log.purged(), purged);
+}

@@ -146,3 +146,16 @@ async fn an_idle_node_replaces_a_damaged_or_missing_snapshot() {
         assert_rebuilds(&machine, &consensus).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_whole_log_rebuilds_the_state_although_the_snapshot_is_damaged_too() {
+    let machine = Machine::new(NODE);
+    let consensus = machine.founded().await;
+    create(&consensus, "hub").await.unwrap();
+    consensus.log.request_compaction();
+    consensus.raft.wait(None).metrics(|now| now.snapshot.is_some(), "a snapshot is written").await.unwrap();
+    assert_eq!(consensus.log.purged(), None);
+    machine.disk.corrupt(&machine.disk.list(&Machine::dir().join("snapshot")).unwrap().remove(0), 200);
+    consensus.state.markers.set(crate::state_machine::marker_files::Marker::Damaged, &[]).unwrap();
+    assert_rebuilds(&machine, &consensus).await;
+}
