@@ -41,7 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a node applies the changes that it has deferred meanwhile. Each round is normally shorter than the one
 /// before. After the last one changes wait for the node, so that it catches up even with a faster cluster.
 const DEFERRING_ROUNDS: usize = 10;
-/// Maximum committed entries that a starting node accepts ahead of its state. openraft keeps them all in memory.
+/// Maximum committed entries that a starting node accepts ahead of its state, which may read them all at once.
 const MAX_UNAPPLIED: u64 = 1000;
 /// How long an append waits for that. The leader allows twice as long.
 const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(5);

@@ -178,7 +178,7 @@ pub(crate) fn openraft_config(profile: crate::Profile, keep: u64) -> Result<Arc<
         enable_leader_restore: Some(false),
         // Lets a member whose disk was rolled back catch up.
         allow_log_reversion: Some(true),
-        // A member must answer the leader while its state lags. `catch_up` bounds that lag.
+        // A member must answer the leader while its state lags. This queue holds only ranges of the log.
         enable_unbounded_state_machine_buffer: Some(true),
         // `Maintenance` triggers snapshots by log size instead of entry count, because entries vary in size up to 64
         // KiB.

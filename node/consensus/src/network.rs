@@ -8,7 +8,7 @@ pub(crate) mod serve;
 use std::{
     future::Future,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -20,13 +20,14 @@ use flotilla_runtime::{Blocking, BoxFuture, ByteStream, File, StreamError};
 use futures_core::Stream;
 use openraft::{
     EmptyNode,
+    async_runtime::WatchReceiver,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
     raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use crate::{
@@ -37,7 +38,7 @@ use crate::{
         rollback_check::RollbackChecker,
     },
     promotion::fence::Fence,
-    types::{Snapshot, SnapshotFile, TypeConfig, Vote},
+    types::{MetricsReceiver, RaftMetrics, Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 
 /// A snapshot transfer is aborted after this long without progress, and openraft starts it again. openraft's own
@@ -62,13 +63,18 @@ pub(crate) struct Network {
     /// The delay before retrying an unreachable member. It is only one heartbeat interval, so that a returning member
     /// hears from the leader quickly and starts no election.
     pub retry_delay: Duration,
+    /// Short enough that the next heartbeat can still confirm the leader in time.
+    pub heartbeat_timeout: Duration,
+    /// Set once Raft has started.
+    pub metrics: Arc<OnceLock<MetricsReceiver>>,
 }
 
 /// openraft's client for one member.
 pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
-    is_for_heartbeats: bool,
+    /// For a client that sends only heartbeats: when the next is due if the member does not vote.
+    next_heartbeat: Option<Instant>,
 }
 
 impl MemberClient {
@@ -77,6 +83,11 @@ impl MemberClient {
     async fn compare_logs(&self, vote: Vote) -> Result<(), PeerError> {
         let compared = self.network.log_check.compare_once(self.target, vote).await;
         compared.inspect_err(|error| self.network.fence.check_error(self.target, error))
+    }
+
+    fn may_vote(&self) -> bool {
+        let votes = |now: &RaftMetrics| now.membership_config.membership().voter_ids().any(|id| id == self.target);
+        self.network.metrics.get().is_none_or(|metrics| votes(&metrics.borrow_watched()))
     }
 
     async fn append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResult<TypeConfig>, PeerError> {
@@ -100,11 +111,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
-        MemberClient { network: self.clone(), target, is_for_heartbeats: false }
+        MemberClient { network: self.clone(), target, next_heartbeat: None }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, _: &EmptyNode) -> MemberClient {
-        MemberClient { network: self.clone(), target, is_for_heartbeats: true }
+        MemberClient { network: self.clone(), target, next_heartbeat: Some(Instant::now()) }
     }
 }
 
@@ -117,15 +128,18 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        if !self.is_for_heartbeats {
-            return self.append(&request).await.map_err(rpc_error);
+        let Some(due) = self.next_heartbeat else { return self.append(&request).await.map_err(rpc_error) };
+        // openraft sends every member a heartbeat for each read barrier, which only the voters can confirm.
+        if !self.may_vote() {
+            sleep_until(due).await;
         }
+        self.next_heartbeat = Some(Instant::now() + option.hard_ttl());
         // Its answer would count towards a majority, although the member cannot help to commit anything.
         if self.network.contacts.awaits_snapshot(self.target) {
             return Err(rpc_error(PeerError::unreachable(self.target, "it needs a snapshot")));
         }
         // openraft sends the next heartbeat only after this one has ended.
-        let answer = timeout(option.hard_ttl() * 2, self.append(&request)).await;
+        let answer = timeout(self.network.heartbeat_timeout, self.append(&request)).await;
         answer.unwrap_or(Err(PeerError::TimedOut(self.target))).map_err(rpc_error)
     }
 

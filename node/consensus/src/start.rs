@@ -117,9 +117,13 @@ pub(crate) async fn start(
         rollback_checker: rollback_checker.clone(),
         fence: fence.clone(),
         retry_delay,
+        heartbeat_timeout: config.profile.election().1 / 2,
+        metrics: Arc::default(),
     };
+    let network_metrics = network.metrics.clone();
     let raft = Raft::new(node, raft_config, network, log.clone(), state).await;
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
+    network_metrics.get_or_init(|| raft.metrics());
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
         // Write a snapshot now, so that nodes with an empty log catch up quickly. Many join after a promotion,

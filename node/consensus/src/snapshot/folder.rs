@@ -80,6 +80,7 @@ impl SnapshotFolder {
     /// Offers no snapshot until the next one is written.
     pub(crate) fn withhold(&self) {
         *self.opened.lock() = None;
+        self.end.send_replace(None);
     }
 
     /// Reads the whole snapshot. Fails if it is damaged or unreadable, or if there was one and it is gone.

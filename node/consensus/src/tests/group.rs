@@ -36,6 +36,7 @@ pub struct Group {
     snapshot_ms: Arc<AtomicU64>,
     entry_us_per_byte: Arc<AtomicU64>,
     forwarded: Arc<AtomicU64>,
+    pub appends: Arc<AtomicU64>,
 }
 
 pub fn id(n: u64) -> NodeId {
@@ -59,6 +60,7 @@ impl Group {
             snapshot_ms: Arc::default(),
             entry_us_per_byte: Arc::default(),
             forwarded: Arc::default(),
+            appends: Arc::default(),
         };
         for n in 1..=count {
             let mut machine = Machine::new(id(n));
@@ -131,6 +133,7 @@ impl Group {
             snapshot_ms: self.snapshot_ms.clone(),
             entry_us_per_byte: self.entry_us_per_byte.clone(),
             forwarded: self.forwarded.clone(),
+            appends: self.appends.clone(),
         });
         let connect = move |view: Published<View>| Peers::new(port, view);
         let parts = ConsensusParts {

@@ -68,6 +68,8 @@ async fn concurrent_proposals_share_log_entries_and_get_their_own_results() {
 #[tokio::test(start_paused = true)]
 async fn a_single_operation_is_not_delayed_for_batching() {
     let consensus = Machine::new(NODE).founded().await;
+    // openraft delays a disk write's completion if no time at all has passed since the previous one.
+    tokio::time::sleep(Duration::from_millis(10)).await;
     let before = tokio::time::Instant::now();
     create(&consensus, "hub").await.unwrap();
     assert_eq!(before.elapsed(), Duration::ZERO);
@@ -172,4 +174,20 @@ async fn a_committed_command_of_an_unknown_version_stops_the_node_with_a_reason(
     let again = machine.start().await;
     let Err(StartError::Raft(reason)) = again else { panic!("the node must not start again") };
     assert!(reason.contains("upgrade"), "{reason}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_barrier_asks_only_the_voters() {
+    let group = Group::new(4).await;
+    group.join_all().await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let leader = group.leader().await;
+    assert_eq!(leader.leader_client.writer.other_voters().len(), 2);
+    let appends = || group.appends.load(std::sync::atomic::Ordering::Relaxed);
+    let before = appends();
+    for _ in 0..50 {
+        leader.leader_client.read_index().await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert!((100..110).contains(&(appends() - before)), "{} appends", appends() - before);
 }

@@ -25,6 +25,7 @@ pub struct SlowNetwork {
     pub entry_us_per_byte: Arc<AtomicU64>,
     /// Counts the batches of operations that are forwarded to a leader.
     pub forwarded: Arc<AtomicU64>,
+    pub appends: Arc<AtomicU64>,
 }
 
 struct DelayedBody {
@@ -51,6 +52,9 @@ impl PeerNetwork for SlowNetwork {
             let takes = Duration::from_millis(self.snapshot_ms.load(Ordering::Relaxed));
             let until = Box::pin(tokio::time::sleep(takes));
             request.body = ByteStream::new(DelayedBody { until, is_due: false, body: request.body });
+        }
+        if request.kind == Append::KIND {
+            self.appends.fetch_add(1, Ordering::Relaxed);
         }
         if request.kind == Propose::KIND {
             self.forwarded.fetch_add(1, Ordering::Relaxed);

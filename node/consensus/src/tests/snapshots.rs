@@ -305,7 +305,6 @@ async fn a_state_written_by_a_newer_release_is_not_treated_as_damaged() {
 }
 
 #[tokio::test(start_paused = true)]
-#[expect(clippy::await_holding_lock, reason = "the lock holds up the install, which runs on another thread")]
 async fn the_log_end_that_a_promise_reports_includes_a_snapshot_that_is_being_installed() {
     let consensus = compacted(&machine_with_small_log()).await;
     let sent = built(&consensus).await;
@@ -315,6 +314,7 @@ async fn the_log_end_that_a_promise_reports_includes_a_snapshot_that_is_being_in
     let learner = machine.start_with(parts).await.unwrap();
     let vote = Vote::new_committed(consensus.status().term, NODE);
     let install = learner.raft.install_full_snapshot(vote, received(&learner, &sent, false).await);
+    // This lock holds up the install, which runs on another thread.
     let state = learner.state.applied();
     let ends = async {
         let ends = (learner.accepted_log_end().await.unwrap(), learner.log.last());
