@@ -205,3 +205,33 @@ fn the_real_release_is_upgraded_under_load() {
     }
     println!("{pulls} pulls and {} pushes, none failed or lost", pushed.len());
 }
+
+#[test]
+#[ignore = "needs the binary of the release; cluster-tests/upgrade-from-release runs it"]
+fn the_real_release_is_sent_a_snapshot_and_sends_one() {
+    let mut cluster = Builder::new(released::program(), 3).config("[raft]\ncompact_after = 4096").start();
+    let leader = cluster.leader(0);
+    let [first, second] = [1, 2].map(|step| (leader + step) % 3);
+    let catch_up = |cluster: &mut Cluster, node: usize, asked: usize| {
+        let pointer = cluster.node(node).folder().join("state/current");
+        let before = std::fs::read(&pointer).ok();
+        for n in 0..150 {
+            let input = json!({"repositoryName": format!("without{node}/r{n}")});
+            wait_for("a change", WAIT_TIMEOUT, || {
+                let created = cluster.aws(asked).try_ecr("CreateRepository", &input);
+                created.err().is_none_or(|error| error.code() == "RepositoryAlreadyExistsException")
+            });
+        }
+        cluster.restart(node);
+        cluster.wait_until_healthy();
+        assert_same_state(cluster);
+        assert_ne!(std::fs::read(&pointer).ok(), before, "n{} must have installed a snapshot", node + 1);
+    };
+    replace_binary(&mut cluster, first, FLOTILLA);
+    catch_up(&mut cluster, first, leader);
+    replace_binary(&mut cluster, leader, FLOTILLA);
+    cluster.restart(leader);
+    cluster.wait_until_healthy();
+    cluster.kill(second);
+    catch_up(&mut cluster, second, leader);
+}
