@@ -92,12 +92,20 @@ fn pulls_succeed_when_the_filling_node_is_lost() {
                 let done = pull.join().expect("a client");
                 assert!(done.is_ok(), "{loss:?} of n{}: the client of n{}: {done:?}", filling + 1, node + 1);
             }
+            let others = (0..3).filter(|node| *node != filling);
+            let fetched: f64 = others.map(|node| from_upstream(&cluster, node) - before[node]).sum();
+            assert!(fetched <= (blob.len() + 16 * MIB) as f64, "{loss:?}: the other nodes fetched {fetched} B");
             loss.recover(&mut cluster, filling);
         });
         let sent = hub.blob_bytes_sent(blob.digest());
         // A partitioned node that still has a client cannot coordinate with the others. It continues without a lease,
         // so the blob may be downloaded twice.
-        let again = if loss == Loss::CutOff { blob.len() } else { 0 };
+        let again = match loss {
+            Loss::CutOff => blob.len(),
+            // The kernel goes on receiving for a frozen process, into a buffer that can grow to this size.
+            Loss::Frozen => 32 * MIB,
+            Loss::Killed => 0,
+        };
         assert!(sent < blob.len() + again + 32 * MIB, "{loss:?}: upstream sent {sent} B for {} B", blob.len());
     }
 }
