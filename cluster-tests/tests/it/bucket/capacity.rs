@@ -4,7 +4,7 @@ use cluster_tests::{
     Image,
     clients::{ObjectServer, required},
     cluster::Builder,
-    wait_for, wait_for_some,
+    wait_for,
 };
 
 use super::fixture::{APP, bucket_table, count_blobs, gauge, objects, pull_from, push_through, wait_until_stored};
@@ -13,7 +13,7 @@ use crate::{
     support::{
         common::{MIB, WAIT_TIMEOUT},
         damage::start_accepting_pushes,
-        runbook::run_on_node,
+        runbook::promote_one_of,
     },
 };
 
@@ -59,8 +59,7 @@ fn a_cluster_holds_more_than_its_disks_through_an_outage_and_a_promotion() {
 
     // One disk holds less than half of the images.
     (0..2).for_each(|node| cluster.kill(node));
-    let promote = "flotilla dr promote --yes --nodes n3 --data /var/lib/flotilla";
-    wait_for_some("a promotion", WAIT_TIMEOUT, || run_on_node(&cluster, 2, promote).ok());
+    promote_one_of(&cluster, &[2]);
     images.push(Image::oci(4308, &[1000]));
     push_through(&cluster, 2, APP, &images[images.len() - 1]);
     wait_until_stored(&cluster, 2, blobs + 2);

@@ -9,7 +9,7 @@ use cluster_tests::{
 use serde_json::json;
 
 use super::fixture::{APP, bucket_table, count_blobs, push_through, reconfigure, wait_until_stored};
-use crate::support::{common::WAIT_TIMEOUT, damage::start_accepting_pushes, runbook::run_on_node};
+use crate::support::{common::WAIT_TIMEOUT, damage::start_accepting_pushes, runbook::promote_one_of};
 
 #[test]
 fn a_promotion_does_not_make_an_empty_bucket_the_clusters_while_lost_nodes_may_return() {
@@ -26,9 +26,7 @@ fn a_promotion_does_not_make_an_empty_bucket_the_clusters_while_lost_nodes_may_r
         reconfigure(&cluster, node, &bucket_table(&right), &bucket_table(&wrong));
         cluster.restart(node);
     }
-    let promote = "flotilla dr promote --yes --nodes n2,n3 --data /var/lib/flotilla";
-    let promoted = |node: &usize| run_on_node(&cluster, *node, promote).is_ok();
-    wait_for("a promotion", WAIT_TIMEOUT, || [1, 2].iter().any(promoted));
+    promote_one_of(&cluster, &[1, 2]);
     wait_for("both survivors to be active", WAIT_TIMEOUT, || {
         let is_active = |node: &&serde_json::Value| node["state"] == "ACTIVE" && node["suspect"] != true;
         cluster.nodes_seen_by(2).is_ok_and(|nodes| nodes.iter().filter(is_active).count() == 2)

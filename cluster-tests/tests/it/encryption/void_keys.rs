@@ -19,7 +19,7 @@ use crate::support::{
     common::WAIT_TIMEOUT,
     damage::{blob_file, wait_for_copies},
     push,
-    runbook::run_on_node,
+    runbook::{has_second_epoch, promote_one_of, run_on_node},
 };
 
 const APP: &str = "own/app";
@@ -43,20 +43,13 @@ fn leave_behind(cluster: &mut Cluster, image: &Image) {
 fn promote(cluster: &mut Cluster) {
     LOST.iter().for_each(|node| cluster.kill(*node));
     cluster.restart(SURVIVOR);
-    let promote = format!("flotilla dr promote --yes --nodes {} --data /var/lib/flotilla", cluster.name(SURVIVOR));
-    wait_for("the promotion", WAIT_TIMEOUT, || {
-        run_on_node(cluster, SURVIVOR, &promote).is_ok() || has_rejoined(cluster, SURVIVOR)
-    });
+    promote_one_of(cluster, &[SURVIVOR]);
     wait_for("the promoted node to lead", WAIT_TIMEOUT, || cluster.leader_seen_by(SURVIVOR) == Some(SURVIVOR));
-}
-
-fn has_rejoined(cluster: &Cluster, node: usize) -> bool {
-    cluster.aws(node).try_flotilla("GetStatus", &json!({})).is_ok_and(|status| status["cluster"]["clusterEpoch"] == 2)
 }
 
 fn bring_back(cluster: &mut Cluster) {
     LOST.iter().for_each(|node| cluster.restart(*node));
-    wait_for("the lost nodes to rejoin", 2 * WAIT_TIMEOUT, || LOST.iter().all(|node| has_rejoined(cluster, *node)));
+    wait_for("the lost nodes to rejoin", 2 * WAIT_TIMEOUT, || LOST.iter().all(|node| has_second_epoch(cluster, *node)));
     cluster.wait_until_healthy();
 }
 
@@ -112,25 +105,25 @@ fn a_node_that_is_away_when_a_void_key_returns_gets_it_afterwards() {
     cluster.kill(0);
     cluster.restart(1);
     cluster.restart(2);
-    let promote = "flotilla dr promote --yes --nodes n2,n3 --data /var/lib/flotilla";
-    wait_for("the promotion", WAIT_TIMEOUT, || run_on_node(&cluster, 1, promote).is_ok() || has_rejoined(&cluster, 1));
-    wait_for("the third node to rejoin", WAIT_TIMEOUT, || has_rejoined(&cluster, 2));
-    cluster.kill(2);
+    let promoted = promote_one_of(&cluster, &[1, 2]);
+    let away = if promoted == 1 { 2 } else { 1 };
+    wait_for("the other survivor to rejoin", WAIT_TIMEOUT, || has_second_epoch(&cluster, away));
+    cluster.kill(away);
     let keys = |cluster: &Cluster, node: usize| {
         let files = fs::read_dir(cluster.node(node).folder().join("keyring")).unwrap().flatten();
         files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
     };
-    let before = keys(&cluster, 1);
+    let before = keys(&cluster, promoted);
     cluster.restart(0);
-    wait_for("the promoted node to get the key", 2 * WAIT_TIMEOUT, || keys(&cluster, 1) > before);
-    wait_for("the returned node to suspect the third", WAIT_TIMEOUT, || {
-        let is_suspect = |node: &serde_json::Value| node["nodeName"] == cluster.name(2) && node["suspect"] == true;
+    wait_for("the promoted node to get the key", 2 * WAIT_TIMEOUT, || keys(&cluster, promoted) > before);
+    wait_for("the returned node to suspect the absent one", WAIT_TIMEOUT, || {
+        let is_suspect = |node: &serde_json::Value| node["nodeName"] == cluster.name(away) && node["suspect"] == true;
         cluster.nodes_seen_by(0).is_ok_and(|nodes| nodes.iter().any(is_suspect))
     });
-    // The third node must miss a whole round of offers, whose end no node exposes.
+    // The absent node must miss a whole round of offers, whose end no node exposes.
     std::thread::sleep(Duration::from_secs(11));
-    cluster.restart(2);
-    wait_for("the third node to get the key", WAIT_TIMEOUT, || keys(&cluster, 2) > before);
+    cluster.restart(away);
+    wait_for("the absent node to get the key", WAIT_TIMEOUT, || keys(&cluster, away) > before);
 }
 
 #[test]

@@ -30,7 +30,7 @@ use crate::support::{
     },
     damage::{intact_copies, start_accepting_pushes, wait_for_copies},
     push,
-    runbook::{command, run_on_node},
+    runbook::{command, promote_one_of, run_on_node},
 };
 
 const APP: &str = "own/app";
@@ -147,11 +147,7 @@ fn right_after_a_promotion_a_pull_waits_for_the_node_that_has_the_layer() {
     let lost: Vec<usize> = (0..4).filter(votes).take(2).collect();
     lost.iter().for_each(|node| cluster.kill(*node));
     let survivors = || (0..4).filter(|node| !lost.contains(node));
-    let names: Vec<&str> = survivors().map(|node| cluster.name(node)).collect();
-    let promote = format!("flotilla dr promote --yes --nodes {} --data /var/lib/flotilla", names.join(","));
-    let promoted = wait_for_some("a promotion", WAIT_TIMEOUT, || {
-        survivors().find(|node| run_on_node(&cluster, *node, &promote).is_ok())
-    });
+    let promoted = promote_one_of(&cluster, &Vec::from_iter(survivors()));
 
     let is_elsewhere = |layer: &&Content| {
         let holders = intact_copies(&cluster, layer);

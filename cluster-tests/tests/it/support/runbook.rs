@@ -2,7 +2,10 @@
 
 use std::{fs, path::Path};
 
-use cluster_tests::Cluster;
+use cluster_tests::{Cluster, wait_for_some};
+use serde_json::json;
+
+use super::common::WAIT_TIMEOUT;
 
 /// The data folder that the runbook's commands use. Tests replace it with the node's real folder.
 const RUNBOOK_DATA_DIR: &str = "/var/lib/flotilla";
@@ -31,4 +34,24 @@ pub fn run_on_node(cluster: &Cluster, node: usize, command: &str) -> Result<Stri
     let output = node.command(&words.collect::<Vec<_>>()).output().expect("the binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+/// Promotes one of `survivors` to the second epoch, and returns it. Only the one with the longest log is accepted, and
+/// the order in which nodes die decides which one that is.
+#[track_caller]
+#[expect(clippy::print_stdout, reason = "a failed test shows the refusals")]
+pub fn promote_one_of(cluster: &Cluster, survivors: &[usize]) -> usize {
+    let names: Vec<&str> = survivors.iter().map(|node| cluster.name(*node)).collect();
+    let command = format!("flotilla dr promote --yes --nodes {} --data {RUNBOOK_DATA_DIR}", names.join(","));
+    let is_promoted = |node: &usize| {
+        let ran = run_on_node(cluster, *node, &command).inspect_err(|why| print!("{}: {why}", cluster.name(*node)));
+        // On a busy machine, the restart can cut off the command's response.
+        ran.is_ok() || (has_second_epoch(cluster, *node) && cluster.leader_seen_by(*node) == Some(*node))
+    };
+    wait_for_some("a promotion", WAIT_TIMEOUT, || survivors.iter().copied().find(is_promoted))
+}
+
+/// Returns whether `node` has been promoted, or has rejoined the promoted node.
+pub fn has_second_epoch(cluster: &Cluster, node: usize) -> bool {
+    cluster.aws(node).try_flotilla("GetStatus", &json!({})).is_ok_and(|status| status["cluster"]["clusterEpoch"] == 2)
 }
