@@ -7,7 +7,8 @@ use flotilla_aws::{
     ecr::{PutRegistryPolicy, PutRegistryPolicyInput},
     flotilla::{
         CancelWarming, CancelWarmingInput, DescribeCache, DescribeCacheInput, DescribeWarmings, DescribeWarmingsInput,
-        ListRollouts, ListRolloutsInput, RolloutState, StartWarming, StartWarmingInput, Warming, WarmingStatus,
+        ListRollouts, ListRolloutsInput, RolloutState, StartWarming, StartWarmingInput, WarmImage, WarmImageInput,
+        Warming, WarmingStatus,
     },
 };
 use flotilla_registry::document::{self, DocumentId, DocumentType};
@@ -175,6 +176,50 @@ async fn a_rollout_has_stopped_while_the_upstream_withholds_the_manifest_of_a_pl
         }
     };
     tokio::time::timeout(DEADLINE, moves_on).await.expect("the rollout must go on");
+}
+
+#[tokio::test]
+async fn a_failed_warming_stops_the_rollout_until_it_succeeds() {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let world = World::new(false).await;
+    let images = ["amd64", "arm64"].map(|name| (name, world.upstream.put_image("app", name, name.as_bytes())));
+    let children = images.each_ref().map(|(name, (digest, bytes))| {
+        json!({"mediaType": super::push::MANIFEST, "digest": digest.to_string(), "size": bytes.len(),
+            "platform": {"os": "linux", "architecture": name}})
+    });
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": children}).to_string();
+    for reference in ["v1".to_owned(), digest_of(index.as_bytes()).to_string()] {
+        world.upstream.put(format!("/v2/app/manifests/{reference}"), INDEX, index.as_bytes());
+    }
+    let [(_, (_, amd)), (_, (arm_digest, arm))] = &images;
+    let send_arm = |bytes: &[u8]| {
+        world.upstream.put(format!("/v2/app/manifests/{arm_digest}"), super::push::MANIFEST, bytes);
+    };
+    let warm = async |platforms: &[&str]| {
+        let platforms = platforms.iter().map(ToString::to_string).collect();
+        let input = WarmImageInput { image: "quay/app:v1".into(), platforms, ..WarmImageInput::default() };
+        let is_warm = loop {
+            match world.call::<WarmImage>(&input).await {
+                Ok(progress) if !progress.done => {}
+                ended => break ended.is_ok(),
+            }
+        };
+        loop {
+            let rollouts = world.call::<ListRollouts>(&ListRolloutsInput::default()).await.unwrap().rollouts;
+            if !rollouts[0].state.is_running() {
+                return (is_warm, rollouts[0].state);
+            }
+        }
+    };
+    let steps = async {
+        send_arm(amd);
+        assert_eq!(warm(&["linux/amd64"]).await, (true, RolloutState::Done));
+        assert_eq!(warm(&[]).await, (false, RolloutState::Stopped));
+        send_arm(arm);
+        // The times of requests are compared in milliseconds, so the next warming may still tie with the failure.
+        while warm(&[]).await != (true, RolloutState::Done) {}
+    };
+    tokio::time::timeout(DEADLINE, steps).await.expect("the warmings must end in time");
 }
 
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).

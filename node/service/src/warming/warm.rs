@@ -286,7 +286,12 @@ impl Warmer {
             walk.check_limits(image.bytes.len())
                 .map_err(|why| ServiceError::Invalid { member: "image", why: why.to_string() })?;
             let Some(next) = walk.next() else { break };
-            image = self.pull.manifest_within(permit, target, &Reference::Digest(next), Duration::ZERO).await?;
+            let child = Reference::Digest(next);
+            let served = self.pull.manifest_within(permit, target, &child, Duration::ZERO).await;
+            if served.as_ref().is_err_and(|error| !is_delay(error)) {
+                self.pull.recent.note_refusal(&target.repository, &child);
+            }
+            image = served?;
         }
         check_platforms(platforms, &offered)?;
         walk.follow(attached);
