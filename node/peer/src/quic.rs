@@ -187,7 +187,11 @@ impl Quic {
     }
 
     pub(crate) fn connection(&self, to: NodeId, class: crate::Class) -> quinn::Connection {
-        self.0.link(to, class).open().unwrap().0
+        self.open_connection(to, class).unwrap()
+    }
+
+    pub(crate) fn open_connection(&self, to: NodeId, class: crate::Class) -> Option<quinn::Connection> {
+        Some(self.0.link(to, class).open()?.0)
     }
 
     pub(crate) fn close_connections_unused_for(&self, span: Duration) {

@@ -9,4 +9,5 @@ mod failure_detection;
 mod hostile;
 mod identity;
 mod large_cluster;
+mod pauses;
 mod unused_connections;

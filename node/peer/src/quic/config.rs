@@ -47,7 +47,7 @@ const HEADER_BYTES: u32 = 48;
 /// The requested size of each socket's send and receive buffer. The kernel limits it to `net.core.rmem_max` and
 /// `wmem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The round-trip time that is assumed before the first response. A lost first packet is resent after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);

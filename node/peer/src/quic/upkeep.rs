@@ -1,15 +1,16 @@
 //! A task that checks every open connection once a second, even an idle one. The peer's key must still be the one
 //! recorded for that node in the replicated state. Its certificate must not have expired. The task also closes unused
-//! connections, and updates the metrics of the network paths.
+//! and stalled connections, and updates the metrics of the network paths.
 //!
 //! The certificate's issuer is not checked again, so retiring a certificate authority closes no connections. To expel a
 //! peer, change its record in the state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use quinn::Connection;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::shared::QuicShared;
+use super::{config::IDLE_TIMEOUT, serve::CLOSE_REDIAL, shared::QuicShared};
 use crate::{Class, detector::FULL_MESH_MAX_NODES};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,6 +41,7 @@ fn recheck(shared: &QuicShared) {
         }
         if let Some((connection, proof)) = link.open() {
             shared.recheck_admission(&connection, &proof);
+            close_if_stalled(&connection);
         }
         let known = shared.context.get().and_then(|context| context.directory.lookup(link.node));
         if known.is_none_or(|known| known.gone.is_some()) && link.is_unused() {
@@ -49,6 +51,17 @@ fn recheck(shared: &QuicShared) {
     let incoming: Vec<_> = shared.incoming.lock().values().cloned().collect();
     for incoming in incoming {
         shared.recheck_admission(&incoming.connection, &incoming.proof);
+        close_if_stalled(&incoming.connection);
+    }
+}
+
+/// Closes a connection that has measured a pause of both machines as its round trip. It would send a few packets per
+/// such round trip, too few to correct the estimate, while the peer's keep-alive packets would hold it open.
+fn close_if_stalled(connection: &Connection) {
+    let round_trip = connection.rtt();
+    if round_trip > IDLE_TIMEOUT {
+        tracing::info!(address = %connection.remote_address(), ?round_trip, "replacing a connection after a pause");
+        connection.close(CLOSE_REDIAL, b"the round trip is too long");
     }
 }
 
