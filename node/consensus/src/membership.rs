@@ -274,7 +274,7 @@ impl MembershipManager {
         };
         let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
-            let silent = leader_state.silent.get(&id).copied().unwrap_or_default();
+            let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after);
             let member = node.member.as_ref();
             let region = recovery.sync.then_some(node.record.region.as_str());
             let is_frozen = recovery.requires_dr_regions()
@@ -295,7 +295,7 @@ impl MembershipManager {
                 must_wait: is_frozen,
                 // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
-                is_lost: !in_maintenance && !is_kept && silent >= self.lost_after && group.contains(&id),
+                is_lost: !in_maintenance && !is_kept && is_overdue && group.contains(&id),
                 in_maintenance,
                 lag: if id == own { Some(0) } else { lag(id).filter(|_| !leader_state.catching_up.contains(id)) },
             }

@@ -108,6 +108,14 @@ async fn a_voter_that_stays_silent_is_lost_and_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_answers_is_not_lost_however_short_the_timer() {
+    let group = Group::with_config(3, |machine| machine.config.lost_after_seconds = 0).await;
+    group.join_all().await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(group.leader().await.view().load().cluster.active(None).count(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_in_maintenance_keeps_its_vote() {
     let mut group = Group::with_config(4, |machine| machine.config.lost_after_seconds = 60).await;
     group.join_all().await;
