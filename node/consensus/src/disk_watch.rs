@@ -1,4 +1,4 @@
-//! Notices a log disk that hangs, a failed store and a damaged snapshot. Restarts a node that a disk error has halted.
+//! Notices a disk that hangs, a failed store and a damaged snapshot. Restarts a node that a disk error has halted.
 //!
 //! After a failed write, the log and the state must be opened anew, which only a restart does. The restart waits until
 //! the disk takes writes again: a node could not start on a full disk, while a halted one still serves pulls.
@@ -57,10 +57,10 @@ pub(crate) async fn watched<T: Send + 'static>(
     if let Ok(done) = timeout(HUNG_AFTER, &mut work).await {
         return done;
     }
-    tracing::error!(waited = ?HUNG_AFTER, "the disk of the log does not respond: this node is not ready until it does");
+    tracing::error!(waited = ?HUNG_AFTER, "the disk of the log or the state does not respond: this node is not ready");
     let _hung = halt.hang();
     let done = work.await;
-    tracing::warn!("the disk of the log responds again");
+    tracing::warn!("the disk of the log or the state responds again");
     done
 }
 

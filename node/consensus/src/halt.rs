@@ -65,8 +65,8 @@ impl Halt {
     pub(crate) fn health(&self) -> ConsensusHealth {
         match self.reason() {
             Some(reason) => ConsensusHealth::Stopped(reason.to_owned()),
-            None if self.0.hung.load(Ordering::Relaxed) > 0 => {
-                ConsensusHealth::Stopped("the disk of the log does not respond".to_owned())
+            None if self.is_hung() => {
+                ConsensusHealth::Stopped("the disk of the log or the state does not respond".to_owned())
             }
             None => ConsensusHealth::Healthy,
         }
@@ -84,6 +84,10 @@ impl Halt {
     /// Returns whether consensus has halted only because the cluster has continued without this node.
     pub(crate) fn is_left_behind(&self) -> bool {
         self.0.cause.get().is_some_and(|cause| cause.is_left_behind)
+    }
+
+    pub(crate) fn is_hung(&self) -> bool {
+        self.0.hung.load(Ordering::Relaxed) > 0
     }
 
     pub(crate) fn hang(&self) -> Hang<'_> {

@@ -60,6 +60,7 @@ pub use promotion::{
     fence::RestartReason,
     former_log::{FormerLog, FormerLogError},
 };
+pub use proposal::writer::ISOLATED_AFTER;
 pub use refound::refound;
 pub use snapshot::{
     StateRows, TableRow,

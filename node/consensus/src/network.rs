@@ -8,7 +8,7 @@ pub(crate) mod serve;
 use std::{
     future::Future,
     pin::{Pin, pin},
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -38,7 +38,8 @@ use crate::{
         rollback_check::RollbackChecker,
     },
     promotion::fence::Fence,
-    types::{MetricsReceiver, RaftMetrics, Snapshot, SnapshotFile, TypeConfig, Vote},
+    proposal::writer::LeaderWriter,
+    types::{RaftMetrics, Snapshot, SnapshotFile, TypeConfig, Vote},
 };
 
 /// A snapshot transfer is aborted after this long without progress, and openraft starts it again. openraft's own
@@ -65,8 +66,8 @@ pub(crate) struct Network {
     pub retry_delay: Duration,
     /// Short enough that the next heartbeat can still confirm the leader in time.
     pub heartbeat_timeout: Duration,
-    /// Set once Raft has started.
-    pub metrics: Arc<OnceLock<MetricsReceiver>>,
+    /// Set once Raft has started. The writer owns Raft, which owns this network.
+    pub writer: Arc<OnceLock<Weak<LeaderWriter>>>,
 }
 
 /// openraft's client for one member.
@@ -85,12 +86,20 @@ impl MemberClient {
         compared.inspect_err(|error| self.network.fence.check_error(self.target, error))
     }
 
+    fn writer(&self) -> Option<Arc<LeaderWriter>> {
+        self.network.writer.get()?.upgrade()
+    }
+
     fn may_vote(&self) -> bool {
         let votes = |now: &RaftMetrics| now.membership_config.membership().voter_ids().any(|id| id == self.target);
-        self.network.metrics.get().is_none_or(|metrics| votes(&metrics.borrow_watched()))
+        self.writer().is_none_or(|writer| votes(&writer.raft.metrics().borrow_watched()))
     }
 
     async fn append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResult<TypeConfig>, PeerError> {
+        // The remaining entries are still sent, because a successor may need them to win.
+        if request.entries.is_empty() && self.writer().is_some_and(|it| it.must_give_way()) && self.may_vote() {
+            return Err(PeerError::unreachable(self.target, "this node gives way to another leader"));
+        }
         self.compare_logs(request.vote).await?;
         let (network, target) = (&self.network, self.target);
         let answer = network.peers.call::<Append>(target, request).await.inspect_err(|error| {

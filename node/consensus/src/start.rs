@@ -118,12 +118,11 @@ pub(crate) async fn start(
         fence: fence.clone(),
         retry_delay,
         heartbeat_timeout: config.profile.election().1 / 2,
-        metrics: Arc::default(),
+        writer: Arc::default(),
     };
-    let network_metrics = network.metrics.clone();
+    let network_writer = network.writer.clone();
     let raft = Raft::new(node, raft_config, network, log.clone(), state).await;
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
-    network_metrics.get_or_init(|| raft.metrics());
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
         // Write a snapshot now, so that nodes with an empty log catch up quickly. Many join after a promotion,
@@ -151,8 +150,10 @@ pub(crate) async fn start(
         last_timestamp: Mutex::default(),
         lone_clock,
         promises: promises.clone(),
+        halt: halt.clone(),
         is_handing_over: AtomicBool::new(false),
     });
+    network_writer.get_or_init(|| Arc::downgrade(&writer));
     let drain = host.tasks.drain();
     let leader_client =
         LeaderClient { writer, peers, view: view.clone(), halt: halt.clone(), fence: fence.clone(), drain };

@@ -87,7 +87,7 @@ impl Consensus {
     /// [`ISOLATED_AFTER`] for a leader.
     fn lacks_voter_majority(&self, raft: &RaftMetrics) -> bool {
         let hears_leader = self.leader_contact.elapsed() < self.leader_client.writer.quorum_timeout;
-        !hears_leader && self.leader_client.misses_half_of_voters(raft)
+        !hears_leader && self.leader_client.writer.misses_half_of_voters(raft)
     }
 
     pub fn status(&self) -> ConsensusStatus {

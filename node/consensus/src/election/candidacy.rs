@@ -128,6 +128,7 @@ impl Candidacy {
         let is_receiving = self.snapshots.load(Ordering::Relaxed) > 0;
         !is_receiving
             && !writer.promises.is_given()
+            && !writer.halt.is_hung()
             && self.leader_contact.elapsed() >= writer.quorum_timeout
             && self.may_support(self.log.last())
     }

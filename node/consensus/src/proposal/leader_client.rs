@@ -18,7 +18,7 @@ use crate::{
         proposal_batcher::RETRY_AFTER,
         writer::{LeaderWriter, WriteError},
     },
-    types::{MetricsReceiver, RaftMetrics, Replies, wait_for_metrics},
+    types::{MetricsReceiver, Replies, wait_for_metrics},
 };
 
 /// The delay before a retry if the leader has not changed.
@@ -86,16 +86,10 @@ impl LeaderClient {
         loop {
             // The pause comes first, so that a leader still logs the commands. They can commit after its restart.
             sleep(RETRY_DELAY).await;
-            if self.misses_half_of_voters(&self.writer.raft.metrics().borrow_watched()) {
+            if self.writer.misses_half_of_voters(&self.writer.raft.metrics().borrow_watched()) {
                 return;
             }
         }
-    }
-
-    pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetrics) -> bool {
-        let (health, membership) = (self.writer.health.load(), raft.membership_config.membership());
-        let silent = membership.voter_ids().filter(|it| *it != self.writer.node && health.is_suspect(*it)).count();
-        silent > 0 && silent * 2 >= membership.voter_ids().count()
     }
 
     async fn send_until(

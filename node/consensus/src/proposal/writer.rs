@@ -25,6 +25,7 @@ use crate::{
     clocks,
     clocks::ClockStatus,
     election::last_contact::LastContact,
+    halt::Halt,
     lone_clock::{LoneClock, Reading},
     promotion::promise::PromiseStore,
     proposal::op_ids::OpIdAllocator,
@@ -41,7 +42,7 @@ const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 const TIME_UNDO_LEVEL: u16 = 11;
 
 /// After this long without a leader, a node counts as isolated and may be serving outdated data.
-pub(crate) const ISOLATED_AFTER: Duration = Duration::from_secs(10);
+pub const ISOLATED_AFTER: Duration = Duration::from_secs(10);
 
 /// Appends entries to the Raft log on the leader.
 pub(crate) struct LeaderWriter {
@@ -62,6 +63,7 @@ pub(crate) struct LeaderWriter {
     /// Records whether this node has agreed to a takeover of the cluster in a disaster recovery. Once it has, it writes
     /// no more entries.
     pub promises: PromiseStore,
+    pub halt: Halt,
     /// Whether leadership is being handed over. Nothing is written meanwhile.
     pub is_handing_over: AtomicBool,
 }
@@ -86,7 +88,7 @@ impl LeaderWriter {
     /// The future may be dropped safely, but the entry may then still be committed.
     pub(crate) async fn write(&self, commands: Vec<Command>) -> Result<(LogIndex, Replies), WriteError> {
         self.check_leadership(&self.raft.metrics().borrow_watched())?;
-        if self.is_handing_over.load(Ordering::Relaxed) {
+        if self.is_handing_over.load(Ordering::Relaxed) || self.halt.is_hung() && !self.is_only_voter() {
             return Err(WriteError::NoQuorum);
         }
         let at = self.next_timestamp().await?;
@@ -108,6 +110,21 @@ impl LeaderWriter {
             Some(elapsed) if elapsed <= self.quorum_timeout => Ok(()),
             _ => Err(WriteError::NoQuorum),
         }
+    }
+
+    /// Returns whether this leader must let the voters elect another, because it can acknowledge nothing. A voter that
+    /// hears a leader supports no candidate, so the leader withholds its heartbeats meanwhile.
+    pub(crate) fn must_give_way(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let now = metrics.borrow_watched();
+        // The pings show when the majority is back, which Raft cannot find out without heartbeats.
+        self.halt.is_hung() || self.misses_half_of_voters(&now) && self.check_leadership(&now).is_err()
+    }
+
+    pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetrics) -> bool {
+        let (health, membership) = (self.health.load(), raft.membership_config.membership());
+        let silent = membership.voter_ids().filter(|it| *it != self.node && health.is_suspect(*it)).count();
+        silent > 0 && silent * 2 >= membership.voter_ids().count()
     }
 
     /// Returns the time since a majority last confirmed that this node leads.

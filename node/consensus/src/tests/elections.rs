@@ -79,3 +79,41 @@ async fn the_worst_of_thirty_fail_overs_takes_at_most_two_and_a_half_seconds() {
     }
     assert!(took.iter().all(|took| *took <= Duration::from_millis(2_500)), "{took:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_a_majority_lets_its_last_follower_vote_for_another() {
+    let mut group = Group::voting(5).await;
+    let leader = group.leader().await;
+    let [follower, first, second, dead] = group.nodes_except(leader.node)[..] else { panic!("not five nodes") };
+    group.kill(dead).await;
+    for node in [first, second] {
+        group.hub.cut(leader.node, node);
+    }
+    // The follower gets an entry that cannot be committed, so only it can win.
+    assert!(create(&leader, "uncommitted").await.is_err());
+    group.suspect(leader.node, &[first, second, dead].into());
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(group.leader().await.node, follower);
+    create(&group.nodes[&first], "after").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_disk_hangs_gives_way_and_stands_for_no_election() {
+    let mut group = Group::voting(3).await;
+    let sick = group.leader().await;
+    let hang = sick.halt.hang();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let successor = group.leader().await;
+    assert_ne!(successor.node, sick.node);
+
+    // The third node lacks an entry, so the node with the hanging disk would win.
+    let third = group.nodes_except(sick.node).into_iter().find(|node| *node != successor.node).unwrap();
+    group.hub.cut(successor.node, third);
+    create(&successor, "last").await.unwrap();
+    group.kill(successor.node).await;
+    let term = sick.status().term;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(sick.status().term, term);
+    drop(hang);
+    assert_eq!(group.leader().await.node, sick.node);
+}
