@@ -141,18 +141,11 @@ impl Candidacy {
 
     async fn wins_pre_vote(&self) -> bool {
         let own = self.leader_client.writer.node;
-        let voters = self
-            .leader_client
-            .writer
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .membership()
-            .get_joint_config()
-            .clone();
+        let now = self.leader_client.writer.raft.metrics().borrow_watched().clone();
+        let voters = now.membership_config.membership().get_joint_config();
         let all: BTreeSet<NodeId> = voters.iter().flatten().copied().collect();
-        if !all.contains(&own) {
+        // A leader that has logged the end of its own vote may be the only node with that entry, and must commit it.
+        if !all.contains(&own) && !now.committed_membership_config.membership().voter_ids().any(|id| id == own) {
             return false;
         }
         let (mut requests, last) = (JoinSet::new(), self.log.last());

@@ -198,3 +198,26 @@ async fn a_learner_that_is_far_behind_gets_a_snapshot() {
     assert!(learner.state.snapshots.current().unwrap().is_some(), "the learner must have received a snapshot");
     assert_eq!(super::fixtures::state_hash(learner), super::fixtures::state_hash(&leader));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_sole_voter_that_restarts_while_it_gives_up_its_vote_finishes_the_change() {
+    let mut group = Group::voting(2).await;
+    let mut view = group.nodes[&id(1)].view();
+    view.wait_until(|view| view.cluster.active(None).count() == 2).await;
+    let [old, new] = [1, 2].map(|node| group.nodes[&id(node)].clone());
+    group.hub.set_delay(Duration::from_millis(20));
+    old.propose(&root(), None, Op::SetNodeState { node: id(1), state: NodeState::Draining }).await.unwrap();
+    let until_voters = async |node: &crate::Consensus, sets: &[BTreeSet<NodeId>]| {
+        let has_sets = |now: &crate::types::RaftMetrics| now.membership_config.membership().get_joint_config() == sets;
+        node.raft.wait(Some(LONG_TIMEOUT)).metrics(has_sets, "the voters change").await.unwrap();
+    };
+    until_voters(&new, &[ids([1]), ids([2])]).await;
+    group.hub.cut_one_way(id(1), id(2));
+    until_voters(&old, &[ids([2])]).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(old.log.last() > new.log.last(), "only the former voter must have the last step");
+    group.kill(id(1)).await;
+    group.hub.heal();
+    group.start(id(1)).await;
+    group.wait_for_status("node 2 must lead", |status| status.leader == Some(id(2))).await;
+}
