@@ -309,6 +309,6 @@ fn node_id(cluster: &cluster_tests::Cluster, name: &str) -> String {
     node["nodeId"].as_str().expect("an id").to_owned()
 }
 
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }

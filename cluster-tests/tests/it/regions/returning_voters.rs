@@ -1,11 +1,16 @@
 //! Tests that two intact voters of three are a majority, whatever has changed while one of them was away.
 
-use cluster_tests::{Cluster, clients::required, cluster::Builder, ports, wait_for};
+use std::{fs, thread, time::Duration};
+
+use cluster_tests::{Cluster, clients::required, cluster::Builder, ports, shaper::Link, wait_for};
 use serde_json::{Value, json};
 
-use crate::support::{
-    common::{WAIT_TIMEOUT, find_faketime},
-    runbook::run_on_node,
+use crate::{
+    cluster::admission::copy,
+    support::{
+        common::{WAIT_TIMEOUT, find_faketime},
+        runbook::run_on_node,
+    },
 };
 
 /// Runs a command through the node's admin socket, which needs no signature and so no right clock.
@@ -81,7 +86,7 @@ fn voters_with_expired_certificates_elect_a_leader_although_one_has_moved() {
 fn a_node_renews_a_certificate_that_expired_while_it_was_suspended() {
     let Some(faketime) = required(find_faketime(), "libfaketime") else { return };
     let (mut cluster, clock) = (Builder::new(crate::FLOTILLA, 1).start(), tempfile::NamedTempFile::new().unwrap());
-    std::fs::write(&clock, "+0").unwrap();
+    fs::write(&clock, "+0").unwrap();
     let flags = ["NO_FAKE_STAT", "FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"];
     flags.iter().for_each(|name| cluster.node_mut(0).set_env(name, "1"));
     cluster.node_mut(0).set_env("LD_PRELOAD", faketime.to_str().unwrap());
@@ -91,6 +96,45 @@ fn a_node_renews_a_certificate_that_expired_while_it_was_suspended() {
     wait_for_majority(&cluster, 0);
     let expiry = || nodes(&cluster, 0).first()?["certificateExpiresAt"].as_f64();
     let before = expiry().unwrap();
-    std::fs::write(&clock, "+100d").unwrap();
+    fs::write(&clock, "+100d").unwrap();
     wait_for("a new certificate", WAIT_TIMEOUT, || expiry() > Some(before));
+}
+
+#[test]
+fn a_rolled_back_voter_votes_again_if_the_leader_dies_before_it_has_given_it_a_new_id() {
+    let (mut cluster, earlier) = (Builder::new(crate::FLOTILLA, 3).shaped(931).start(), tempfile::tempdir().unwrap());
+    let leader = cluster.leader(0);
+    let (intact, rolled_back) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (folder, earlier) = (cluster.node(rolled_back).folder().to_owned(), earlier.path().join("data"));
+    cluster.freeze(rolled_back);
+    copy(&folder, &earlier);
+    cluster.thaw(rolled_back);
+    wait_for_majority(&cluster, rolled_back);
+    // A position counts once it is 20 s old, which no node exposes.
+    thread::sleep(Duration::from_secs(23));
+    cluster.kill(rolled_back);
+    fs::remove_dir_all(&folder).unwrap();
+    copy(&earlier, &folder);
+    // The request for a new id takes several round trips, which leaves time to kill the leader.
+    for other in [leader, intact] {
+        cluster.shaper().set(cluster.link(rolled_back), cluster.link(other), Link::delayed(Duration::from_millis(200)));
+    }
+    let mut node = Killed(cluster.spawn_again(rolled_back));
+    let is_refusal = |line: &String| line.contains("shorter log than it had acknowledged");
+    wait_for("the refusal", WAIT_TIMEOUT, || {
+        [leader, intact].iter().any(|at| cluster.node(*at).log().iter().any(is_refusal))
+    });
+    cluster.kill(leader);
+    cluster.shaper().set_all(Link::PERFECT);
+    wait_for_majority(&cluster, intact);
+    assert!(node.0.try_wait().unwrap().is_none());
+}
+
+struct Killed(std::process::Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }

@@ -314,7 +314,9 @@ impl Serve<HasLeaderContact> for Consensus {
 impl Serve<PreVote> for Consensus {
     async fn serve(self: Arc<Self>, from: Peer, last: Option<LogId>, _: ByteStream) -> Result<Answer<bool>, Fault> {
         self.check_history(from)?;
-        Ok(Answer::head(!self.hears_leader() && last >= self.log.last() && self.candidacy.may_support(last)))
+        let can_vote = self.halt.reason().is_none() && !self.promises.is_given();
+        let is_fit = last >= self.log.last() && self.candidacy.may_support(last);
+        Ok(Answer::head(can_vote && !self.hears_leader() && is_fit))
     }
 }
 

@@ -22,7 +22,7 @@ use std::{
 use bytes::Bytes;
 use flotilla_admin::{Authorities, EnrolRequest, IntroducedNodes};
 use flotilla_base::{BootId, NodeId, causes};
-use flotilla_consensus::{DownloadError, RestartReason, download_state, empty_greeting};
+use flotilla_consensus::{DownloadError, ISOLATED_AFTER, RestartReason, download_state, empty_greeting};
 use flotilla_peer::{Greeting, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Quic, QuicParts};
 use flotilla_recovery::divergence_point;
 use flotilla_registry::NodeState;
@@ -48,8 +48,8 @@ pub struct Rejoin {
 }
 
 impl Rejoin {
-    /// Returns once the next start will run this node under a new id. Waits for the cluster without a limit. Cancel
-    /// safe.
+    /// Returns once the next start will run this node under a new id, or the cluster needs its old one to elect a
+    /// leader. Waits for the cluster without a limit. Cancel safe.
     ///
     /// Set `is_lost` if this node was told that it is lost. A node that does not list it so refuses the request.
     ///
@@ -69,6 +69,10 @@ impl Rejoin {
                 Ok(credentials) if self.fetch_state(&credentials, &mut log).await => return Ok(()),
                 Ok(_) => {}
                 Err(MemberError::Enrol(error)) if !error.is_permanent() => {
+                    if !is_lost && self.is_needed_for_a_majority() {
+                        tracing::warn!("no leader can give this node a new id, so it returns under its old one");
+                        return Ok(());
+                    }
                     log.info(&format!(
                         "serving the former state until the cluster admits this node: {}",
                         causes(&error)
@@ -79,6 +83,15 @@ impl Rejoin {
             sleep(pause).await;
             pause = RETRY.next(pause);
         }
+    }
+
+    /// Returns whether the reachable nodes have no leader, and this node has not given up its id yet. They admit a
+    /// rolled-back node as it is, because a new id would need a majority without it.
+    fn is_needed_for_a_majority(&self) -> bool {
+        let health = self.client.health.load();
+        let least_silence = health.iter().filter(|(_, it)| !it.suspect).map(|(_, it)| it.sample.leader_heard_ms).min();
+        least_silence.is_some_and(|ms| Duration::from_millis(ms) >= ISOLATED_AFTER)
+            && self.client.consensus.promised_to().is_none()
     }
 
     /// Keeps the nodes that were left behind from forming their old majority again after a restart.
