@@ -6,6 +6,7 @@ use cluster_tests::{Cluster, Image, cluster::Builder, shaper::Link, wait_for};
 
 use super::admission::copy;
 use crate::support::{
+    cluster::wait_until_lost,
     common::{MIB, WAIT_TIMEOUT},
     damage::{blob_file_in, is_intact, start_accepting_pushes},
     push,
@@ -58,6 +59,24 @@ fn a_node_that_returns_does_not_wait_for_blobs_that_have_two_copies() {
     cluster.restart(node);
     assert_eq!(cluster.client(node).get("/readyz").status, 200);
     assert!(!blob_file_in(cluster.node(node).folder(), &pushed.layers()[0]).exists());
+}
+
+/// A lost node is not on the ring when it has caught up, and so does not yet know which blobs it must keep.
+#[test]
+fn a_lost_node_that_starts_again_is_ready_only_with_its_second_copies() {
+    let builder = Builder::new(crate::FLOTILLA, 2).config("[raft]\nlost_after_seconds = 3").shaped(655);
+    let (mut cluster, pushed) = (start_accepting_pushes(builder), Image::oci(655, &[MIB; 4]));
+    wait_until_settled_in(&cluster, 1);
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    let drained = format!("{:?}", cluster.aws(0).try_flotilla("DrainNode", &serde_json::json!({"node": "n2"})));
+    assert!(drained.contains("'n2' is lost"), "{drained}");
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &pushed);
+    cluster.shaper().set_all(Link::PERFECT.bits_per_second(16_000_000));
+    cluster.restart(1);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(1).get("/readyz").status == 200);
+    let is_held = |blob| blob_file_in(cluster.node(1).folder(), blob).exists();
+    assert!(pushed.blobs.iter().all(is_held), "a ready node lacks a blob that has one other copy");
 }
 
 /// A snapshot can hold a blob's record without its file.

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for};
+use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::{
@@ -477,16 +477,39 @@ fn with_sync_a_restore_and_an_index_wait_for_the_layers_of_earlier_pushes() {
 
 #[test]
 fn a_replacement_under_a_new_name_is_not_ready_while_a_dead_node_keeps_its_vote() {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 3));
-    cluster.kill(2);
+    check_replacement_of_a_voter(start_accepting_pushes(Builder::new(crate::FLOTILLA, 3)), 2);
+}
+
+/// Recovery nodes vote after a promotion, as they do after the drain of all other nodes.
+#[test]
+fn a_replacement_is_not_ready_while_a_dead_recovery_node_keeps_its_vote() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr", "dr", "dr"]).start();
+    for _ in 0..3 {
+        let token = cluster.token(&json!({}));
+        let recovery = cluster.newcomer(&token).1.start();
+        cluster.adopt(recovery);
+    }
+    wait_for("active nodes", WAIT_TIMEOUT, || (1..4).all(|at| listed(&cluster, cluster.name(at))["state"] == "ACTIVE"));
+    cluster.aws(0).flotilla("DrainNode", &json!({"node": "n1"}));
+    let voter = wait_for_some("the recovery nodes to vote", WAIT_TIMEOUT, || {
+        let followers = Vec::from_iter((1..4).filter(|at| listed(&cluster, cluster.name(*at))["role"] == "VOTER"));
+        (followers.len() == 2 && listed(&cluster, "n1")["role"] == "LEARNER").then(|| followers[0])
+    });
+    check_replacement_of_a_voter(cluster, voter);
+}
+
+fn check_replacement_of_a_voter(mut cluster: Cluster, voter: usize) {
+    cluster.kill(voter);
     let token = cluster.token(&json!({}));
-    let new = cluster.newcomer(&token).1.start();
+    let (index, new) = cluster.newcomer(&token);
+    let new = new.start();
     let client = new.client();
     wait_for("the new node to have its blobs", WAIT_TIMEOUT, || {
-        listed(&cluster, "n4")["placedEpoch"].as_u64().is_some_and(|epoch| epoch > 0)
+        listed(&cluster, cluster.name(index))["placedEpoch"].as_u64().is_some_and(|epoch| epoch > 0)
     });
     assert!(!is_ready(&client), "the loss of the next machine would end the majority");
-    wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n3"})).is_ok());
+    let removal = json!({"node": cluster.name(voter)});
+    wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(0).try_flotilla("RemoveNode", &removal).is_ok());
     wait_for("the new node to be ready", WAIT_TIMEOUT, || is_ready(&client));
 }
 

@@ -231,30 +231,27 @@ impl Nodes {
         self.node_view(node)
     }
 
-    /// Finds a node by name or id. If it is not found, catches up with the leader and looks again, because the node may
-    /// have just joined.
+    /// Finds a node by name or id, or fails with `NotNow` if the name is that of a lost node.
     pub(super) async fn find(&self, node: &str) -> Result<ClusterNode, ServiceError> {
-        if let Some(found) = look_up(&self.view.load(), node) {
-            return Ok(found);
+        let found = self.find_to_remove(node, false).await?;
+        if found.record.state == NodeState::Lost && found.record.name == node {
+            return Err(ServiceError::NotNow(format!("'{node}' is lost: bring it back, replace it, or delete it")));
         }
-        self.proposer.barrier().await?;
-        look_up(&self.view.load(), node).ok_or_else(|| ServiceError::NoNode(node.to_owned()))
+        Ok(found)
     }
 
+    /// Finds a node by name or id, or else the most recent node that had this name, if that is lost. A `compromised`
+    /// one may also be removed already.
     pub(super) async fn find_to_remove(&self, node: &str, compromised: bool) -> Result<ClusterNode, ServiceError> {
-        match self.find(node).await {
-            Err(ServiceError::NoNode(name)) => self.find_gone(name, compromised),
-            found => found,
+        if look_up(&self.view.load(), node).is_none() {
+            // The node may have just joined.
+            self.proposer.barrier().await?;
         }
-    }
-
-    /// Finds the most recent node that had this name, if it is lost. With `even_if_removed`, it may also be removed.
-    fn find_gone(&self, name: String, even_if_removed: bool) -> Result<ClusterNode, ServiceError> {
         let view = self.view.load();
-        let gone = view.cluster.nodes.values().filter(|node| node.record.name == name);
-        let last = gone.max_by_key(|node| node.record.joined_at);
-        let found = last.filter(|node| even_if_removed || node.record.state == NodeState::Lost);
-        found.cloned().ok_or(ServiceError::NoNode(name))
+        let namesakes = view.cluster.nodes.values().filter(|it| it.record.name == node);
+        let last = namesakes.max_by_key(|it| it.record.joined_at);
+        let gone = last.filter(|it| compromised || it.record.state == NodeState::Lost).cloned();
+        look_up(&view, node).or(gone).ok_or_else(|| ServiceError::NoNode(node.to_owned()))
     }
 
     /// Returns the lost nodes that an operator has neither removed nor replaced, ordered by name.

@@ -22,9 +22,9 @@ use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::{Health, PeerRefusal};
 use flotilla_placement::voters_for;
 use flotilla_runtime::{Host, Published, Publisher, write_file};
-use flotilla_state::{Cluster, ClusterNode};
+use flotilla_state::{Cluster, ClusterNode, View};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::assemble::peer_port::Refusals;
 
@@ -33,6 +33,8 @@ const MARK: &str = "settling-in";
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting node looks at its neighbours: whether they serve, and whether they have room for copies.
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a node that returns as lost or joining stays unready until it is back on the ring.
+const PLACEMENT_PATIENCE: Duration = Duration::from_secs(10);
 const JOINING: &str = "this node serves, but waits until it is active and the cluster has its voters";
 const COPYING: &str = "this node serves, but waits until the pushed blobs of its region have their copies";
 const SECOND_COPIES: &str = "this node serves, but waits for pushed blobs that only one other node has";
@@ -121,7 +123,8 @@ impl SettlingIn {
         pending().await
     }
 
-    /// Checks the blobs once this node has caught up. A node that is isolated is ready meanwhile.
+    /// Checks the blobs once this node has caught up and is on the ring, which says what it must keep. A node that is
+    /// isolated, or that the ring does not take, is ready meanwhile.
     async fn wait_for_second_copies(&self, started_at: LogIndex) {
         let mut caught_up = self.consensus.caught_up();
         let report = |must_wait: bool| {
@@ -132,7 +135,15 @@ impl SettlingIn {
         if !*caught_up.load() {
             report(false);
         }
-        if caught_up.wait_until(|caught_up| *caught_up).await.is_some() {
+        if caught_up.wait_until(|caught_up| *caught_up).await.is_none() {
+            return;
+        }
+        let mut view = self.consensus.view();
+        let is_placed = |view: &View| view.cluster.get(self.node).is_some_and(ClusterNode::takes_part);
+        if timeout(PLACEMENT_PATIENCE, view.wait_until(is_placed)).await.is_err() {
+            report(false);
+        }
+        if view.wait_until(is_placed).await.is_some() {
             self.replicas.watch_second_copies(started_at, &self.health, report).await;
         }
     }
@@ -154,7 +165,7 @@ impl SettlingIn {
     async fn wait(&self, is_marked: bool) {
         super::wait_for_state(&self.consensus, self.node).await;
         if !is_marked && has_rejoined(&self.cluster(), self.node) {
-            return;
+            return self.local.set_checking_missed_blobs(true);
         }
         let (publisher, full) = Publisher::new(BTreeSet::new());
         let (voters_publisher, voters) = Publisher::new(BTreeSet::new());
@@ -214,7 +225,9 @@ impl SettlingIn {
     fn has_its_place(&self) -> bool {
         let (cluster, health) = (self.cluster(), self.health.load());
         let Some(voters) = self.consensus.settled_voters() else { return false };
-        let can_vote = |node: &&ClusterNode| !node.is_for_recovery() && !health.is_suspect(node.id());
+        // Recovery nodes get votes while they have some, as after a promotion.
+        let all_may_vote = cluster.for_recovery().any(|node| voters.contains(&node.id()));
+        let can_vote = |node: &&ClusterNode| (all_may_vote || !node.is_for_recovery()) && !health.is_suspect(node.id());
         let candidates = cluster.active(None).filter(can_vote).count();
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
         // A node that has just started suspects nobody yet.
