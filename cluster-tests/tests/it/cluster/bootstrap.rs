@@ -193,10 +193,12 @@ fn identical_nodes_form_one_cluster_and_keep_it_through_restarts_and_lost_volume
     pull(&fleet.client(0), "team/app", "v1", &image);
 
     // A seed loses its volume, and is back before the others have missed it.
+    fleet.run(2, &["node", "update", "n1", "--weight", "3"]).unwrap();
     fleet.lose_volume(1);
     fleet.start(1);
     assert_eq!(fleet.wait_for_one_cluster(&all), cluster);
     pull(&fleet.client(1), "team/app", "v1", &image);
+    assert_eq!(fleet.json(1, &["node", "list"]).unwrap()["nodes"][1]["weight"], 3);
 }
 
 #[test]
@@ -335,4 +337,25 @@ fn an_empty_node_without_the_mark_does_not_replace_a_recovery_node() {
     fleet.run(0, &["node", "remove", "n1"]).unwrap();
     let warnings = fleet.json(0, &["status"]).unwrap()["warnings"].to_string();
     assert!(warnings.contains("`--sync` have no effect"), "{warnings}");
+}
+
+#[test]
+fn only_an_operator_gives_up_a_recovery_node_for_which_changes_wait() {
+    for setting in ["--sync", "--fence=600s"] {
+        let mut fleet = Fleet::new(2);
+        let recovery = [("FLOTILLA_NODE_REGION", "eu-west-1"), ("FLOTILLA_NODE_DR", "true")];
+        fleet.seeds = format!("localhost:{}", fleet.nodes[0].peer.port());
+        fleet.start(0);
+        fleet.start_with(1, &recovery);
+        wait_for("a recovery region", WAIT_TIMEOUT, || fleet.run(0, &["dr", "update", setting]).is_some());
+        fleet.lose_volume(1);
+        fleet.start_with(1, &recovery);
+        let (refused, replaced) = ("changes wait for that recovery node", "gave up an unreachable node");
+        wait_for("a decision", WAIT_TIMEOUT, || [refused, replaced].iter().any(|text| fleet.log(0).contains(text)));
+        assert!(!fleet.log(0).contains(replaced), "the newcomer has lifted {setting}");
+        fleet.run(0, &["dr", "update", "--fence", "operator", "--force"]).unwrap();
+        // Without `--sync`, the newcomer may be quicker.
+        fleet.run(0, &["node", "delete", "n1"]);
+        fleet.wait_for_log(1, "this node is a member");
+    }
 }

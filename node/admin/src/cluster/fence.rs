@@ -133,6 +133,26 @@ pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView
         .then_some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
 }
 
+/// Returns whether `--fence` or `--sync` would protect less without the silent `node`, because too few recovery nodes
+/// answer in its place.
+pub(super) fn is_waited_for(view: &View, nodes: &[NodeView], node: &NodeView) -> bool {
+    let is_for_recovery = view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery);
+    danger_of_removal(view, nodes, node).is_some()
+        || is_for_recovery && short_regions(view, nodes).contains_key(node.record.region.as_str())
+}
+
+/// Returns the recovery regions that `--sync` waits for in vain, each with its numbers of all and of reachable nodes.
+fn short_regions<'a>(view: &View, nodes: &'a [NodeView]) -> BTreeMap<&'a str, (usize, usize)> {
+    let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery)) {
+        let (all, reachable) = regions.entry(&node.record.region).or_default();
+        *all += 1;
+        *reachable += usize::from(!node.suspect);
+    }
+    regions.retain(|_, (all, reachable)| view.recovery().sync && *reachable < (*all).min(SYNC_COPIES));
+    regions
+}
+
 /// Returns warnings that explain why this node cannot acknowledge changes although there is a leader, or why the
 /// settings protect nothing.
 pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -> Vec<String> {
@@ -156,23 +176,12 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
                     it off with `flotilla dr update`";
         warnings.push(text.to_owned());
     }
-    if recovery.sync {
-        let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for node in
-            nodes.iter().filter(|node| view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery))
-        {
-            let (all, reachable) = regions.entry(&node.record.region).or_default();
-            *all += 1;
-            *reachable += usize::from(!node.suspect);
-        }
-        let short = regions.into_iter().filter(|(_, (all, reachable))| *reachable < (*all).min(SYNC_COPIES));
-        warnings.extend(short.map(|(region, (all, reachable))| {
-            format!(
-                "{reachable} of {} in '{region}' are reachable, and all changes wait for that \
-                 region (`flotilla dr update --sync`)",
-                count(all as u64, "node")
-            )
-        }));
-    }
+    warnings.extend(short_regions(view, nodes).into_iter().map(|(region, (all, reachable))| {
+        format!(
+            "{reachable} of {} in '{region}' are reachable, and all changes wait for that \
+             region (`flotilla dr update --sync`)",
+            count(all as u64, "node")
+        )
+    }));
     warnings
 }

@@ -12,7 +12,10 @@ use flotilla_service::{Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 use flotilla_storage::DiskHealth;
 
-use super::{NodeReport, fence::danger_of_removal};
+use super::{
+    NodeReport,
+    fence::{danger_of_removal, is_waited_for},
+};
 
 /// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be
 /// back before the others have missed three pings.
@@ -165,7 +168,8 @@ impl Nodes {
     /// Returns the member that had the name. It is only declared lost, and so is still missed if the join fails.
     ///
     /// # Errors
-    /// - `Refused(NodeNameTaken)` if that member answers, or is in another region, where it may only be cut off.
+    /// - `Refused(NodeNameTaken)` if that member answers, is in another region, where it may only be cut off, or is a
+    ///   recovery node for which changes wait.
     /// - `Refused(BadSetting)` if only that member is a recovery node, because only an operator ends a recovery region.
     /// - `Unavailable` if too few voters would remain reachable.
     pub(crate) async fn free_name(
@@ -187,8 +191,13 @@ impl Nodes {
         if !dr && old.member.as_ref().is_some_and(|member| member.dr) {
             return Err(Refusal::BadSetting("node.dr, which the node that has this name had set".into()).into());
         }
+        let old = self.node_view(node)?;
+        if is_waited_for(&self.view.load(), &self.all(), &old) {
+            tracing::warn!(name, "an empty node cannot take this name, because changes wait for that recovery node");
+            return Err(Refusal::NodeNameTaken(name.to_owned()).into());
+        }
         let unavailable = |_| ServiceError::Unavailable { retry_after: PREDECESSOR_TIMEOUT };
-        self.check_majority_without(&self.node_view(node)?).map_err(unavailable)?;
+        self.check_majority_without(&old).map_err(unavailable)?;
         self.proposer.propose_as_node(Op::SetNodeState { node, state: NodeState::Lost }).await?;
         tracing::warn!(name, %node, "gave up an unreachable node, because an empty node is joining under its name");
         Ok(Some(node))

@@ -42,7 +42,7 @@ impl Enrolment {
         &self,
         from: SocketAddr,
         spki: [u8; 32],
-        params: JoinParams,
+        mut params: JoinParams,
     ) -> Result<EnrolAnswer, ServiceError> {
         self.authorities.proposer.check_clock()?;
         self.authorities.proposer.barrier().await?;
@@ -50,6 +50,9 @@ impl Enrolment {
             Some(joining) => joining.nodes.free_name(&params.name, &params.region, params.dr, &spki).await?,
             None => None,
         };
+        let cluster = self.view().cluster.clone();
+        let replaced = cluster.missing().find(|it| it.record.name == params.name && it.record.region == params.region);
+        params.weight = replaced.and_then(|node| node.member.as_ref()).map_or(params.weight, |member| member.weight);
         let answer = self.join_with_temporary_token(from, spki, params).await?;
         if let Some(node) = predecessor
             && let Err(error) = self.propose(Op::SetNodeState { node, state: NodeState::Removed }).await

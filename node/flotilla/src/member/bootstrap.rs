@@ -108,7 +108,10 @@ pub(super) async fn run(
                 "it has left the cluster before, and takes a new id".to_owned()
             }
             Ok(EnrolAnswer::Refused(refusal @ Refusal::NodeNameTaken(_))) => {
-                format!("{refusal}; set another node.name, or this node replaces that one as soon as it stops")
+                format!(
+                    "{refusal}; set another node.name, or this node replaces that one as soon as it stops. A recovery \
+                     node for which changes wait needs `flotilla node delete`"
+                )
             }
             Ok(EnrolAnswer::Refused(refusal)) => causes(&MemberError::refused(refusal)),
             Ok(_) => MemberError::Unproven.to_string(),
