@@ -1,11 +1,11 @@
 //! Tests that an operator's mistake after a fault is refused or reported if it loses acknowledged pushes.
 
-use cluster_tests::{Cluster, Image, cluster::Builder, wait_for};
-use serde_json::json;
+use cluster_tests::{Cluster, Image, cluster::Builder, wait_for, wait_for_some};
+use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::holders,
-    common::{MIB, WAIT_TIMEOUT},
+    cluster::{cluster_with_hub, holders, start_with_image, wait_until_all_recorded},
+    common::{APP, MIB, WAIT_TIMEOUT, pull},
     damage::start_accepting_pushes,
     push,
     runbook::run_on_node,
@@ -35,6 +35,41 @@ fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
 
     cluster.aws(1).flotilla("SetMaintenance", &json!({"node": "n1"}));
     assert!(remove().unwrap()["warnings"].to_string().contains("`blobs/`"));
+}
+
+/// A lost node that reaches only a follower resumes again and again, and is `joining` meanwhile.
+#[test]
+fn a_running_node_with_last_copies_is_not_removed_while_it_returns() {
+    let image = Image::oci(923, &[1000]);
+    let (_hub, cluster) = start_with_image(&image, |hub| {
+        let builder = cluster_with_hub(hub, 4).regions(&["home", "home", "home", "far"]);
+        builder.config("[raft]\nlost_after_seconds = 3").shaped(923)
+    });
+    pull(&cluster.client(3), APP, "latest", &image);
+    wait_until_all_recorded(&cluster);
+    cluster.aws(0).ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "docker-hub"}));
+    let leader = cluster.leader(0);
+    let asked = (leader + 1) % 3;
+    cluster.shaper().cut(cluster.link(leader), cluster.link(3));
+    wait_for("the node to return", WAIT_TIMEOUT, || {
+        let has_returned = |node: &Value| node["state"] == "JOINING" && node["suspect"] != true;
+        cluster.nodes_seen_by(asked).is_ok_and(|nodes| nodes.iter().any(has_returned))
+    });
+    let answer = format!("{:?}", cluster.aws(asked).try_flotilla("RemoveNode", &json!({"node": "n4"})));
+    assert!(answer.contains("'n4' may have the last copies of 2 cached blobs"), "{answer}");
+}
+
+#[test]
+fn a_removal_warns_of_cached_blobs_that_cannot_be_fetched_again() {
+    let image = Image::oci(922, &[1000]);
+    let (_hub, mut cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 2).regions(&["home", "far"]));
+    pull(&cluster.client(1), APP, "latest", &image);
+    wait_until_all_recorded(&cluster);
+    cluster.aws(0).ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "docker-hub"}));
+    cluster.kill(1);
+    let remove = || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n2"})).ok();
+    let warnings = wait_for_some("the removal", WAIT_TIMEOUT, remove)["warnings"].to_string();
+    assert!(warnings.contains("last copies of 2 cached blobs that cannot be fetched again"), "{warnings}");
 }
 
 #[test]

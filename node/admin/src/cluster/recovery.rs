@@ -1,6 +1,7 @@
 //! Disaster recovery: reports what each region would keep if the others were lost.
 
 mod promotion;
+mod removal;
 #[cfg(test)]
 mod tests;
 
@@ -10,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_base::{ByteLen, NodeId, Timestamp, codec, count, store::StoreError};
+use flotilla_base::{ByteLen, NodeId, Timestamp, codec, store::StoreError};
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::Health;
-use flotilla_registry::{NodeState, document::Recovery};
+use flotilla_registry::document::Recovery;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{Promotion, View};
@@ -32,8 +33,6 @@ const PAGE_SIZE: usize = 1_000;
 const LEADERLESS_BLOBS: u64 = 100_000;
 /// How long one call checks blobs. Proxies often give up after a minute.
 const SURVEY_TIME: Duration = Duration::from_secs(45);
-/// How long the removal of a silent node looks for blobs that only it may have.
-const REMOVAL_SURVEY_TIME: Duration = Duration::from_secs(10);
 const SURVEY_FORMAT: u8 = 1;
 /// Number of missing blobs at which a call ends, because their digests are kept in memory.
 const MAX_MISSING_BLOBS: usize = 100_000;
@@ -175,12 +174,6 @@ impl Survey {
     }
 }
 
-/// Says how many pushed blobs only the unreachable node `name` may have, if there are any.
-fn last_copies(name: &str, status: &RecoveryStatus) -> Option<String> {
-    let missing = status.missing_blobs;
-    (missing > 0).then(|| format!("'{name}' may have the last copies of {}", count(missing, "pushed blob")))
-}
-
 impl DisasterRecovery {
     /// Returns the disaster recovery status. Asks the other nodes which blobs they have. If there are many, that takes
     /// several calls, each `from` the [`RecoveryStatus::next`] of the one before.
@@ -193,43 +186,6 @@ impl DisasterRecovery {
         from: Option<&str>,
     ) -> Result<RecoveryStatus, ServiceError> {
         self.status_within(permit, from, SURVEY_TIME).await
-    }
-
-    /// Checks what the removal of `node` may cost, if that is silent and not drained. Returns a warning.
-    ///
-    /// # Errors
-    /// `NotNow` if pushed blobs are on no reachable node, and `node` is expected back. `NoNode` if it is unknown.
-    pub async fn check_removal(&self, permit: Permit<'_>, node: &str) -> Result<Option<String>, ServiceError> {
-        let nodes = &self.reports.nodes;
-        let node = nodes.node_view(nodes.find_to_remove(node, false).await?.id())?;
-        if node.drained || !(node.suspect || node.record.state == NodeState::Lost) {
-            return Ok(None);
-        }
-        let status = self.status_within(permit, None, REMOVAL_SURVEY_TIME).await?;
-        let name = &node.record.name;
-        let Some(finding) = last_copies(name, &status) else {
-            let advice = format!("keep the folder of '{name}' until `flotilla dr status` finds every pushed blob");
-            return Ok((!status.is_complete).then_some(advice));
-        };
-        let expected_until = node.member.as_ref().and_then(|member| member.maintenance_until);
-        if node.suspect && expected_until > Some(self.host.clock.now()) {
-            return Err(ServiceError::NotNow(format!(
-                "{finding}: start it and drain it. If it is gone for good, first run `flotilla node maintenance \
-                 {name} --end`"
-            )));
-        }
-        Ok(Some(format!("{finding}: to bring them back, join a new node whose folder holds just its `blobs/`")))
-    }
-
-    /// Returns a warning about the pushed blobs that may have gone with the compromised node `name`. Its removal
-    /// cannot wait for this check, and its folder cannot be trusted to bring them back.
-    pub async fn check_after_compromise(&self, permit: Permit<'_>, name: &str) -> Option<String> {
-        let status = self.status_within(permit, None, REMOVAL_SURVEY_TIME).await.ok();
-        if let Some(finding) = status.as_ref().and_then(|status| last_copies(name, status)) {
-            return Some(format!("{finding}: push the repositories again that `flotilla dr status` names"));
-        }
-        let advice = format!("run `flotilla dr status` to see whether '{name}' had the last copies of pushed blobs");
-        status.is_none_or(|status| !status.is_complete).then_some(advice)
     }
 
     async fn status_within(

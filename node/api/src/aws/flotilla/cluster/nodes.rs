@@ -77,7 +77,7 @@ impl Handle for RemoveNode {
         }
         let CompromisedRemoval { node, mut warnings, renewed } =
             admin.rotation.remove_compromised(call.permit, &input.node).await?;
-        warnings.extend(admin.recovery.check_after_compromise(call.permit, &node.record.name).await);
+        warnings.extend(admin.recovery.check_after_compromise(call.permit, node.record.id, &node.record.name).await);
         let mut output = RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() };
         match renewed {
             Ok((rotation, exposed)) => {
