@@ -2,6 +2,7 @@
 
 pub(crate) mod long_faults;
 mod mistakes;
+mod partial_views;
 pub(crate) mod promotion;
 pub(crate) mod replication;
 mod returning_voters;

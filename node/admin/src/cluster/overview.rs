@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, count};
+use flotilla_consensus::ISOLATED_AFTER;
 use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_service::Permit;
 use flotilla_state::{Cluster, ClusterNode};
@@ -119,6 +120,9 @@ impl Reports {
         warnings.extend(missing.iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
         warnings.extend(unmarked_warnings(&cluster));
         warnings.extend(self.stopped_region_warnings(nodes));
+        if !membership.is_isolated {
+            warnings.extend(nodes.iter().filter_map(leaderless_warning));
+        }
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
         }
@@ -204,6 +208,15 @@ impl Reports {
             }
         }
     }
+}
+
+/// Returns a warning for a node that answers this one, but is cut off from the leader.
+fn leaderless_warning(node: &NodeView) -> Option<String> {
+    let silence = Duration::from_millis(node.health_seen.as_ref()?.sample.leader_heard_ms);
+    // Other warnings cover a node that is joining or has halted.
+    let is_expected = node.suspect || node.halted.is_some() || node.record.state == NodeState::Joining;
+    (silence >= ISOLATED_AFTER && !is_expected)
+        .then(|| format!("node '{}' hears no leader: it gets no changes, and accepts none", node.record.name))
 }
 
 fn missing_warning(cluster: &Cluster, lost: &NodeRecord, may_rejoin: bool) -> String {

@@ -57,7 +57,7 @@ pub struct RecoveryStatus {
     pub missing_entries: u64,
     /// Whether there is a leader that a majority still follows.
     pub has_leader: bool,
-    /// The time since this node last heard from a leader.
+    /// The time since this node last heard from a leader. After a restart, it can be up to a minute too long.
     pub leader_heard: Duration,
     /// The name of the node that is preparing to take over the cluster after a disaster, if this node has promised to
     /// support it. While this is set, this node takes no part in Raft.
@@ -228,7 +228,11 @@ impl DisasterRecovery {
             applied: view.applied.0,
             missing_entries: furthest.saturating_sub(last),
             has_leader,
-            leader_heard: raft.leader_heard,
+            leader_heard: match has_leader || *self.consensus.caught_up().load() {
+                true => raft.leader_heard,
+                // Consensus counts from this node's start, while the state tells when its last change was made.
+                false => raft.leader_heard.max(self.host.clock.now().since(view.meta.time)),
+            },
             promised_to: self.consensus.promised_to().map(|node| name_in(&view, node)),
             promotion: view.tables().promotion()?,
             regions,

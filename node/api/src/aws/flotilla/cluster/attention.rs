@@ -53,7 +53,8 @@ fn about(topic: ConcernTopic, messages: impl IntoIterator<Item = String>) -> Vec
 
 fn of_status(status: &GetStatusOutput, now: f64) -> Vec<Concern> {
     let short = status.cluster.under_replicated_blobs.filter(|blobs| *blobs > 0);
-    let short = short.map(|blobs| format!("the cluster has too few copies of {}", count(blobs, "blob")));
+    let short =
+        short.map(|blobs| format!("the cluster has too few copies of its blobs: it lacks {}", count(blobs, "copy")));
     // A registry without repositories has little to lose.
     let backups = status.backups.as_ref().filter(|_| status.counts.repositories > 0);
     [
