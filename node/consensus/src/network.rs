@@ -6,6 +6,7 @@ pub(crate) mod rollback_check;
 pub(crate) mod serve;
 
 use std::{
+    collections::BTreeSet,
     future::Future,
     pin::{Pin, pin},
     sync::{Arc, OnceLock, Weak},
@@ -95,11 +96,35 @@ impl MemberClient {
         self.writer().is_none_or(|writer| votes(&writer.raft.metrics().borrow_watched()))
     }
 
-    async fn append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResult<TypeConfig>, PeerError> {
-        // The remaining entries are still sent, because a successor may need them to win.
-        if request.entries.is_empty() && self.writer().is_some_and(|it| it.must_give_way()) && self.may_vote() {
-            return Err(PeerError::unreachable(self.target, "this node gives way to another leader"));
+    /// Returns whether this leader can acknowledge nothing, and must let the member vote for another. A voter that hears
+    /// a leader supports no candidate.
+    fn must_give_way(&self) -> bool {
+        let Some(writer) = self.writer().filter(|_| self.may_vote()) else { return false };
+        let (metrics, contacts) = (writer.raft.metrics(), &self.network.contacts);
+        let now = metrics.borrow_watched();
+        let answers = |node: &&NodeId| **node == writer.node || !contacts.is_failing(**node);
+        let is_short = |voters: &BTreeSet<NodeId>| voters.iter().filter(answers).count() * 2 <= voters.len();
+        // The failing voters are still asked, so the heartbeats resume as soon as enough of them answer.
+        writer.halt.is_hung()
+            || writer.check_leadership(&now).is_err()
+                && !contacts.is_failing(self.target)
+                && now.membership_config.membership().get_joint_config().iter().any(is_short)
+    }
+
+    async fn heartbeat(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, PeerError> {
+        // Its answer would count towards a majority, although the member cannot help to commit anything.
+        if self.network.contacts.awaits_snapshot(self.target) {
+            return Err(PeerError::unreachable(self.target, "it needs a snapshot"));
         }
+        // openraft sends the next heartbeat only after this one has ended.
+        let answer = timeout(self.network.heartbeat_timeout, self.append(request)).await;
+        answer.unwrap_or(Err(PeerError::TimedOut(self.target)))
+    }
+
+    async fn append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<AppendResult<TypeConfig>, PeerError> {
         self.compare_logs(request.vote).await?;
         let (network, target) = (&self.network, self.target);
         let answer = network.peers.call::<Append>(target, request).await.inspect_err(|error| {
@@ -137,19 +162,21 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        let Some(due) = self.next_heartbeat else { return self.append(&request).await.map_err(rpc_error) };
-        // openraft sends every member a heartbeat for each read barrier, which only the voters can confirm.
-        if !self.may_vote() {
-            sleep_until(due).await;
+        if let Some(due) = self.next_heartbeat {
+            // openraft sends every member a heartbeat for each read barrier, which only the voters can confirm.
+            if !self.may_vote() {
+                sleep_until(due).await;
+            }
+            self.next_heartbeat = Some(Instant::now() + option.hard_ttl());
         }
-        self.next_heartbeat = Some(Instant::now() + option.hard_ttl());
-        // Its answer would count towards a majority, although the member cannot help to commit anything.
-        if self.network.contacts.awaits_snapshot(self.target) {
-            return Err(rpc_error(PeerError::unreachable(self.target, "it needs a snapshot")));
+        // The remaining entries are still sent, because a successor may need them to win.
+        if request.entries.is_empty() && self.must_give_way() {
+            return Err(rpc_error(PeerError::unreachable(self.target, "this node gives way to another leader")));
         }
-        // openraft sends the next heartbeat only after this one has ended.
-        let answer = timeout(self.network.heartbeat_timeout, self.append(&request)).await;
-        answer.unwrap_or(Err(PeerError::TimedOut(self.target))).map_err(rpc_error)
+        let answer =
+            if self.next_heartbeat.is_some() { self.heartbeat(&request).await } else { self.append(&request).await };
+        self.network.contacts.set_failing(self.target, answer.is_err());
+        answer.map_err(rpc_error)
     }
 
     async fn vote(

@@ -18,6 +18,8 @@ struct Contacts {
     heard: BTreeMap<NodeId, Instant>,
     /// The members that can take no entries until a snapshot has reached them. They count as silent meanwhile.
     awaiting_snapshot: BTreeSet<NodeId>,
+    /// The members whose latest append has failed, however long ago that was.
+    failing: BTreeSet<NodeId>,
 }
 
 impl MemberContacts {
@@ -28,6 +30,15 @@ impl MemberContacts {
             contacts.awaiting_snapshot.remove(&node);
             contacts.heard.insert(node, Instant::now());
         }
+    }
+
+    pub(crate) fn set_failing(&self, node: NodeId, is_failing: bool) {
+        let failing = &mut self.0.lock().failing;
+        let _changed = if is_failing { failing.insert(node) } else { failing.remove(&node) };
+    }
+
+    pub(crate) fn is_failing(&self, node: NodeId) -> bool {
+        self.0.lock().failing.contains(&node)
     }
 
     pub(crate) fn begin_snapshot(&self, node: NodeId) {
@@ -48,5 +59,6 @@ impl MemberContacts {
         let mut contacts = self.0.lock();
         contacts.heard.retain(|node, _| is_member(*node));
         contacts.awaiting_snapshot.retain(|node| is_member(*node));
+        contacts.failing.retain(|node| is_member(*node));
     }
 }

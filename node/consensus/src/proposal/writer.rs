@@ -112,15 +112,6 @@ impl LeaderWriter {
         }
     }
 
-    /// Returns whether this leader must let the voters elect another, because it can acknowledge nothing. A voter that
-    /// hears a leader supports no candidate, so the leader withholds its heartbeats meanwhile.
-    pub(crate) fn must_give_way(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let now = metrics.borrow_watched();
-        // The pings show when the majority is back, which Raft cannot find out without heartbeats.
-        self.halt.is_hung() || self.misses_half_of_voters(&now) && self.check_leadership(&now).is_err()
-    }
-
     pub(crate) fn misses_half_of_voters(&self, raft: &RaftMetrics) -> bool {
         let (health, membership) = (self.health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|it| *it != self.node && health.is_suspect(*it)).count();

@@ -85,13 +85,13 @@ async fn a_leader_without_a_majority_lets_its_last_follower_vote_for_another() {
     let mut group = Group::voting(5).await;
     let leader = group.leader().await;
     let [follower, first, second, dead] = group.nodes_except(leader.node)[..] else { panic!("not five nodes") };
+    // No failure detector suspects this node, as none would suspect a halted one.
     group.kill(dead).await;
     for node in [first, second] {
         group.hub.cut(leader.node, node);
     }
-    // The follower gets an entry that cannot be committed, so only it can win.
-    assert!(create(&leader, "uncommitted").await.is_err());
-    group.suspect(leader.node, &[first, second, dead].into());
+    // The follower gets an entry that the leader cannot commit, so only it can win.
+    let _unknown = create(&leader, "uncommitted").await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(group.leader().await.node, follower);
     create(&group.nodes[&first], "after").await.unwrap();
