@@ -271,7 +271,9 @@ impl Consensus {
     pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
         let Err(reason) = self.rollback_checker.check(from, greeting) else { return Ok(()) };
         let leader = self.raft.metrics().borrow_watched().current_leader;
-        if self.leader_contact.has_happened() && self.hears_leader() && leader != Some(from) {
+        // A learner still hears a leader that has lost its majority.
+        let can_readmit = leader.is_none_or(|it| it != from && !self.leader_client.writer.has_lost_majority(it));
+        if self.leader_contact.has_happened() && self.hears_leader() && can_readmit {
             return Err(reason);
         }
         tracing::warn!(node = %from, reason, "a node's disk was rolled back; admitting it, because there is no leader");

@@ -126,3 +126,23 @@ async fn a_leader_whose_disk_fails_is_replaced_and_reports_the_reason() {
     assert!(reason.contains("a log operation failed"), "{reason}");
     assert_ne!(group.leader().await.node, leader.node);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_admits_a_rolled_back_voter_that_its_leader_needs_for_a_majority() {
+    let mut group = Group::voting(4).await;
+    let leader = group.leader().await;
+    let others = leader.status().members.into_iter().filter(|member| member.node != leader.node);
+    let (voters, learners): (Vec<_>, Vec<_>) = others.partition(|member| member.is_voter);
+    let (rolled_back, learner) = (voters[0].node, group.nodes[&learners[0].node].clone());
+    let earlier = group.nodes[&rolled_back].greeting();
+    create(&leader, "later").await.unwrap();
+    group.wait_until_applied().await;
+    learner.rollback_checker.record_acknowledged(rolled_back, learner.log.last().unwrap());
+    group.advance_seconds(25).await;
+    assert!(learner.check_greeting(rolled_back, &earlier).is_err());
+    for voter in voters {
+        group.kill(voter.node).await;
+    }
+    group.advance_seconds(15).await;
+    assert!(learner.check_greeting(rolled_back, &earlier).is_ok());
+}
