@@ -121,9 +121,7 @@ fn a_rolled_back_voter_votes_again_if_the_leader_dies_before_it_has_given_it_a_n
     }
     let mut node = Killed(cluster.spawn_again(rolled_back));
     let is_refusal = |line: &String| line.contains("shorter log than it had acknowledged");
-    wait_for("the refusal", WAIT_TIMEOUT, || {
-        [leader, intact].iter().any(|at| cluster.node(*at).log().iter().any(is_refusal))
-    });
+    wait_for("the refusal", WAIT_TIMEOUT, || cluster.node(intact).log().iter().any(is_refusal));
     cluster.kill(leader);
     cluster.shaper().set_all(Link::PERFECT);
     wait_for_majority(&cluster, intact);

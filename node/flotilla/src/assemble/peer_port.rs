@@ -2,6 +2,7 @@
 //! starts serving once all of its handlers are assembled.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
@@ -21,6 +22,7 @@ use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
 use flotilla_storage::{BlobStore, DiskHealth};
 use flotilla_upstream::Upstreams;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
 
@@ -82,7 +84,8 @@ impl PeerPort {
         };
         let detector =
             FailureDetector::new(host.clone(), credentials.identity.node, Arc::new(move || sampler.sample()), metrics);
-        let refusals = Refusals { consensus: Arc::clone(&consensus), first: watch::Sender::new(None) };
+        let refusals =
+            Refusals { consensus: Arc::clone(&consensus), first: watch::Sender::new(None), witnesses: Arc::default() };
         Ok(Self {
             quic: Arc::new(quic),
             peers: OnceLock::new(),
@@ -178,12 +181,14 @@ pub(crate) struct Refusals {
     consensus: ConsensusSlot,
     /// The first refusal, unless the node has been removed since.
     first: watch::Sender<Option<PeerRefusal>>,
+    witnesses: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Refusals {
     /// Records a refusal, and stops this node from acknowledging changes that the cluster would discard. `by` is this
     /// node itself if the refusal's sender is not known.
     pub(crate) fn report(&self, by: NodeId, why: PeerRefusal) {
+        self.witnesses.lock().extend((why == PeerRefusal::RolledBack).then_some(by));
         let is_news =
             |first: &Option<PeerRefusal>| first.is_none_or(|first| why == PeerRefusal::Removed && first != why);
         let is_new = self.first.send_if_modified(|first| {
@@ -199,6 +204,11 @@ impl Refusals {
         if let Some(consensus) = self.consensus.get().and_then(Weak::upgrade).filter(|_| why != PeerRefusal::Removed) {
             consensus.reported_lost(by);
         }
+    }
+
+    /// Returns the nodes that have found this one rolled back. They have the entries that it has forgotten.
+    pub(crate) fn witnesses(&self) -> BTreeSet<NodeId> {
+        self.witnesses.lock().clone()
     }
 
     pub(crate) fn current(&self) -> Option<PeerRefusal> {

@@ -22,17 +22,19 @@ use std::{
 use bytes::Bytes;
 use flotilla_admin::{Authorities, EnrolRequest, IntroducedNodes};
 use flotilla_base::{BootId, NodeId, causes};
-use flotilla_consensus::{DownloadError, ISOLATED_AFTER, RestartReason, download_state, empty_greeting};
+use flotilla_consensus::{DownloadError, RestartReason, download_state, empty_greeting};
 use flotilla_peer::{Greeting, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Quic, QuicParts};
 use flotilla_recovery::divergence_point;
 use flotilla_registry::NodeState;
 use flotilla_runtime::{Backoff, Host};
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::{
     EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, joining::ThrottledLog,
     next_state::NextState, seed_peers,
 };
+use crate::assemble::peer_port::Refusals;
 
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 /// How long downloads may fail before the node asks for another id, and so learns the current members. Each id leaves a
@@ -51,11 +53,11 @@ impl Rejoin {
     /// Returns once the next start will run this node under a new id, or the cluster needs its old one to elect a
     /// leader. Waits for the cluster without a limit. Cancel safe.
     ///
-    /// Set `is_lost` if this node was told that it is lost. A node that does not list it so refuses the request.
-    ///
     /// # Errors
     /// Fails if the cluster refuses this node for good, for example because it was removed or its name is taken.
-    pub(crate) async fn prepare(&self, is_lost: bool) -> Result<(), MemberError> {
+    pub(crate) async fn prepare(&self, refusals: &Refusals) -> Result<(), MemberError> {
+        // A node that does not list this one as lost refuses the request of a lost node.
+        let is_lost = refusals.current() != Some(PeerRefusal::RolledBack);
         let (mut log, mut pause) = (ThrottledLog::new(), RETRY.first);
         if let Some(RestartReason::LeftBehind { by }) = self.client.consensus.restart_reason()
             && is_lost
@@ -69,7 +71,7 @@ impl Rejoin {
                 Ok(credentials) if self.fetch_state(&credentials, &mut log).await => return Ok(()),
                 Ok(_) => {}
                 Err(MemberError::Enrol(error)) if !error.is_permanent() => {
-                    if !is_lost && self.is_needed_for_a_majority() {
+                    if !is_lost && self.is_needed_for_a_majority(refusals).await {
                         tracing::warn!("no leader can give this node a new id, so it returns under its old one");
                         return Ok(());
                     }
@@ -85,13 +87,13 @@ impl Rejoin {
         }
     }
 
-    /// Returns whether the reachable nodes have no leader, and this node has not given up its id yet. They admit a
-    /// rolled-back node as it is, because a new id would need a majority without it.
-    fn is_needed_for_a_majority(&self) -> bool {
-        let health = self.client.health.load();
-        let least_silence = health.iter().filter(|(_, it)| !it.suspect).map(|(_, it)| it.sample.leader_heard_ms).min();
-        least_silence.is_some_and(|ms| Duration::from_millis(ms) >= ISOLATED_AFTER)
-            && self.client.consensus.promised_to().is_none()
+    /// Returns whether a node that has refused this one admits it again, which it does when it knows no leader with a
+    /// majority. Beside other nodes alone, this one could help to elect a leader that lacks the forgotten entries.
+    async fn is_needed_for_a_majority(&self, refusals: &Refusals) -> bool {
+        let consensus = &self.client.consensus;
+        let answers = refusals.witnesses().into_iter().map(|node| consensus.is_answering(node));
+        // A node that has been given a new id has promised to stay out of Raft.
+        consensus.promised_to().is_none() && join_all(answers).await.contains(&true)
     }
 
     /// Keeps the nodes that were left behind from forming their old majority again after a restart.

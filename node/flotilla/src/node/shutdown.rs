@@ -51,7 +51,7 @@ pub(super) async fn until_restart(
         }
         // The next start fails, and tells the operator what to choose between.
         _ if consensus.is_forked() => {}
-        (_, refusal, Some((_, rejoin))) => match rejoin.prepare(refusal != Some(PeerRefusal::RolledBack)).await {
+        (.., Some((port, rejoin))) => match rejoin.prepare(&port.refusals()).await {
             Ok(()) => tracing::warn!("restarting, to continue with the cluster's state"),
             Err(error) => return Err(StartError::from(error).into()),
         },
