@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::support::{
     cluster::{cluster_with_hub, holders, start_with_image, wait_until_all_recorded},
     common::{APP, MIB, WAIT_TIMEOUT, pull},
-    damage::start_accepting_pushes,
+    damage::{blob_file, start_accepting_pushes, wait_for_copies},
     push,
     runbook::run_on_node,
 };
@@ -57,6 +57,24 @@ fn a_running_node_with_last_copies_is_not_removed_while_it_returns() {
     });
     let answer = format!("{:?}", cluster.aws(asked).try_flotilla("RemoveNode", &json!({"node": "n4"})));
     assert!(answer.contains("'n4' may have the last copies of 2 cached blobs"), "{answer}");
+}
+
+#[test]
+fn a_drained_node_is_not_removed_while_it_has_the_last_copies() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr"]));
+    let image = Image::oci(924, &[1000]);
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
+    let token = cluster.token(&json!({}));
+    let leaving = cluster.newcomer(&token).1.start();
+    cluster.adopt(leaving);
+    image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 2));
+    wait_for("the drain", WAIT_TIMEOUT, || {
+        cluster.aws(0).try_flotilla("DrainNode", &json!({"node": "n2"})).is_ok_and(|it| it["node"]["drained"] == true)
+    });
+    std::fs::remove_file(blob_file(&cluster, 0, &image.layers()[0])).unwrap();
+    // The first node would copy the layer back, but no repair is due for ten minutes.
+    let answer = format!("{:?}", cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n2"})));
+    assert!(answer.contains("'n2' may have the last copies of 1 pushed blob"), "{answer}");
 }
 
 #[test]

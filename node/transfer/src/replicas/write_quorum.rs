@@ -364,7 +364,8 @@ impl Transfer {
         let cluster = &self.core.cluster;
         let (nodes, health) = (cluster.nodes(), cluster.health.load());
         let all = nodes.map.nodes().iter().map(|node| node.id);
-        let mut elsewhere: Vec<NodeId> = all.filter(|node| !cluster.is_in_region(*node)).collect();
+        let stays = |node: &NodeId| !nodes.get(*node).is_some_and(ClusterNode::is_draining);
+        let mut elsewhere: Vec<NodeId> = all.filter(|node| !cluster.is_in_region(*node)).filter(stays).collect();
         elsewhere.sort_by_key(|node| (health.rtt(*node), *node));
         elsewhere
     }

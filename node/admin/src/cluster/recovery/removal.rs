@@ -32,7 +32,8 @@ impl LastCopies {
 }
 
 impl DisasterRecovery {
-    /// Checks what the removal of `node` may cost, unless it is drained. Returns a warning.
+    /// Checks what the removal of `node` may cost. Even a drained one has last copies if others have failed since.
+    /// Returns a warning.
     ///
     /// # Errors
     /// `NotNow` if it may have last copies, and is running or expected back. `NoNode` if it is unknown.
@@ -41,18 +42,19 @@ impl DisasterRecovery {
         let found = nodes.find_to_remove(node, false).await?;
         let node = nodes.node_view(found.id())?;
         // The removal itself refuses a node that is in use.
-        if node.drained || found.takes_part() && !node.suspect {
+        if found.takes_part() && !node.suspect && !node.drained {
             return Ok(None);
         }
         let (last_copies, name) = (self.find_last_copies(found.id()).await?, &node.record.name);
         let Some(finding) = last_copies.describe(name) else {
             let advice = format!("keep the folder of '{name}' until `flotilla dr status` finds every pushed blob");
-            return Ok((!last_copies.is_complete).then_some(advice));
+            return Ok((!last_copies.is_complete && !node.drained).then_some(advice));
         };
         let expected_until = node.member.as_ref().and_then(|member| member.maintenance_until);
         let remedy = match node.record.state {
             NodeState::Joining if !node.suspect => "drain it once it is active. To give them up, first stop it",
-            _ if node.suspect && expected_until > Some(self.host.clock.now()) => &format!(
+            NodeState::Draining if !node.suspect => "wait for the other nodes. To give them up, first stop it",
+            _ if node.suspect && !node.drained && expected_until > Some(self.host.clock.now()) => &format!(
                 "start it and drain it. If it is gone for good, first run `flotilla node maintenance {name} --end`"
             ),
             _ => {
