@@ -64,6 +64,7 @@ impl Replicas {
             let mut walk = Walk::new();
             while let Some(page) = self.next_durable(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
+                self.update_progress(|progress| progress.lost_blobs += page.len() as u64);
             }
             return Ok(false);
         }

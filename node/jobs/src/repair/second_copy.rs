@@ -1,4 +1,4 @@
-//! Replaces the second copy of a push that a node outside the blob's keepers took, because those were full or silent.
+//! Replaces the second copy of a push whose node is gone. The blob's keepers cannot if they are full or silent.
 
 use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
@@ -9,11 +9,14 @@ use crate::{Replicas, run_error::RunError};
 impl Replicas {
     /// Has any other node store those of `blobs` that only this node has.
     pub(super) async fn give_second_copies(&self, blobs: Vec<(Digest, ByteLen)>) -> Result<(), RunError> {
+        let mut held = Vec::new();
         for (digest, len) in blobs {
-            if self.transfer.holds(&digest).await?
-                && self.transfer.survey_all_nodes(&[digest]).await.iter().all(|found| found.holders.is_empty())
-                && let Err(error) = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await
-            {
+            held.extend(self.transfer.holds(&digest).await?.then_some((digest, len)));
+        }
+        let elsewhere = self.transfer.survey_all_nodes(&Vec::from_iter(held.iter().map(|it| it.0))).await;
+        for ((digest, len), _) in held.into_iter().zip(elsewhere).filter(|(_, found)| found.holders.is_empty()) {
+            self.throttle.acquire(len.0).await;
+            if let Err(error) = Box::pin(self.transfer.reach_write_quorum(&digest, len)).await {
                 tracing::debug!(%digest, error = causes(&error), "failed to give a blob its second copy");
             }
         }

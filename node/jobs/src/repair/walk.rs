@@ -34,7 +34,7 @@ struct Page {
     ///
     /// Each blob is checked by just one node: the first in its list.
     to_place: Vec<(Digest, Vec<NodeId>)>,
-    /// Pushed blobs that are not placed yet, and have lost a node of another region that took their push.
+    /// Pushed blobs that are not placed yet, and have lost a node that took their push.
     bereft: Vec<(Digest, ByteLen)>,
     next: Option<Digest>,
 }
@@ -203,9 +203,12 @@ impl Replicas {
                     page.to_place.push((digest, keepers));
                 }
             }
+            // The blobs of a home with fewer than two nodes are taken over instead, which respects the others' room.
+            let is_taken_over =
+                |region: &String| record.homes.contains(region) && view.cluster.active(Some(region)).count() < 2;
             let is_gone = |node: &NodeId| {
                 let known = view.cluster.get(*node).map(|known| &known.record);
-                known.is_some_and(|known| known.state.is_gone() && !record.homes.contains(&known.region))
+                known.is_some_and(|known| known.state.is_gone() && !is_taken_over(&known.region))
             };
             if matches!(&record.placement, Placement::Copies(copies) if copies.iter().any(is_gone)) {
                 page.bereft.extend(record.size.map(|len| (digest, len)));

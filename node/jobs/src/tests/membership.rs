@@ -206,6 +206,45 @@ async fn a_second_copy_in_another_region_is_replaced_when_its_node_is_removed() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_second_copy_in_place_of_full_owners_is_replaced_when_its_node_is_removed() {
+    let mut fleet = Fleet::of_three_and(&[]).await;
+    for full in [N4, NodeId(5)] {
+        fleet.set_capacity(full, ByteLen(LEN / 2));
+        fleet.join(full).await;
+        fleet.wait_until_settled().await;
+    }
+    let blobs = fleet.add_cached_blobs(N1, 16).await;
+    for (blob, node) in blobs.iter().flat_map(|blob| [(*blob, N1), (*blob, N3)]) {
+        fleet.run(fleet.push_in("r", blob, node));
+    }
+    fleet.kill(N3);
+    fleet.set_state(N3, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(blobs.iter().any(|blob| !fleet.durable_owners(blob).contains(&N2)));
+    for blob in &blobs {
+        assert!(fleet.holders(blob).await.contains(&N2), "{blob} has one copy");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_push_puts_no_second_copy_on_a_draining_node_of_another_region() {
+    let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
+    let blob = fleet.add_cached_blobs(FAR[0], 1).await[0];
+    fleet.set_state(N1, NodeState::Draining);
+    let copies = fleet.node(FAR[0]).transfer.reach_write_quorum(&blob, ByteLen(LEN)).await.unwrap();
+    assert_eq!(copies, Some(vec![FAR[0], N2]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_repair_of_a_single_node_does_not_succeed_beside_a_lost_blob() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let blob = fleet.add_durable_blobs(N1, 1).await[0];
+    fleet.node(N1).blobs.remove(&blob).await.unwrap();
+    fleet.node(N1).job.run_now();
+    fleet.node(N1).progress_until(|progress| progress.lost_blobs == 1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
     for (far, bandwidth) in [(1, None), (1, Some(100 * LEN)), (2, Some(4 * LEN))] {
         let mut fleet = Fleet::founded(RepairConfig::default()).await;
