@@ -60,7 +60,7 @@ fn a_running_node_with_last_copies_is_not_removed_while_it_returns() {
 }
 
 #[test]
-fn a_drained_node_is_not_removed_while_it_has_the_last_copies() {
+fn the_removal_of_a_drained_node_warns_of_blobs_that_the_others_have_lost_since() {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr"]));
     let image = Image::oci(924, &[1000]);
     push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
@@ -71,10 +71,12 @@ fn a_drained_node_is_not_removed_while_it_has_the_last_copies() {
     wait_for("the drain", WAIT_TIMEOUT, || {
         cluster.aws(0).try_flotilla("DrainNode", &json!({"node": "n2"})).is_ok_and(|it| it["node"]["drained"] == true)
     });
+    // A running node would delete its copies, or the first one would copy the layer back from it.
+    cluster.kill(1);
     std::fs::remove_file(blob_file(&cluster, 0, &image.layers()[0])).unwrap();
-    // The first node would copy the layer back, but no repair is due for ten minutes.
-    let answer = format!("{:?}", cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n2"})));
-    assert!(answer.contains("'n2' may have the last copies of 1 pushed blob"), "{answer}");
+    let remove = || cluster.aws(0).try_flotilla("RemoveNode", &json!({"node": "n2"})).ok();
+    let warnings = wait_for_some("the removal", WAIT_TIMEOUT, remove)["warnings"].to_string();
+    assert!(warnings.contains("'n2' may have the last copies of 1 pushed blob"), "{warnings}");
 }
 
 #[test]
