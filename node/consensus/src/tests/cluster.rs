@@ -84,19 +84,25 @@ async fn an_isolated_leader_refuses_writes_and_the_others_continue() {
 /// The follower keeps hearing from its leader, but it misses whatever the majority revokes in the meantime.
 #[tokio::test(start_paused = true)]
 async fn a_follower_of_a_leader_without_a_majority_is_isolated_too() {
-    let group = Group::voting(5).await;
+    let group = Group::voting(6).await;
     let leader = group.leader().await;
-    let others = group.nodes_except(leader.node);
-    let (left, most) = (&group.nodes[&others[0]], &others[1..]);
-    for gone in most {
-        group.hub.cut(leader.node, *gone);
-        group.hub.cut(left.node, *gone);
+    let members = leader.status().members.into_iter().filter(|member| member.node != leader.node);
+    let (voters, learners): (Vec<_>, Vec<_>) = members.partition(|member| member.is_voter);
+    let (voter, learner) = (&group.nodes[&voters[0].node], &group.nodes[&learners[0].node]);
+    for gone in &voters[1..] {
+        for left in [leader.node, voter.node, learner.node] {
+            group.hub.cut(left, gone.node);
+        }
     }
     group.advance_seconds(20).await;
-    assert_eq!(left.status().leader, Some(leader.node));
-    assert!(leader.is_isolated() && left.is_isolated() && left.status().is_isolated);
-    assert_eq!(left.metrics.has_leader.get(), 0);
-    assert!(!group.nodes[&most[0]].is_isolated());
+    // Only the learner still gets heartbeats, because the voter must be free to elect another leader.
+    assert_eq!([voter, learner].map(|left| left.status().leader), [None, Some(leader.node)]);
+    assert!(leader.is_isolated());
+    for left in [voter, learner] {
+        assert!(left.is_isolated() && left.status().is_isolated);
+        assert_eq!(left.metrics.has_leader.get(), 0);
+    }
+    assert!(!group.nodes[&voters[1].node].is_isolated());
 
     group.hub.heal();
     group.wait_until_applied().await;
