@@ -144,6 +144,13 @@ fn is_announced(view: &View, node: NodeId, addresses: &Addresses, max_level: u16
     })
 }
 
+/// Returns whether the recorded certificate of `node` is not from the newest authority. That can happen at any time,
+/// because a member whose state is behind may certify the node.
+fn has_old_issuer(view: &View, node: NodeId) -> bool {
+    let member = view.cluster.get(node).and_then(|known| known.member.as_ref());
+    member.is_some_and(|member| view.cluster.trusted().any(|authority| authority.id > member.authority))
+}
+
 pub(super) struct CredentialRenewer {
     host: Host,
     pub(super) node: NodeId,
@@ -179,7 +186,9 @@ impl CredentialRenewer {
             };
             let changed = view.wait_until(|view| {
                 !Arc::ptr_eq(&view.cluster, &seen.cluster)
-                    && (trusted(view).ne(trusted(&seen)) || seed_peers::from_view(view, self.node) != peers)
+                    && (trusted(view).ne(trusted(&seen))
+                        || has_old_issuer(view, self.node)
+                        || seed_peers::from_view(view, self.node) != peers)
             });
             // Wait for a change or for the timeout. The wait also ends early at shutdown, when the state is no longer
             // published.
