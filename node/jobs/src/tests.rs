@@ -12,6 +12,7 @@ mod regions;
 mod remote_queues;
 mod replication;
 mod retention;
+mod takeover;
 mod timetable;
 pub(crate) mod world;
 

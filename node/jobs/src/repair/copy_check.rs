@@ -13,7 +13,10 @@ use flotilla_state::{Cluster, ClusterNode, Placement, View};
 use flotilla_transfer::{BucketStanding, OBJECT_PATIENCE, keepers};
 use tokio::time::sleep;
 
-use super::walk::{PAGE_SIZE, Walk, is_needed};
+use super::{
+    plan::Spare,
+    walk::{PAGE_SIZE, Walk, is_needed},
+};
 use crate::{RepairPhase, Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
@@ -140,7 +143,7 @@ impl Replicas {
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
         let is_full = self.progress().load().phase == RepairPhase::DiskFull;
         let (full, mut judged) = (others.full.load(), Vec::new());
-        for (Kept { digest, len, keepers, place }, holders) in kept.into_iter().zip(holders) {
+        for (Kept { digest, len, keepers, place, spare }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
                 reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
@@ -154,7 +157,7 @@ impl Replicas {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if is_full && self.is_spare_copy(&digest, &holders) {
+            } else if is_full && self.is_spare_copy(spare, &holders) {
                 Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)
@@ -204,7 +207,7 @@ impl Replicas {
         } else {
             return Ok(None);
         };
-        Ok(Some(Kept { digest: *digest, len, keepers: on_disks, place }))
+        Ok(Some(Kept { digest: *digest, len, keepers: on_disks, place, spare: self.spare_kind(view, digest, &record) }))
     }
 }
 
@@ -215,6 +218,7 @@ struct Kept {
     /// The nodes that must keep it, in all regions.
     keepers: Vec<NodeId>,
     place: Place,
+    spare: Option<Spare>,
 }
 
 /// Says where a region keeps a blob.

@@ -146,8 +146,8 @@ impl Replicas {
         let is_damaged = self.damage.is_open(&digest);
         let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
         // Find out which nodes have the blob. The first attempt for a newly pushed blob skips this, because the blob's
-        // record already lists those nodes.
-        if is_damaged || failures > 0 || missing.holders.is_empty() {
+        // record already lists those nodes. A spare copy is the exception, because it depends on the other regions too.
+        if is_damaged || failures > 0 || missing.holders.is_empty() || missing.spare.is_some() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
         // If only other regions have the blob, leave the copying to the replication job and try again later. Copying it
@@ -165,9 +165,14 @@ impl Replicas {
             RepairAction::Copy(_) => {
                 // Throttle only repairs of damage. Copies of newly pushed blobs must keep up with the pushes, which are
                 // not throttled.
-                if is_damaged {
+                let _admission = if is_damaged {
                     self.throttle.acquire(missing.len.0).await;
-                }
+                    None
+                } else {
+                    // The next run reports the lack of room.
+                    let Some(admission) = self.admit_copy(&missing) else { return Ok(Some(CopyState::Discarded)) };
+                    Some(admission)
+                };
                 self.transfer.replicate(&digest, missing.len, &missing.holders).await?;
                 self.metrics.copied_bytes.inc_by(missing.len.0);
                 Some(CopyState::Repaired)

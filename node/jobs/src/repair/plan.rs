@@ -23,6 +23,17 @@ pub(crate) struct MissingBlob {
     pub is_throttled: bool,
     /// Whether the bucket has an intact object of the blob.
     pub has_object: bool,
+    /// Set if this node's copy must fit into the room for spare copies.
+    pub spare: Option<Spare>,
+}
+
+/// A copy that a region keeps in place of the blob's homes, as far as it has room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Spare {
+    /// The blob needs this copy to have two, unless the node that its home waits for returns or stays.
+    Second,
+    /// The blob has two copies without this one.
+    Further,
 }
 
 /// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
@@ -31,11 +42,13 @@ pub(crate) enum Tier {
     /// Only one copy is left.
     Endangered,
     Durable,
+    /// A [`Spare::Further`] copy. It comes late enough to be copied from the neighbour with the second one.
+    Further,
     Cached,
 }
 
 impl Tier {
-    pub(crate) const ALL: [Self; 3] = [Self::Endangered, Self::Durable, Self::Cached];
+    pub(crate) const ALL: [Self; 4] = [Self::Endangered, Self::Durable, Self::Further, Self::Cached];
 }
 
 /// The available remedy for a missing blob.
@@ -67,6 +80,7 @@ impl MissingBlob {
             (0, true, true) => RepairAction::Lost,
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
+            _ if self.spare == Some(Spare::Further) => RepairAction::Copy(Tier::Further),
             _ if self.is_endangered() => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),
@@ -104,6 +118,7 @@ mod tests {
             is_complete: true,
             is_throttled: false,
             has_object: false,
+            spare: None,
         }
     }
 

@@ -10,6 +10,7 @@
 //! This job does not delete blobs that the node no longer owns. The blob store evicts those first when it needs room.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
@@ -18,7 +19,6 @@ use flotilla_base::NodeId;
 use flotilla_runtime::{Backoff, Host, Periodic, Published, Publisher, Throttle};
 use flotilla_state::View;
 use flotilla_transfer::{Refetch, Transfer};
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
@@ -58,7 +58,7 @@ pub struct Replicas {
     progress: Published<RepairProgress>,
     wake: Notify,
     pub(crate) wake_immediate: Notify,
-    pub(super) spare_room: Arc<Mutex<SpareRoom>>,
+    pub(super) spare_room: SpareRoom,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
     pub(super) refetch: Refetch,
@@ -90,7 +90,7 @@ impl Replicas {
             progress,
             wake: Notify::new(),
             wake_immediate: Notify::new(),
-            spare_room: Arc::default(),
+            spare_room: SpareRoom::default(),
             wake_cross_region: Notify::new(),
             damage: DamageLog::new(metrics.clone()),
             refetch: Refetch::default(),
@@ -133,18 +133,21 @@ impl Replicas {
     async fn run_loop(&self) {
         let drain = self.host.tasks.drain();
         let mut view = self.view.clone();
-        let mut seen = 0;
+        let (mut seen, mut departures) = (0, BTreeMap::new());
         let mut wait = Duration::ZERO;
         // Counts the consecutive runs that left work undone since the hash ring last changed.
         let mut tries = 0;
         let mut job = Periodic::begin(&self.host, "repair", self.config.period());
         while !drain.is_begun() {
+            // A lost or draining node leaves without a change of the ring, but that lifts the limit on second copies.
+            let has_changed =
+                |view: &View| view.cluster.map.epoch() != seen || tries > 0 && view.cluster.departures != departures;
             let due = tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(wait) => true,
                 () = self.wake.notified() => true,
                 () = self.transfer.wait_for_node_recovery(), if tries > 0 => true,
-                moved = view.wait_until(|view| view.cluster.map.epoch() != seen) => match moved {
+                moved = view.wait_until(has_changed) => match moved {
                     Some(_) => false,
                     None => return,
                 },
@@ -159,7 +162,7 @@ impl Replicas {
             if epoch != seen {
                 tries = 0;
             }
-            seen = epoch;
+            (seen, departures) = (epoch, self.view.load().cluster.departures.clone());
             let outcome = tokio::select! {
                 () = drain.begun() => return,
                 outcome = self.run(epoch, tries) => outcome,

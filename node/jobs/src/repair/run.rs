@@ -183,7 +183,7 @@ impl Replicas {
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
-                        *has_left_out |= self.needs_spare_room(&missing) && !self.has_spare_room(missing.len);
+                        *has_left_out |= !self.has_room_for(&missing);
                         counts_for(&mut progress, &missing).add(missing.len.0);
                     }
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
@@ -221,7 +221,7 @@ impl Replicas {
                     continue;
                 };
                 let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
-                let is_spare = self.needs_spare_room(&copy);
+                let stands_in = self.stands_in(&copy.digest);
                 running.spawn(async move {
                     let _admission = admission;
                     let has_room =
@@ -234,7 +234,8 @@ impl Replicas {
                     if !has_room().await? {
                         return Ok((copy, Err(None)));
                     }
-                    let taken = if is_spare {
+                    // The region head would pass the blob on to all owners, whatever their room.
+                    let taken = if stands_in {
                         transfer.replicate_directly(&copy.digest, copy.len, &copy.holders).await
                     } else {
                         transfer.replicate(&copy.digest, copy.len, &copy.holders).await

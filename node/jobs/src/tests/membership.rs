@@ -3,13 +3,13 @@
 use flotilla_oci::Digest;
 use flotilla_registry::document::{CacheRuleContent, Document, OnUpstreamMissing};
 use flotilla_state::Op;
-use flotilla_transfer::{BlobRequest, blob_key};
+use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
 
 use super::{integrity::until, *};
 
 const N4: NodeId = NodeId(4);
-const FAR: [NodeId; 2] = [NodeId(11), NodeId(12)];
+pub(super) const FAR: [NodeId; 2] = [NodeId(11), NodeId(12)];
 
 impl Fleet {
     /// Starts three nodes in the first region, and `far` in another.
@@ -23,7 +23,7 @@ impl Fleet {
     }
 
     /// Pushes blobs to each of the regions `homes`, and waits until they have all their copies.
-    async fn add_placed_blobs(&mut self, homes: &[&str]) -> Vec<Digest> {
+    pub(super) async fn add_placed_blobs(&mut self, homes: &[&str]) -> Vec<Digest> {
         let blobs = self.add_cached_blobs(N1, 60).await;
         for (digest, home) in blobs.iter().flat_map(|digest| homes.iter().map(move |home| (digest, home))) {
             self.run(self.push_in(home, *digest, N1));
@@ -229,10 +229,12 @@ async fn a_second_copy_in_place_of_full_owners_is_replaced_when_its_node_is_remo
 #[tokio::test(start_paused = true)]
 async fn a_push_puts_no_second_copy_on_a_draining_node_of_another_region() {
     let mut fleet = Fleet::of_three_and(&FAR[..1]).await;
-    let blob = fleet.add_cached_blobs(FAR[0], 1).await[0];
+    let blobs = fleet.add_cached_blobs(FAR[0], 12).await;
     fleet.set_state(N1, NodeState::Draining);
-    let copies = fleet.node(FAR[0]).transfer.reach_write_quorum(&blob, ByteLen(LEN)).await.unwrap();
-    assert_eq!(copies, Some(vec![FAR[0], N2]));
+    for blob in blobs {
+        let copies = fleet.node(FAR[0]).transfer.reach_write_quorum(&blob, ByteLen(LEN)).await.unwrap();
+        assert!(matches!(copies.as_deref(), Some([_, N2 | N3])), "{copies:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,86 +244,6 @@ async fn the_repair_of_a_single_node_does_not_succeed_beside_a_lost_blob() {
     fleet.node(N1).blobs.remove(&blob).await.unwrap();
     fleet.node(N1).job.run_now();
     fleet.node(N1).progress_until(|progress| progress.lost_blobs == 1).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
-    for (far, bandwidth) in [(1, None), (1, Some(100 * LEN)), (2, Some(4 * LEN))] {
-        let mut fleet = Fleet::founded(RepairConfig::default()).await;
-        bandwidth.into_iter().for_each(|rate| fleet.set_bandwidth(ByteLen(rate)));
-        FAR.into_iter().for_each(|node| fleet.set_capacity(node, ByteLen(10 * LEN)));
-        for (region, node) in [("r", N2)].into_iter().chain(FAR.map(|node| ("far", node))).take(1 + far) {
-            fleet.join_in(region, node).await;
-            fleet.wait_until_settled().await;
-        }
-        fleet.add_placed_blobs(&["r"]).await;
-        fleet.kill(N2);
-        fleet.set_state(N2, NodeState::Lost);
-        tokio::time::sleep(Duration::from_secs(120)).await;
-        for node in &FAR[..far] {
-            assert_eq!(fleet.node(*node).blobs.usage().blobs, 8, "{bandwidth:?}");
-            assert!(!fleet.node(*node).waits_for_copies().await, "{bandwidth:?}");
-        }
-    }
-}
-
-/// Starts two nodes with pushed blobs and a far region of small nodes, and loses one of the two.
-async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Vec<NodeId>) {
-    let mut fleet = Fleet::founded(RepairConfig::default()).await;
-    fleet.join(N2).await;
-    let small = Vec::from_iter((11..).map(NodeId).take(rooms.len()));
-    for (node, room) in small.iter().zip(rooms) {
-        fleet.set_capacity(*node, ByteLen(room * LEN));
-        fleet.join_in("far", *node).await;
-        fleet.wait_until_settled().await;
-    }
-    let blobs = fleet.add_placed_blobs(&["r"]).await;
-    fleet.kill(N2);
-    fleet.set_state(N2, NodeState::Lost);
-    tokio::time::sleep(Duration::from_secs(120)).await;
-    (fleet, blobs, small)
-}
-
-async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
-    fleet.set_state(node, NodeState::Draining);
-    let mut views = fleet.world().views.clone();
-    let drained = views.wait_until(|view| view.cluster.has_handed_over(view.cluster.get(node).unwrap()));
-    tokio::time::timeout(Duration::from_secs(600), drained).await.is_ok()
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drain_costs_no_second_copy() {
-    for rooms in [&[20, 20, 20, 20][..], &[100, 100, 5], &[20, 20, 20, 30]] {
-        let (fleet, blobs, small) = lose_node_beside_small_region(rooms).await;
-        let (leaving, mut held, mut unmoved) = (*small.last().unwrap(), Vec::new(), Vec::new());
-        for digest in &blobs {
-            held.extend(fleet.holders(digest).await.contains(&leaving).then_some(digest));
-        }
-        let is_drained = is_drained_in_time(&fleet, leaving).await;
-        for digest in held {
-            let staying = fleet.holders(digest).await.into_iter().filter(|node| ![leaving, N2].contains(node));
-            unmoved.extend((staying.count() < 2).then_some(digest));
-        }
-        assert_eq!(is_drained, unmoved.is_empty(), "{rooms:?}: {unmoved:?}");
-        // The nodes race for the spare room, so sometimes more second copies must move to a node than its disk takes.
-        for digest in unmoved {
-            let head = fleet.world().views.load().cluster.map.owners("far", blob_key(digest), 1).as_slice()[0];
-            let room = rooms[small.iter().position(|node| *node == head).unwrap()];
-            assert_eq!(fleet.node(head).blobs.usage().blobs, room, "{rooms:?}: {digest} must find no room");
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no_room() {
-    let (fleet, ..) = lose_node_beside_small_region(&[20, 20]).await;
-    assert!(!is_drained_in_time(&fleet, N1).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_region_head_stores_no_spare_copy_for_a_neighbour_with_more_room() {
-    let (fleet, _, small) = lose_node_beside_small_region(&[10, 100]).await;
-    assert_eq!(Vec::from_iter(small.iter().map(|node| fleet.node(*node).blobs.usage().blobs)), [8, 60]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,6 +53,14 @@ pub fn replica_requirement(
     }
 }
 
+/// Returns whether `region` must keep the blob only because its homes have too few nodes.
+pub fn stands_in(map: &ClusterMap, bucket: Option<&BucketUse>, region: &str, record: &BlobRecord) -> bool {
+    !record.homes.is_empty()
+        && !record.homes.iter().any(|home| home == region)
+        && !is_recovery_region(map, region)
+        && replica_requirement(map, bucket, region, record) == ReplicaRequirement::Durable
+}
+
 /// Returns whether a node of `region` asks for the bucket, so that the region's disks are a cache of it.
 pub fn uses_bucket(map: &ClusterMap, bucket: Option<&BucketUse>, region: &str) -> bool {
     bucket.is_some_and(|bucket| bucket.nodes.iter().any(|node| map.region_of(*node) == Some(region)))

@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{Transfer, keepers};
+use crate::{Transfer, keepers, stands_in};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
@@ -205,12 +205,18 @@ impl Transfer {
     /// Makes sure that a durable blob does not need the disk of this draining node, and returns whether that is so.
     ///
     /// If its keepers are full or silent, other active nodes take copies in their place. No node gives up a durable
-    /// blob before its keepers have verified theirs.
+    /// blob before its keepers have verified theirs. A region that stands in for the blob's homes is not asked, because
+    /// it limits the room for such copies.
     pub async fn hand_over(&self, digest: &Digest, len: ByteLen) -> bool {
         if self.is_intact_elsewhere(digest).await {
             return true;
         }
-        let copies = self.reach_write_quorum(digest, len).await.ok().flatten().unwrap_or_default();
+        let may_take = |region: &str| {
+            let view = self.core.cluster.view.load();
+            let record = view.tables().blob(digest).ok().flatten();
+            !record.is_some_and(|record| stands_in(&view.cluster.map, view.bucket(), region, &record))
+        };
+        let copies = self.copy_away(digest, len, may_take).await;
         let nodes = self.core.cluster.nodes();
         let staying = copies.into_iter().filter(|node| nodes.get(*node).is_some_and(|known| known.weight() > 0));
         let holders: BTreeSet<NodeId> = staying.chain(self.other_keepers(digest)).collect();

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
+use flotilla_placement::RingNode;
 use flotilla_registry::NodeState;
 use flotilla_runtime::{ByteStream, Published};
 use flotilla_state::{BlobRecord, ClusterNode, View};
@@ -140,7 +141,7 @@ impl Transfer {
             return Ok(Some(copies));
         }
         copies.extend(second);
-        let mut others = self.nodes_for_copy(digest, others);
+        let mut others = self.nodes_for_copy(digest, others, |_| true);
         others.retain(|node| !copies.contains(node));
         // Try to make one extra copy if this node is being drained. It may be removed from the cluster at any moment,
         // and its own copy would then be gone.
@@ -173,11 +174,24 @@ impl Transfer {
     /// Returns the node that should get the second copy of an upload whose digest is not known yet.
     pub fn second_node(&self) -> Option<NodeId> {
         let any_digest = Digest::Sha256(self.core.host.entropy.bytes());
-        self.nodes_for_copy(&any_digest, Vec::new()).first().copied()
+        self.nodes_for_copy(&any_digest, Vec::new(), |_| true).first().copied()
+    }
+
+    /// Has two other nodes store this node's blob, and returns those that do. Of the other regions, only those that
+    /// `may_take` it are asked.
+    pub(super) async fn copy_away(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        may_take: impl Fn(&str) -> bool,
+    ) -> Vec<NodeId> {
+        let holders = vec![self.core.cluster.node];
+        let request = StoreCopyRequest { digest: *digest, len, holders, with_owners: false, rate_limit: None };
+        self.copy_to_first(self.nodes_for_copy(digest, Vec::new(), may_take), WRITE_QUORUM, &request).await
     }
 
     /// Returns the other nodes to ask for a copy, best first. The list begins with `others`, which have the blob.
-    fn nodes_for_copy(&self, digest: &Digest, mut others: Vec<NodeId>) -> Vec<NodeId> {
+    fn nodes_for_copy(&self, digest: &Digest, mut others: Vec<NodeId>, may_take: impl Fn(&str) -> bool) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         // A node with disk trouble is the last resort. Its disk may be only slow, or it may be able to make room.
         let map = cluster.nodes().map.clone();
@@ -189,7 +203,7 @@ impl Transfer {
         let is_only_owner = rest().all(|node| node.weight == 0);
         let shareless = rest().map(|node| node.id).filter(|node| is_only_owner && !self.is_joining(*node));
         let near = cluster.other_candidates(digest).into_iter().chain(troubled);
-        for node in near.chain(shareless).chain(self.remote_nodes()) {
+        for node in near.chain(shareless).chain(self.remote_nodes(digest, may_take)) {
             if !others.contains(&node) {
                 others.push(node);
             }
@@ -359,15 +373,21 @@ impl Transfer {
         Ok(true)
     }
 
-    /// Returns the nodes of other regions, nearest first.
-    fn remote_nodes(&self) -> Vec<NodeId> {
+    /// Returns the nodes of the other regions that `may_take` the blob. The nearest region comes first, in the order of
+    /// its ring. A copy there is thus one that the region may have to keep anyway, and no single node gets them all.
+    fn remote_nodes(&self, digest: &Digest, may_take: impl Fn(&str) -> bool) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         let (nodes, health) = (cluster.nodes(), cluster.health.load());
-        let all = nodes.map.nodes().iter().map(|node| node.id);
-        let stays = |node: &NodeId| !nodes.get(*node).is_some_and(ClusterNode::is_draining);
-        let mut elsewhere: Vec<NodeId> = all.filter(|node| !cluster.is_in_region(*node)).filter(stays).collect();
-        elsewhere.sort_by_key(|node| (health.rtt(*node), *node));
-        elsewhere
+        let stays = |node: &&RingNode| !nodes.get(node.id).is_some_and(ClusterNode::is_draining);
+        let is_remote = |node: &&RingNode| !cluster.is_in_region(node.id) && may_take(&node.region);
+        let mut remote = Vec::from_iter(nodes.map.nodes().iter().filter(is_remote).filter(stays));
+        remote.sort_by_cached_key(|node| {
+            let rtt = nodes.map.ring_members(&node.region).iter().map(|member| health.rtt(member.id)).min();
+            let ring = nodes.map.candidates(&node.region, blob_key(digest), MAX_CANDIDATES);
+            let rank = ring.iter().position(|candidate| candidate == node.id);
+            (rank.is_none(), rtt, &node.region, rank, node.id)
+        });
+        remote.into_iter().map(|node| node.id).collect()
     }
 
     pub(crate) fn mount_store_copy(self: &Arc<Self>, router: flotilla_peer::Router) -> flotilla_peer::Router {

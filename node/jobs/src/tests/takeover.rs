@@ -1,0 +1,140 @@
+//! Tests how much room a region gives to the blobs of another one that has fewer than two nodes left.
+
+use flotilla_oci::Digest;
+use flotilla_state::{Op, PushBlob};
+use flotilla_transfer::blob_key;
+
+use super::{membership::FAR, *};
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
+    for (far, bandwidth) in [(1, None), (1, Some(100 * LEN)), (2, Some(4 * LEN))] {
+        let mut fleet = Fleet::founded(RepairConfig::default()).await;
+        bandwidth.into_iter().for_each(|rate| fleet.set_bandwidth(ByteLen(rate)));
+        FAR.into_iter().for_each(|node| fleet.set_capacity(node, ByteLen(10 * LEN)));
+        for (region, node) in [("r", N2)].into_iter().chain(FAR.map(|node| ("far", node))).take(1 + far) {
+            fleet.join_in(region, node).await;
+            fleet.wait_until_settled().await;
+        }
+        fleet.add_placed_blobs(&["r"]).await;
+        fleet.kill(N2);
+        fleet.set_state(N2, NodeState::Lost);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        for node in &FAR[..far] {
+            assert_eq!(fleet.node(*node).blobs.usage().blobs, 8, "{bandwidth:?}");
+            assert!(!fleet.node(*node).waits_for_copies().await, "{bandwidth:?}");
+        }
+    }
+}
+
+/// Starts two nodes with pushed blobs, and a far region of small nodes.
+async fn beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Vec<NodeId>) {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.join(N2).await;
+    let small = Vec::from_iter((11..).map(NodeId).take(rooms.len()));
+    for (node, room) in small.iter().zip(rooms) {
+        fleet.set_capacity(*node, ByteLen(room * LEN));
+        fleet.join_in("far", *node).await;
+        fleet.wait_until_settled().await;
+    }
+    let blobs = fleet.add_placed_blobs(&["r"]).await;
+    (fleet, blobs, small)
+}
+
+fn stored(fleet: &Fleet, nodes: &[NodeId]) -> Vec<u64> {
+    Vec::from_iter(nodes.iter().map(|node| fleet.node(*node).blobs.usage().blobs))
+}
+
+async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Vec<NodeId>) {
+    let (fleet, blobs, small) = beside_small_region(rooms).await;
+    fleet.kill(N2);
+    fleet.set_state(N2, NodeState::Lost);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    (fleet, blobs, small)
+}
+
+async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
+    fleet.set_state(node, NodeState::Draining);
+    let mut views = fleet.world().views.clone();
+    let drained = views.wait_until(|view| view.cluster.has_handed_over(view.cluster.get(node).unwrap()));
+    tokio::time::timeout(Duration::from_secs(600), drained).await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drain_costs_no_second_copy() {
+    for rooms in [&[20, 20, 20, 20][..], &[100, 100, 5], &[20, 20, 20, 30]] {
+        let (fleet, blobs, small) = lose_node_beside_small_region(rooms).await;
+        let (leaving, mut held, mut unmoved) = (*small.last().unwrap(), Vec::new(), Vec::new());
+        for digest in &blobs {
+            held.extend(fleet.holders(digest).await.contains(&leaving).then_some(digest));
+        }
+        let is_drained = is_drained_in_time(&fleet, leaving).await;
+        for digest in held {
+            let staying = fleet.holders(digest).await.into_iter().filter(|node| ![leaving, N2].contains(node));
+            unmoved.extend((staying.count() < 2).then_some(digest));
+        }
+        assert_eq!(is_drained, unmoved.is_empty(), "{rooms:?}: {unmoved:?}");
+        // The nodes race for the spare room, so sometimes more second copies must move to a node than its disk takes.
+        for digest in unmoved {
+            let head = fleet.world().views.load().cluster.map.owners("far", blob_key(digest), 1).as_slice()[0];
+            let room = rooms[small.iter().position(|node| *node == head).unwrap()];
+            assert_eq!(fleet.node(head).blobs.usage().blobs, room, "{rooms:?}: {digest} must find no room");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no_room() {
+    let (fleet, ..) = lose_node_beside_small_region(&[20, 20]).await;
+    assert!(!is_drained_in_time(&fleet, N1).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_head_stores_no_spare_copy_for_a_neighbour_with_more_room() {
+    let (fleet, _, small) = lose_node_beside_small_region(&[10, 100]).await;
+    assert_eq!(stored(&fleet, &small), [8, 60]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_copies_get_the_room_first_however_a_node_leaves() {
+    for state in [NodeState::Lost, NodeState::Draining, NodeState::Removed] {
+        let (fleet, blobs, small) = beside_small_region(&[40; 3]).await;
+        if state == NodeState::Draining {
+            assert!(is_drained_in_time(&fleet, N2).await);
+        } else {
+            fleet.kill(N2);
+            fleet.set_state(N2, state);
+        }
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        for digest in &blobs {
+            assert!(fleet.holders(digest).await.iter().any(|node| small.contains(node)), "{state:?}: {digest}");
+        }
+        assert_eq!(stored(&fleet, &small), [32; 3], "{state:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_instead_of_filling_another_region_and_a_removal_does_not() {
+    let (fleet, _, small) = beside_small_region(&[20; 2]).await;
+    assert!(!is_drained_in_time(&fleet, N2).await);
+    assert_eq!(stored(&fleet, &small), [16; 2]);
+    fleet.kill(N2);
+    fleet.set_state(N2, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(stored(&fleet, &small), [20; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushes_beside_a_lost_node_take_one_copy_from_a_region_without_spare_room() {
+    let (mut fleet, _, small) = lose_node_beside_small_region(&[50; 3]).await;
+    assert_eq!(stored(&fleet, &small), [40; 3]);
+    for digest in fleet.add_cached_blobs(N1, 9).await {
+        let copies = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap().unwrap();
+        let Op::PushBlob(push) = fleet.push_in("r", digest, N1) else { unreachable!() };
+        fleet.run(Op::PushBlob(Box::new(PushBlob { copies, ..*push })));
+    }
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    let stored = stored(&fleet, &small);
+    assert_eq!(stored.iter().sum::<u64>(), 3 * 40 + 9, "{stored:?}");
+    assert!(stored.iter().all(|blobs| *blobs < 49), "one node must not take all second copies: {stored:?}");
+}
