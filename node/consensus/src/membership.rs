@@ -278,11 +278,11 @@ impl MembershipManager {
             let member = node.member.as_ref();
             let region = recovery.sync.then_some(node.record.region.as_str());
             let is_frozen = recovery.requires_dr_regions()
-                && member.is_some_and(|member| member.dr)
+                && node.is_marked_for_recovery()
                 && !leader_state.recovery_quorum.may_change(region, applied, entries_on);
             let is_one_of_three = recovery.requires_dr_regions() && leader_state.recovery_quorum.has_three(region);
-            let is_kept =
-                (is_frozen || is_one_of_three) && node.is_for_recovery() && !voters.iter().any(|set| set.contains(&id));
+            let is_counted = view.cluster.is_for_recovery(id);
+            let is_kept = (is_frozen || is_one_of_three) && is_counted && !voters.iter().any(|set| set.contains(&id));
             let maintenance_until = member.and_then(|member| member.maintenance_until);
             let in_maintenance = maintenance_until.is_some_and(|until| now < until);
             NodeInfo {
@@ -291,8 +291,8 @@ impl MembershipManager {
                 region: node.record.region.clone(),
                 zone: node.record.zone.clone(),
                 is_home: node.record.region == view.settings.home_region,
-                dr: member.is_some_and(|member| member.dr),
-                must_wait: is_frozen,
+                dr: node.is_marked_for_recovery(),
+                must_wait: is_frozen && !is_counted,
                 // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
                 is_lost: !in_maintenance && !is_kept && is_overdue && group.contains(&id),

@@ -17,6 +17,9 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, ClusterNode>,
     /// The lost nodes that may resume. It changes only together with a node's record.
     pub resumable: BTreeSet<NodeId>,
+    /// The joining nodes that were disaster recovery nodes under their former ids. It changes only together with a
+    /// node's record.
+    pub rejoining_for_recovery: BTreeSet<NodeId>,
     /// The times at which nodes were removed or replaced. A node that has rejoined still has its files, so it has no
     /// entry. The map changes only together with a node's record.
     pub departures: BTreeMap<NodeId, Timestamp>,
@@ -75,8 +78,9 @@ impl Cluster {
     /// Like [`Cluster::missing`], but includes a recovery node whose name an ordinary node has taken. Its disk is not
     /// expected back, but only its removal shows that the operator has given up the recovery copies.
     pub fn unreplaced(&self) -> impl Iterator<Item = &ClusterNode> {
-        let is_marked = |node: &ClusterNode| node.member.as_ref().is_some_and(|member| member.dr);
-        self.lost_without_successor(move |lost, namesake| is_marked(namesake) || !is_marked(lost))
+        self.lost_without_successor(|lost, namesake| {
+            namesake.is_marked_for_recovery() || !lost.is_marked_for_recovery()
+        })
     }
 
     fn lost_without_successor(
@@ -106,9 +110,15 @@ impl Cluster {
         node.is_draining() && (has_confirmed || self.is_placed(None))
     }
 
-    /// Returns the active and draining nodes that are marked as disaster recovery nodes.
+    /// Returns the disaster recovery nodes, which `dr.fence` and `dr.sync` wait for. A marked node counts once it has
+    /// caught up. It still counts while it rejoins, or a disk's rollback would lift both settings.
     pub fn for_recovery(&self) -> impl Iterator<Item = &ClusterNode> {
-        self.nodes.values().filter(|node| node.is_for_recovery())
+        self.nodes.values().filter(|node| self.is_for_recovery(node.id()))
+    }
+
+    pub fn is_for_recovery(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|known| known.takes_part() && known.is_marked_for_recovery())
+            || self.rejoining_for_recovery.contains(&node)
     }
 
     /// Returns the active nodes of `region`, or of all regions.
@@ -147,10 +157,9 @@ impl ClusterNode {
         matches!(self.record.state, NodeState::Active | NodeState::Draining)
     }
 
-    /// Returns whether the node is marked as a disaster recovery node, and is active or draining. A joining node does
-    /// not count, because it has not caught up yet.
-    pub fn is_for_recovery(&self) -> bool {
-        self.takes_part() && self.member.as_ref().is_some_and(|member| member.dr)
+    /// Returns whether the node has joined with `node.dr`.
+    pub fn is_marked_for_recovery(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.dr)
     }
 
     /// Returns the node's weight, which sets its share of the hash ring. Only an active node has a weight above 0. Its
@@ -174,7 +183,7 @@ impl ClusterNode {
             region: self.record.region.clone(),
             zone: self.record.zone.clone(),
             weight: self.weight(),
-            dr: self.member.as_ref().is_some_and(|member| member.dr),
+            dr: self.is_marked_for_recovery(),
         }
     }
 }

@@ -324,6 +324,7 @@ pub(crate) const KEY_PROMOTION: &[u8] = b"promotion";
 pub(crate) const KEY_RESUMABLE: &[u8] = b"resumable";
 pub(crate) const KEY_DEPARTURES: &[u8] = b"departures";
 pub(crate) const KEY_DRAINS: &[u8] = b"drains";
+pub(crate) const KEY_REJOINING: &[u8] = b"rejoining";
 pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";

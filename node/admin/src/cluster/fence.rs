@@ -10,7 +10,7 @@ use flotilla_registry::{
     document::{DocumentId, Recovery},
 };
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{ClusterNode, Op, Outcome, View};
+use flotilla_state::{Op, Outcome, View};
 
 use super::{DisasterRecovery, NodeView};
 
@@ -127,7 +127,7 @@ impl DisasterRecovery {
 /// Describes the danger of removing a recovery node while most of them are silent. They could agree on a promotion, and
 /// would trust that the fence has stopped this side.
 pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView) -> Option<&'static str> {
-    let is_for_recovery = |node: &&NodeView| view.cluster.for_recovery().any(|other| other.id() == node.record.id);
+    let is_for_recovery = |node: &&NodeView| view.cluster.is_for_recovery(node.record.id);
     let (silent, heard): (Vec<_>, Vec<_>) = nodes.iter().filter(is_for_recovery).partition(|node| node.suspect);
     (view.recovery().lease.is_some() && is_for_recovery(&node) && silent.len() > heard.len())
         .then_some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
@@ -136,7 +136,7 @@ pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView
 /// Returns whether `--fence` or `--sync` would protect less without the silent `node`, because too few recovery nodes
 /// answer in its place.
 pub(super) fn is_waited_for(view: &View, nodes: &[NodeView], node: &NodeView) -> bool {
-    let is_for_recovery = view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery);
+    let is_for_recovery = view.cluster.is_for_recovery(node.record.id);
     danger_of_removal(view, nodes, node).is_some()
         || is_for_recovery && short_regions(view, nodes).contains_key(node.record.region.as_str())
 }
@@ -144,7 +144,7 @@ pub(super) fn is_waited_for(view: &View, nodes: &[NodeView], node: &NodeView) ->
 /// Returns the recovery regions that `--sync` waits for in vain, each with its numbers of all and of reachable nodes.
 fn short_regions<'a>(view: &View, nodes: &'a [NodeView]) -> BTreeMap<&'a str, (usize, usize)> {
     let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    for node in nodes.iter().filter(|node| view.cluster.get(node.record.id).is_some_and(ClusterNode::is_for_recovery)) {
+    for node in nodes.iter().filter(|node| view.cluster.is_for_recovery(node.record.id)) {
         let (all, reachable) = regions.entry(&node.record.region).or_default();
         *all += 1;
         *reachable += usize::from(!node.suspect);
@@ -171,7 +171,7 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
              with `flotilla dr update`"
                 .to_owned(),
         );
-    } else if recovery.sync && view.cluster.for_recovery().all(|node| node.weight() == 0) {
+    } else if recovery.sync && view.cluster.for_recovery().all(|node| node.takes_part() && node.weight() == 0) {
         let text = "no disaster recovery node stores blobs any more, so `--sync` does not protect them: add one, or turn \
                     it off with `flotilla dr update`";
         warnings.push(text.to_owned());

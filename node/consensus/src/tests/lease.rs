@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_base::NodeId;
-use flotilla_registry::{document::Recovery, repository::RepositorySettings};
+use flotilla_registry::{Member, NodeRecord, NodeState, document::Recovery, repository::RepositorySettings};
 use flotilla_state::{ClusterNode, Op, View};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -221,4 +221,23 @@ async fn any_two_of_three_recovery_nodes_suffice_after_long_absences() {
     let leader = group.leader().await;
     assert_eq!(leader.view().load().cluster.for_recovery().count(), 3);
     assert_eq!(create(&leader, "bb").await, Err(NO_LEASE));
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_keep_waiting_for_a_recovery_node_that_dies_while_it_rejoins() {
+    let synced = Recovery { sync: true, ..Recovery::default() };
+    for (recovery, refusal) in [(LEASED, DisasterRecoveryError::Unheard), (synced, DisasterRecoveryError::Behind)] {
+        let mut group = two_regions(recovery).await;
+        let leader = group.leader().await;
+        for n in [5, 6] {
+            leader.propose(&root(), None, Op::SetNodeState { node: id(n), state: NodeState::Removed }).await.unwrap();
+        }
+        group.kill(id(4)).await;
+        let old = leader.view().load().cluster.nodes[&id(4)].clone();
+        let record = Box::new(NodeRecord { id: id(14), ..old.record });
+        let member = Box::new(Member { node: id(14), ..old.member.unwrap() });
+        leader.propose(&root(), None, Op::Rejoin { old: id(4), record, member }).await.unwrap();
+        tokio::time::sleep(3 * LONG_TIMEOUT).await;
+        assert_eq!(create(&leader, "aa").await, Err(ProposeError::DisasterRecovery(refusal)));
+    }
 }

@@ -227,7 +227,8 @@ impl SettlingIn {
         let Some(voters) = self.consensus.settled_voters() else { return false };
         // Recovery nodes get votes while they have some, as after a promotion.
         let all_may_vote = cluster.for_recovery().any(|node| voters.contains(&node.id()));
-        let can_vote = |node: &&ClusterNode| (all_may_vote || !node.is_for_recovery()) && !health.is_suspect(node.id());
+        let can_vote =
+            |node: &&ClusterNode| (all_may_vote || !node.is_marked_for_recovery()) && !health.is_suspect(node.id());
         let candidates = cluster.active(None).filter(can_vote).count();
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
         // A node that has just started suspects nobody yet.

@@ -2,9 +2,13 @@
 //! pulled.
 
 use flotilla_oci::{Digest, Name};
-use flotilla_state::{Op, PushBlob};
+use flotilla_registry::{Member, NodeRecord};
+use flotilla_state::{Join, Op, PushBlob};
 
-use super::*;
+use super::{
+    world::{member, record},
+    *,
+};
 
 const N4: NodeId = NodeId(4);
 
@@ -103,4 +107,17 @@ async fn repair_copies_blobs_from_another_region_despite_a_bandwidth_limit() {
         assert!(holders.contains(&N3) && holders.contains(&N4), "{holders:?}");
     }
     fleet.assert_no_upstream_was_asked();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_region_confirms_no_blobs_while_its_only_node_rejoins() {
+    let (mut fleet, new) = (Fleet::founded(RepairConfig::default()).await, NodeId(12));
+    let blobs = [(fleet.add_cached_blobs(N1, 1).await[0], ByteLen(LEN))];
+    let marked = Member { dr: true, ..member(N2) };
+    fleet.run(Op::Join(Box::new(Join { token: Some([1; 32]), record: record(N2, "dr"), member: marked.clone() })));
+    assert!(fleet.node(N1).transfer.sync_regions(&blobs).await, "a new recovery node must hold up no push");
+    fleet.set_state(N2, NodeState::Active);
+    let record = Box::new(NodeRecord { id: new, ..record(N2, "dr") });
+    fleet.run(Op::Rejoin { old: N2, record, member: Box::new(Member { node: new, ..marked }) });
+    assert!(!fleet.node(N1).transfer.sync_regions(&blobs).await);
 }

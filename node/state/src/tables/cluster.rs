@@ -8,8 +8,8 @@ use super::Tables;
 use crate::{
     Authority, Cluster, ClusterNode, DesiredVoters, JoinRequest, JoinToken, Promotion,
     format::{
-        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_DRAINS, KEY_PROMOTION, KEY_RESUMABLE, KEY_VOTERS,
-        MEMBERS, META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
+        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_DRAINS, KEY_PROMOTION, KEY_REJOINING,
+        KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
     },
 };
 
@@ -63,6 +63,10 @@ impl Tables<'_> {
         Ok(self.row(META, KEY_DRAINS)?.unwrap_or_default())
     }
 
+    pub(crate) fn rejoining_for_recovery(&self) -> Result<BTreeSet<NodeId>, StoreError> {
+        Ok(self.row(META, KEY_REJOINING)?.unwrap_or_default())
+    }
+
     pub(crate) fn departures(&self) -> Result<BTreeMap<NodeId, Timestamp>, StoreError> {
         Ok(self.row(META, KEY_DEPARTURES)?.unwrap_or_default())
     }
@@ -77,7 +81,16 @@ impl Tables<'_> {
         let nodes = self.cluster_nodes()?;
         let map = self.cluster_map(&before.map, &nodes)?;
         let (voters, resumable) = (self.desired_voters()?, self.resumable()?);
-        Ok(Cluster { nodes, resumable, departures: self.departures()?, map, voters, authorities: self.authorities()? })
+        let (rejoining_for_recovery, departures) = (self.rejoining_for_recovery()?, self.departures()?);
+        Ok(Cluster {
+            nodes,
+            resumable,
+            rejoining_for_recovery,
+            departures,
+            map,
+            voters,
+            authorities: self.authorities()?,
+        })
     }
 
     pub(crate) fn cluster_nodes(&self) -> Result<BTreeMap<NodeId, ClusterNode>, StoreError> {

@@ -107,8 +107,49 @@ fn a_drain_goes_on_when_its_node_resumes_from_level_26_on() {
 fn a_drain_goes_on_under_a_new_id() {
     let mut world = with_lost_draining_node(MAX_LEVEL);
     world.ok(Op::Promote(Box::new(promotion(2, 3))));
-    let (record, member) = (NodeRecord { name: "n2".into(), ..node(12) }, Member { spki: [2; 32], ..member(12) });
-    world.ok(Op::Rejoin { old: LOST, record: Box::new(record), member: Box::new(member) });
+    rejoin(&mut world, 2, 12);
     world.set_node_state(12, Active).unwrap();
     assert_eq!(world.cluster().nodes[&NodeId(12)].record.state, Draining);
+}
+
+fn rejoin(world: &mut World, old: u64, new: u64) {
+    let (record, member) = (NodeRecord { name: "n2".into(), ..node(new) }, Member { spki: [2; 32], ..member(new) });
+    world.ok(Op::Rejoin { old: NodeId(old), record: Box::new(record), member: Box::new(member) });
+}
+
+fn for_recovery(world: &World) -> Vec<u64> {
+    world.cluster().for_recovery().map(|node| node.id().0).collect()
+}
+
+fn with_recovery_node(level: u16) -> World {
+    let mut world = World::with_join_token_at(level);
+    world.ok(Op::Join(Box::new(Join { member: Member { dr: true, ..member(2) }, ..join(2, 1) })));
+    assert!(for_recovery(&world).is_empty(), "a new node must not count before it has caught up");
+    world.set_node_state(2, Active).unwrap();
+    world
+}
+
+#[test]
+fn a_recovery_node_counts_while_it_rejoins_from_level_34_on() {
+    for (level, expected) in [(33, &[][..]), (34, &[22])] {
+        let mut world = with_recovery_node(level);
+        rejoin(&mut world, 2, 12);
+        rejoin(&mut world, 12, 22);
+        assert_eq!(for_recovery(&world), expected);
+    }
+}
+
+#[test]
+fn a_rejoining_recovery_node_stops_counting_as_an_active_one_does() {
+    let state = |state| Op::SetNodeState { node: NodeId(12), state };
+    for end in [state(Lost), state(Removed), Op::Promote(Box::new(promotion(2, 1)))] {
+        let mut world = with_recovery_node(MAX_LEVEL);
+        rejoin(&mut world, 2, 12);
+        world.ok(end);
+        assert!(for_recovery(&world).is_empty());
+    }
+    let mut world = with_recovery_node(MAX_LEVEL);
+    world.set_node_state(2, Lost).unwrap();
+    rejoin(&mut world, 2, 12);
+    assert!(for_recovery(&world).is_empty(), "a lost node must not count before it has caught up");
 }

@@ -37,6 +37,11 @@ impl Transfer {
     pub async fn sync_regions(&self, blobs: &[(Digest, ByteLen)]) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
+        // A rejoining node is not on the ring, so it can take no copy.
+        let mut rejoining = nodes.for_recovery().filter(|node| !node.takes_part());
+        if rejoining.any(|node| nodes.map.ring_members(&node.record.region).len() < COPIES) {
+            return false;
+        }
         let regions: Vec<&str> = nodes.map.regions().filter(|region| is_recovery_region(&nodes.map, region)).collect();
         if regions.is_empty() {
             return true;

@@ -173,6 +173,8 @@ impl Applier<'_, '_> {
         }
         self.check_new_node(&record, &member, Some(old))?;
         let mut replaced = ClusterNode { record: stored, member: self.tables().member(old)? };
+        let was_for_recovery = replaced.takes_part() && replaced.is_marked_for_recovery()
+            || self.tables().rejoining_for_recovery()?.contains(&old);
         replaced.record.state = NodeState::Removed;
         let (weight, dr) =
             replaced.member.as_ref().map_or((member.weight, member.dr), |stored| (stored.weight, stored.dr));
@@ -184,6 +186,7 @@ impl Applier<'_, '_> {
         self.record_drain(old, false)?;
         let joined = self.admit(record, Member { weight, dr, ..member })?;
         self.record_drain(new, was_draining)?;
+        self.record_rejoining(new, was_for_recovery && self.meta.keeps_rejoining_recovery_nodes())?;
         Ok(joined)
     }
 

@@ -13,7 +13,9 @@ use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use crate::{
     ClusterNode, DesiredVoters, Outcome,
     apply::{Applier, OpError},
-    format::{KEY_DEPARTURES, KEY_DRAINS, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key},
+    format::{
+        KEY_DEPARTURES, KEY_DRAINS, KEY_REJOINING, KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, VOTERS, node_key,
+    },
 };
 
 /// Maximum number of Raft voters. A cluster normally has 1, 3 or 5. The limit is higher to leave room while voters are
@@ -90,6 +92,12 @@ impl Applier<'_, '_> {
         self.put(META, KEY_DRAINS.to_vec(), &after)
     }
 
+    pub(super) fn record_rejoining(&mut self, id: NodeId, is_for_recovery: bool) -> Result<(), StoreError> {
+        let mut nodes = self.tables().rejoining_for_recovery()?;
+        let is_changed = if is_for_recovery { nodes.insert(id) } else { nodes.remove(&id) };
+        if is_changed { self.put(META, KEY_REJOINING.to_vec(), &nodes) } else { Ok(()) }
+    }
+
     /// Records that a node has left with its files, unless that is already known.
     pub(super) fn record_departure(&mut self, id: NodeId) -> Result<(), StoreError> {
         if !self.meta.remembers_removals() {
@@ -119,6 +127,9 @@ impl Applier<'_, '_> {
         self.change_ring(ring)?;
         if node.record.state.is_gone() {
             self.forget_replies(node.id())?;
+        }
+        if node.record.state != NodeState::Joining {
+            self.record_rejoining(node.id(), false)?;
         }
         if node.record.state != NodeState::Lost {
             self.end_resumable(|id| id == node.id())?;

@@ -36,6 +36,9 @@ impl Applier<'_, '_> {
         // The log of any other node may have void entries.
         self.end_resumable(|_| true)?;
         self.record_drain(id, false)?;
+        for rejoining in self.tables().rejoining_for_recovery()? {
+            self.record_rejoining(rejoining, false)?;
+        }
         let member = member.map(|member| Member { weight: member.weight.max(1), maintenance_until: None, ..member });
         let survivor = ClusterNode { record: NodeRecord { state: NodeState::Active, ..record }, member };
         self.put(NODES, node_key(id), &survivor.record)?;
