@@ -79,6 +79,23 @@ fn a_lost_node_that_starts_again_is_ready_only_with_its_second_copies() {
     assert!(pushed.blobs.iter().all(is_held), "a ready node lacks a blob that has one other copy");
 }
 
+#[test]
+fn a_lost_node_that_resumes_without_a_restart_is_unready_until_it_has_its_second_copies() {
+    let config = "[raft]\nlost_after_seconds = 3\n[repair]\nbytes_per_second = 1048576\nconcurrent = 1";
+    let cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).config(config).shaped(656));
+    let pushed = Image::oci(656, &[MIB; 6]);
+    wait_until_settled_in(&cluster, 1);
+    cluster.shaper().isolate(cluster.link(1));
+    wait_until_lost(&cluster, 0, 1);
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &pushed);
+    cluster.shaper().heal();
+    let is_ready = || cluster.client(1).get("/readyz").status == 200;
+    wait_for("it to be unready", WAIT_TIMEOUT, || !is_ready());
+    wait_for("it to be ready", WAIT_TIMEOUT, is_ready);
+    let is_held = |blob| blob_file_in(cluster.node(1).folder(), blob).exists();
+    assert!(pushed.blobs.iter().all(is_held), "a ready node lacks a blob that has one other copy");
+}
+
 /// A snapshot can hold a blob's record without its file.
 #[test]
 fn a_node_waits_for_a_blob_whose_record_it_already_had() {

@@ -120,7 +120,35 @@ impl SettlingIn {
         if self.local.is_checking_missed_blobs() {
             self.wait_for_second_copies(started_at).await;
         }
+        while self.wait_after_resuming().await.is_some() {}
         pending().await
+    }
+
+    /// Waits until this node has been lost and has resumed, and then for its second copies. It stays ready unless a
+    /// neighbour was back before it, because its region has been serving. Returns `None` at shutdown.
+    async fn wait_after_resuming(&self) -> Option<()> {
+        let mut views = self.consensus.view();
+        let since = views.wait_until(|view| !self.is_on_ring(view)).await?.applied;
+        let mut has_neighbour = false;
+        let is_back = |view: &View| {
+            let is_back = self.is_on_ring(view);
+            if !is_back {
+                has_neighbour = self.neighbours(&view.cluster).any(ClusterNode::takes_part);
+            }
+            is_back
+        };
+        views.wait_until(is_back).await?;
+        let report = |must_wait: bool| {
+            let (cluster, health) = (self.cluster(), self.health.load());
+            let is_relieved = has_neighbour && self.neighbours(&cluster).any(|it| serves(it, &health));
+            self.local.set_settling_in((must_wait && is_relieved).then_some(SECOND_COPIES));
+        };
+        self.replicas.watch_second_copies(since, &self.health, report).await;
+        Some(())
+    }
+
+    fn is_on_ring(&self, view: &View) -> bool {
+        view.cluster.get(self.node).is_some_and(ClusterNode::takes_part)
     }
 
     /// Checks the blobs once this node has caught up and is on the ring, which says what it must keep. A node that is
@@ -139,7 +167,7 @@ impl SettlingIn {
             return;
         }
         let mut view = self.consensus.view();
-        let is_placed = |view: &View| view.cluster.get(self.node).is_some_and(ClusterNode::takes_part);
+        let is_placed = |view: &View| self.is_on_ring(view);
         if timeout(PLACEMENT_PATIENCE, view.wait_until(is_placed)).await.is_err() {
             report(false);
         }
@@ -204,8 +232,7 @@ impl SettlingIn {
     /// not count again if it `was_last_resort` a moment ago.
     async fn reason_unless_last_resort(&self, reason: &'static str, was_last_resort: bool) -> Option<&'static str> {
         let (cluster, health) = (self.cluster(), self.health.load());
-        let serves = |neighbour: &ClusterNode| neighbour.takes_part() && !health.is_suspect(neighbour.id());
-        if !self.consensus.is_isolated() || self.neighbours(&cluster).any(serves) {
+        if !self.consensus.is_isolated() || self.neighbours(&cluster).any(|it| serves(it, &health)) {
             return Some(reason);
         }
         let is_harmless = was_last_resort || self.replicas.has_durable_blobs().await;
@@ -243,6 +270,10 @@ impl SettlingIn {
     fn cluster(&self) -> Arc<Cluster> {
         self.consensus.view().load().cluster.clone()
     }
+}
+
+fn serves(node: &ClusterNode, health: &Health) -> bool {
+    node.takes_part() && !health.is_suspect(node.id())
 }
 
 /// Returns whether the node's folder was a member before, under another id.
