@@ -4,11 +4,11 @@ use cluster_tests::{
     Image,
     clients::{ObjectServer, required},
     cluster::Builder,
-    wait_for,
+    wait_for, wait_for_some,
 };
 use serde_json::json;
 
-use super::fixture::{APP, bucket_table, count_blobs, push_through, reconfigure, wait_until_stored};
+use super::fixture::{APP, bucket_table, count_blobs, empty_disk, push_through, reconfigure, wait_until_stored};
 use crate::support::{common::WAIT_TIMEOUT, damage::start_accepting_pushes, runbook::promote_one_of};
 
 #[test]
@@ -39,4 +39,23 @@ fn a_promotion_does_not_make_an_empty_bucket_the_clusters_while_lost_nodes_may_r
     assert!(!has_written());
     cluster.aws(1).flotilla("RemoveNode", &json!({"node": "n1"}));
     wait_for("the operator's word to count", WAIT_TIMEOUT, has_written);
+}
+
+#[test]
+fn a_removal_warns_of_blobs_whose_objects_the_bucket_does_not_deliver() {
+    let [Some(right), Some(wrong)] = [(); 2].map(|()| required(ObjectServer::minio(), "minio")) else { return };
+    let builder = Builder::new(crate::FLOTILLA, 3).regions(&["home", "far", "farther"]);
+    let (mut cluster, image) =
+        (start_accepting_pushes(builder.config(&bucket_table(&right))), Image::oci(4401, &[1000]));
+    push_through(&cluster, 0, APP, &image);
+    (0..3).for_each(|node| wait_until_stored(&cluster, node, count_blobs([&image])));
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in [1, 2] {
+        empty_disk(&cluster, node);
+        reconfigure(&cluster, node, &bucket_table(&right), &bucket_table(&wrong));
+        cluster.restart(node);
+    }
+    let remove = || cluster.aws(1).try_flotilla("RemoveNode", &json!({"node": "n1"})).ok();
+    let warnings = wait_for_some("the removal", WAIT_TIMEOUT, remove)["warnings"].to_string();
+    assert!(warnings.contains("'n1' may have the last copies of 2 pushed blobs"), "{warnings}");
 }

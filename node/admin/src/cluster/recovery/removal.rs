@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, count, store::StoreError};
+use flotilla_oci::Digest;
 use flotilla_registry::NodeState;
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::ClusterNode;
@@ -13,6 +14,16 @@ use super::{DisasterRecovery, PAGE_SIZE};
 
 /// How long a removal looks for last copies.
 const SEARCH_TIME: Duration = Duration::from_secs(10);
+/// Number of objects that are read for each page of records. A record alone says only that an object was there once.
+const OBJECTS_PER_PAGE: usize = 16;
+/// How long the bucket may take to deliver them.
+const OBJECT_TIME: Duration = Duration::from_secs(5);
+
+struct NeededBlob {
+    digest: Digest,
+    is_pushed: bool,
+    has_object: bool,
+}
 
 /// The blobs that only one node has. If that node is silent, they are the blobs that no reachable node has.
 #[derive(Default)]
@@ -88,19 +99,23 @@ impl DisasterRecovery {
             let view = self.view.load();
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             (after, found.is_complete) = (page.last().map(|(digest, _)| *digest), page.len() < PAGE_SIZE);
-            let (mut needed, mut are_pushed) = (Vec::new(), Vec::new());
+            let (mut needed, mut blobs) = (Vec::new(), Vec::new());
             for (digest, record) in &page {
-                let is_safe = record.condemned || view.bucket().and(record.intact_object()).is_some();
-                if !is_safe && (record.is_durable() || refetch.is_irreplaceable(&view, digest, record)?) {
+                if !record.condemned && (record.is_durable() || refetch.is_irreplaceable(&view, digest, record)?) {
                     needed.push((*digest, record.size));
-                    are_pushed.push(record.is_durable());
+                    let has_object = view.bucket().and(record.intact_object()).is_some();
+                    blobs.push(NeededBlob { digest: *digest, is_pushed: record.is_durable(), has_object });
                 }
             }
             drop(view);
             let holders = self.transfer.census(&mut answering, &needed).await;
             let alone: &[NodeId] = if answering.contains(&node) { &[node] } else { &[] };
-            for (_, is_pushed) in holders.iter().zip(are_pushed).filter(|(holders, _)| *holders == alone) {
-                *(if is_pushed { &mut found.pushed } else { &mut found.cached }) += 1;
+            let last = Vec::from_iter(blobs.iter().zip(holders).filter(|(_, holders)| holders == alone).map(|it| it.0));
+            let objects = last.iter().filter(|blob| blob.has_object).map(|blob| blob.digest);
+            let sample = Vec::from_iter(objects.take(OBJECTS_PER_PAGE));
+            let is_bucket_failing = self.transfer.are_objects_present(&sample, OBJECT_TIME).await.contains(&false);
+            for blob in last.into_iter().filter(|blob| !blob.has_object || is_bucket_failing) {
+                *(if blob.is_pushed { &mut found.pushed } else { &mut found.cached }) += 1;
             }
             // A page of replaceable blobs causes no request.
             tokio::task::yield_now().await;
