@@ -273,6 +273,9 @@ impl Serve<TakeOver> for Consensus {
         if *self.stopping.borrow() || self.halt.reason().is_some() {
             return Err(Fault::new(FaultKind::Busy, "this node is about to stop"));
         }
+        if self.halt.is_hung() {
+            return Err(Fault::new(FaultKind::Busy, "this node's disk hangs"));
+        }
         let result = self.take_over().await;
         result.map(Answer::head).map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))
     }

@@ -117,3 +117,11 @@ async fn a_leader_whose_disk_hangs_gives_way_and_stands_for_no_election() {
     drop(hang);
     assert_eq!(group.leader().await.node, sick.node);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_disk_hangs_takes_no_leadership_over() {
+    let group = Group::voting(3).await;
+    let (leader, sick) = (group.leader().await, group.follower().await);
+    let _hang = sick.halt.hang();
+    assert!(!leader.leader_client.hand_over_to(&[sick.node].into()).await);
+}
