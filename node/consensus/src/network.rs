@@ -100,15 +100,18 @@ impl MemberClient {
     /// a leader supports no candidate.
     fn must_give_way(&self) -> bool {
         let Some(writer) = self.writer().filter(|_| self.may_vote()) else { return false };
-        let (metrics, contacts) = (writer.raft.metrics(), &self.network.contacts);
-        let now = metrics.borrow_watched();
-        let answers = |node: &&NodeId| **node == writer.node || !contacts.is_failing(**node);
-        let is_short = |voters: &BTreeSet<NodeId>| voters.iter().filter(answers).count() * 2 <= voters.len();
         // The failing voters are still asked, so the heartbeats resume as soon as enough of them answer.
-        writer.halt.is_hung()
-            || writer.check_leadership(&now).is_err()
-                && !contacts.is_failing(self.target)
-                && now.membership_config.membership().get_joint_config().iter().any(is_short)
+        writer.halt.is_hung() || !self.network.contacts.is_failing(self.target) && self.lacks_majority(&writer)
+    }
+
+    /// Returns whether no majority has confirmed this leader lately, and its latest appends have reached none either.
+    fn lacks_majority(&self, writer: &LeaderWriter) -> bool {
+        let metrics = writer.raft.metrics();
+        let now = metrics.borrow_watched();
+        let answers = |node: &&NodeId| **node == writer.node || !self.network.contacts.is_failing(**node);
+        let is_short = |voters: &BTreeSet<NodeId>| voters.iter().filter(answers).count() * 2 <= voters.len();
+        writer.check_leadership(&now).is_err()
+            && now.membership_config.membership().get_joint_config().iter().any(is_short)
     }
 
     async fn heartbeat(
