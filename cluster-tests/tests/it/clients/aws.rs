@@ -3,13 +3,21 @@
 use std::collections::BTreeSet;
 
 use cluster_tests::{
-    Image,
+    Flotilla, Image, Upstream,
     aws::Aws,
     clients::{Python, required, run},
 };
 use serde_json::Value;
 
-use crate::support::common::{APP, client, pull, with_image};
+use crate::support::common::{APP, client, pull, server_with_hub};
+
+/// The scripts expect a server that cannot scan, even on a machine that has Trivy.
+fn with_image(image: &Image) -> (Upstream, Flotilla) {
+    let hub = Upstream::start();
+    hub.put("library/app", "latest", image);
+    let flotilla = server_with_hub(&hub).env("PATH", "/nonexistent").start();
+    (hub, flotilla)
+}
 
 #[test]
 fn the_aws_command_line_manages_a_pull_through_cache() {
