@@ -53,6 +53,14 @@ async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Ve
     (fleet, blobs, small)
 }
 
+/// Pushes a blob of `N1`, unless no second node takes it.
+async fn push_if_copied(fleet: &Fleet, digest: Digest) {
+    if let Some(copies) = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap() {
+        let Op::PushBlob(push) = fleet.push_in("r", digest, N1) else { unreachable!() };
+        fleet.run(Op::PushBlob(Box::new(PushBlob { copies, ..*push })));
+    }
+}
+
 async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
     fleet.set_state(node, NodeState::Draining);
     let mut views = fleet.world().views.clone();
@@ -129,12 +137,30 @@ async fn pushes_beside_a_lost_node_take_one_copy_from_a_region_without_spare_roo
     let (mut fleet, _, small) = lose_node_beside_small_region(&[50; 3]).await;
     assert_eq!(stored(&fleet, &small), [40; 3]);
     for digest in fleet.add_cached_blobs(N1, 9).await {
-        let copies = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap().unwrap();
-        let Op::PushBlob(push) = fleet.push_in("r", digest, N1) else { unreachable!() };
-        fleet.run(Op::PushBlob(Box::new(PushBlob { copies, ..*push })));
+        push_if_copied(&fleet, digest).await;
     }
     tokio::time::sleep(Duration::from_secs(120)).await;
     let stored = stored(&fleet, &small);
     assert_eq!(stored.iter().sum::<u64>(), 3 * 40 + 9, "{stored:?}");
     assert!(stored.iter().all(|blobs| *blobs < 49), "one node must not take all second copies: {stored:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pushes_beside_an_absent_node_stop_at_the_high_watermark_of_another_region() {
+    for (state, expected) in [(NodeState::Active, 90), (NodeState::Lost, 90), (NodeState::Removed, 100)] {
+        let (mut fleet, _, small) = beside_small_region(&[100]).await;
+        fleet.kill(N2);
+        fleet.set_state(N2, state);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        let cached = fleet.add_cached_blobs(small[0], 20).await;
+        // A new blob is not evicted for a few seconds.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        for digest in fleet.add_cached_blobs(N1, 110).await {
+            push_if_copied(&fleet, digest).await;
+        }
+        assert_eq!(stored(&fleet, &small), [expected], "{state:?}");
+        for digest in &cached {
+            assert!(fleet.holders(digest).await.is_empty(), "{state:?}: cached blobs must give way");
+        }
+    }
 }

@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::NodeId;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Peers, Protocol, Serve};
 use flotilla_registry::kms::PublicKey;
@@ -160,7 +160,7 @@ impl SecondCopies {
         });
     }
 
-    async fn run(&self, step: CopyStep, mut body: ByteStream) -> Result<u128, PushError> {
+    async fn run(&self, sender: NodeId, step: CopyStep, mut body: ByteStream) -> Result<u128, PushError> {
         match step {
             CopyStep::Begin { recipients } => Ok(self.blobs.start_upload(recipients).await?.0),
             CopyStep::Cancel { session } => {
@@ -171,6 +171,9 @@ impl SecondCopies {
                 let mut upload = self.blobs.upload(UploadId(session)).await?;
                 if from != upload.len().0 {
                     return Err(PushError::OutOfOrder { at: upload.len() });
+                }
+                if !self.transfer.takes_second_copy(sender, ByteLen(SEGMENT_BYTES)).await.unwrap_or(false) {
+                    return Err(PushError::OneCopy);
                 }
                 while let Some(chunk) = body.chunk().await {
                     upload.write(chunk.map_err(|_| PushError::BodyTruncated)?).await?;
@@ -206,11 +209,11 @@ async fn ask(peers: &Peers, node: NodeId, step: CopyStep, bytes: Option<UploadRe
 impl Serve<CopyUpload> for SecondCopies {
     async fn serve(
         self: Arc<Self>,
-        _: Peer,
+        sender: Peer,
         step: CopyStep,
         body: ByteStream,
     ) -> Result<Answer<Result<u128, PushError>>, Fault> {
-        let outcome = self.blobs.unless_hung(self.run(step, body)).await;
+        let outcome = self.blobs.unless_hung(self.run(sender.node, step, body)).await;
         outcome.map(Answer::head).map_err(|error| Fault::failed(&error))
     }
 }

@@ -404,17 +404,30 @@ async fn until_recorded(view: &Published<View>, digest: &Digest) {
 }
 
 impl Serve<StoreCopy> for Transfer {
-    async fn serve(self: Arc<Self>, _: Peer, request: StoreCopyRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
-        let stored = self.core.blobs.unless_hung(self.store_for_peer(&request)).await;
+    async fn serve(
+        self: Arc<Self>,
+        from: Peer,
+        request: StoreCopyRequest,
+        _: ByteStream,
+    ) -> Result<Answer<bool>, Fault> {
+        let stored = self.core.blobs.unless_hung(self.store_for_peer(from.node, &request)).await;
         stored.map_err(|error| Fault::failed(&error))?
     }
 }
 
 impl Transfer {
-    async fn store_for_peer(&self, request: &StoreCopyRequest) -> Result<Answer<bool>, Fault> {
+    async fn store_for_peer(&self, sender: NodeId, request: &StoreCopyRequest) -> Result<Answer<bool>, Fault> {
         // If this node already has the blob, verify it, because the requester will rely on this copy. A damaged copy is
         // quarantined, and `store_locally` then fetches a new one. It does the same for a locked copy.
         self.verify_briefly(&request.digest).await.map_err(|error| Fault::failed(&error))?;
+        let StoreCopyRequest { digest, len, holders, with_owners, rate_limit } = request;
+        let is_second_copy = !with_owners && rate_limit.is_none() && !holders.is_empty();
+        if is_second_copy
+            && self.core.blobs.indexed_len(digest).is_none()
+            && !self.takes_second_copy(sender, *len).await.map_err(|error| Fault::failed(&error))?
+        {
+            return Err(Fault::new(FaultKind::Full, "this node keeps its remaining room for its own region"));
+        }
         match self.store_locally(request).await {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {
