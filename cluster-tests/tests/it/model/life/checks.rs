@@ -128,8 +128,27 @@ impl World<'_> {
             is_home_whole || (apart.len() <= 1 && self.members.len() >= 3)
         };
         let nodes: Nodes = self.running().into_iter().filter(|node| self.established.contains(node)).collect();
-        let nodes: Nodes = nodes.into_iter().filter(is_in_majority).collect();
+        let nodes: Nodes = nodes.into_iter().filter(is_in_majority).filter(|node| !self.must_wait(*node)).collect();
         pick(&mut self.rng, &nodes)
+    }
+
+    /// Returns whether the node's changes need more recovery nodes than it reaches.
+    fn must_wait(&self, node: usize) -> bool {
+        let recovery_nodes = self.members.iter().filter(|other| self.regions[**other] == Region::Recovery);
+        let (reached, others): (Vec<&usize>, Vec<_>) =
+            recovery_nodes.partition(|other| self.are_connected(node, **other));
+        self.clients.ledger.lock().guard.is_some() && reached.len() <= others.len()
+    }
+
+    pub fn expect_refusals(&mut self) {
+        let (clients, waiting) =
+            (self.clients.clone(), self.running().into_iter().filter(|node| self.must_wait(*node)));
+        for node in waiting {
+            clients.count("checks of ChangesWaitForRecovery");
+            if let Ok(entry) = clients.push(node, PUSHED[0], &clients.layer(100), true) {
+                clients.ledger.lock().report(Promise::ChangesWaitForRecovery, format!("{entry} was acknowledged"));
+            }
+        }
     }
 
     fn reports_absences(&self, asked: usize) -> Attempt {

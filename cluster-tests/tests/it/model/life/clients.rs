@@ -159,12 +159,29 @@ impl Clients {
         });
         self.count(if pushed.is_ok() { "pushes" } else { "pushes that failed" });
         pushed?;
+        self.check_sync(&entry);
         let mut ledger = self.ledger.lock();
         if !ledger.left_behind.contains(&node) && PUSHED.contains(&repository) {
             // The node's disk may have been replaced since it answered, so only a pull shows that it knows the image.
             ledger.entries.insert(entry.id, Entry { known_to: BTreeSet::new(), ..entry.clone() });
         }
         Ok(entry)
+    }
+
+    fn check_sync(&self, entry: &Entry) {
+        if !self.ledger.lock().guard.is_some_and(|guard| guard.syncs) {
+            return;
+        }
+        let machines = Vec::from_iter((0..self.nodes.len()).filter(|node| self.regions[*node] == Region::Recovery));
+        let files = Files::in_folders(&Vec::from_iter(machines.iter().map(|node| self.folders[*node].clone())));
+        // One machine of each region is spare.
+        let wanted = (machines.len() - 1).min(2);
+        self.count("checks of SyncedPushIsThere");
+        if entry.image.blobs.iter().any(|blob| files.holders(blob).len() < wanted) {
+            self.ledger
+                .lock()
+                .report(Promise::SyncedPushIsThere, format!("{entry} lacks copies in the recovery region"));
+        }
     }
 
     /// Pulls the manifest by its tag, and then the blobs.

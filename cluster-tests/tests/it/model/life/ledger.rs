@@ -7,6 +7,8 @@ use std::{
 
 use cluster_tests::Image;
 
+use super::plan::Guard;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Promise {
     /// A node serves a push that it has just acknowledged.
@@ -27,6 +29,10 @@ pub enum Promise {
     AbsenceIsReported,
     /// A region that was called safe serves every acknowledged push by itself.
     SafeRegionHasAll,
+    /// With `--fence` or `--sync`, a node that reaches too few recovery nodes acknowledges no push.
+    ChangesWaitForRecovery,
+    /// With `--sync`, the recovery region has the blobs of a push when it is acknowledged.
+    SyncedPushIsThere,
     /// A join, a replacement, a drain or a promotion ends once no fault hinders it.
     ProcedureEnds,
     /// After its last fault the cluster becomes whole, without an operator.
@@ -80,6 +86,7 @@ pub struct Ledger {
     /// The first breach of each promise, with the number of the step in which it was found.
     pub findings: BTreeMap<Promise, (usize, String)>,
     pub step: usize,
+    pub guard: Option<Guard>,
     pub counts: Counts,
     numbers: u64,
 }

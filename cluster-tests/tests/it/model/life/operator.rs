@@ -12,7 +12,7 @@ use super::{
     checks::{list, voters},
     clients::{CACHED, PUSHED},
     ledger::Promise,
-    plan::{Fault, Nodes, Plan, Procedure, Region, pick},
+    plan::{Fault, Guard, Nodes, Plan, Procedure, Region, pick},
     timers::{IN_THE_END, PROMPTLY},
     world::World,
 };
@@ -57,6 +57,10 @@ impl World<'_> {
                 "PutReplicationConfiguration",
                 &json!({"replicationConfiguration": {"rules": [{"destinations": to}]}}),
             );
+        }
+        if let Some(Guard { has_fence, syncs }) = plan.guard {
+            self.ask(0, &format!("dr update --fence {} --sync={syncs}", if has_fence { "10s" } else { "operator" }))?;
+            self.clients.ledger.lock().guard = plan.guard;
         }
         (0..12).try_for_each(|at| self.push_anew(at % plan.founders, PUSHED[0], 120_000, at % 4 != 0))
     }

@@ -3,6 +3,7 @@
 //! A life is a row of *episodes*. Each begins with a whole cluster, draws faults and procedures, and ends with
 //! [`Step::Heal`] and [`Step::Audit`].
 
+mod guarded;
 mod storage;
 
 use cluster_tests::Rng;
@@ -14,6 +15,8 @@ use crate::model::site::FAR_REGION;
 const LARGE_SEEDS: u64 = 1_000;
 /// The first seed from which every cluster has a bucket, scheduled backups, one region and a recovery node.
 const BUCKET_SEEDS: u64 = 100_000;
+/// The first seed from which changes wait for a region of one to three recovery nodes.
+const GUARDED_SEEDS: u64 = 1_000_000;
 /// The number of messages that a node logs in a join, a rejoin or a promotion, roughly. In a drain it logs one.
 const MESSAGES: u64 = 6;
 
@@ -68,6 +71,13 @@ pub enum Mistake {
     Url,
     Passphrase,
     NoSchedule,
+}
+
+/// The settings that make changes wait for the recovery region.
+#[derive(Clone, Copy, Debug)]
+pub struct Guard {
+    pub has_fence: bool,
+    pub syncs: bool,
 }
 
 /// The circumstances of a restore.
@@ -136,6 +146,8 @@ pub enum Step {
     },
     /// Starts the node on its snapshot, and continues as soon as it is ready.
     Revert(usize),
+    /// Starts the node on its snapshot, and continues at once.
+    StartReverted(usize),
     /// Removes a node whose machine is gone.
     Remove(usize),
     /// Takes the next step of a rotation of the nodes' authority, if a node can.
@@ -168,6 +180,8 @@ pub enum Step {
     AwaitReady,
     /// Checks what the nodes promise while the current faults last.
     Probe,
+    /// Checks that no node acknowledges a push without most recovery nodes. The faults must have outlasted the lease.
+    ExpectRefusals,
     /// Waits until the cluster is whole.
     Heal,
     /// Checks every promise about images.
@@ -196,6 +210,7 @@ pub struct Plan {
     /// Whether a rule replicates pushed images to the far region.
     pub replicates: bool,
     pub has_bucket: bool,
+    pub guard: Option<Guard>,
     pub steps: Vec<Step>,
 }
 
@@ -205,7 +220,8 @@ impl Plan {
         let (layout, has_bucket) = match seed {
             ..LARGE_SEEDS => (LAYOUTS[seed as usize % LAYOUTS.len()], false),
             LARGE_SEEDS..BUCKET_SEEDS => (LAYOUTS[0], false),
-            _ => (LAYOUTS[3], true),
+            BUCKET_SEEDS..GUARDED_SEEDS => (LAYOUTS[3], true),
+            _ => ([3, 0, 1 + seed as usize % 3], false),
         };
         let sized = || Region::ALL.into_iter().zip(layout);
         let mut regions: Vec<_> = sized().flat_map(|(region, nodes)| vec![region; nodes]).collect();
@@ -214,8 +230,10 @@ impl Plan {
         let (rng, members) = (Rng::new(seed), (0..founders).collect());
         let mut chooser = Chooser { rng, regions, members, steps: Vec::new() };
         let replicates = chooser.rng.chance(0.4) && chooser.regions.contains(&Region::Far);
-        (0..episodes).for_each(|_| chooser.episode(has_bucket));
-        Self { seed, regions: chooser.regions, founders, replicates, has_bucket, steps: chooser.steps }
+        let guard = (seed >= GUARDED_SEEDS).then(|| chooser.guard());
+        (0..episodes)
+            .for_each(|_| if guard.is_some() { chooser.guarded_episode() } else { chooser.episode(has_bucket) });
+        Self { seed, regions: chooser.regions, founders, replicates, has_bucket, guard, steps: chooser.steps }
     }
 }
 
@@ -314,9 +332,13 @@ impl Chooser {
         let region = self.region();
         let machines = self.members_of(region);
         self.steps.push(Step::Snapshot(machines.clone()));
-        // A rollback by less goes unnoticed, and no timer shortens that.
-        self.wait(25_000, 30_000);
+        self.outlast_rollback_check();
         self.steps.extend(machines.into_iter().map(Step::Revert));
+    }
+
+    /// A rollback by less than this wait goes unnoticed, and no timer shortens that.
+    fn outlast_rollback_check(&mut self) {
+        self.wait(25_000, 30_000);
     }
 
     /// Ends a fault at once, or after it has flapped, or with an interruption of a node's return.

@@ -148,6 +148,12 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
         Step::Replace(node) => world.replace(*node)?,
         Step::Exchange { old, new } => world.exchange(*old, *new)?,
         Step::Revert(node) => world.revert(*node)?,
+        Step::StartReverted(node) => {
+            // A push that has just been acknowledged is still looked for on this disk.
+            let clients = world.clients.clone();
+            let _paused = clients.pushes.write();
+            world.start_reverted(*node);
+        }
         Step::Remove(node) => world.remove(*node)?,
         Step::RotateAuthority => world.rotate_authority(),
         Step::LoseDisk(node) => world.lose_disk(*node)?,
@@ -168,6 +174,7 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
             world.within(IN_THE_END, |world| world.running().into_iter().try_for_each(|node| world.is_ready(node)))?;
         }
         Step::Probe => world.probe(),
+        Step::ExpectRefusals => world.expect_refusals(),
         Step::Heal => world.await_whole()?,
         Step::Audit => world.audit(is_last)?,
     }

@@ -154,11 +154,15 @@ impl World<'_> {
         });
     }
 
-    /// Starts the node on its snapshot, and waits until it is ready.
-    pub fn revert(&mut self, node: usize) -> Attempt {
+    pub fn start_reverted(&mut self, node: usize) {
         self.destroy(node, Signal::TERM);
         copy(&self.site.path(&format!("snapshot-{node}")), &self.site.machines[node].data());
         self.enforce();
+    }
+
+    /// Starts the node on its snapshot, and waits until it is ready.
+    pub fn revert(&mut self, node: usize) -> Attempt {
+        self.start_reverted(node);
         self.within(IN_THE_END, |world| world.is_ready(node))
     }
 
