@@ -9,15 +9,7 @@
 //!
 //! Before the download is complete, nothing that the node serves has changed. After an interruption it starts over.
 
-use std::{
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_admin::{Authorities, EnrolRequest, IntroducedNodes};
@@ -28,7 +20,7 @@ use flotilla_recovery::divergence_point;
 use flotilla_registry::NodeState;
 use flotilla_runtime::{Backoff, Host};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{
     EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, joining::ThrottledLog,
@@ -37,9 +29,6 @@ use super::{
 use crate::assemble::peer_port::Refusals;
 
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
-/// How long downloads may fail before the node asks for another id, and so learns the current members. Each id leaves a
-/// record in the cluster's state.
-const ADMISSION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 pub struct Rejoin {
     pub(super) host: Host,
@@ -66,10 +55,18 @@ impl Rejoin {
             self.stay_out_of_raft(by).await;
             self.save_if_introduced(by).await;
         }
+        let (mut admission, mut download_log) = (None::<NodeCredentials>, ThrottledLog::new());
         loop {
-            match self.ask_for_id(is_lost).await {
-                Ok(credentials) if self.fetch_state(&credentials, &mut log).await => return Ok(()),
-                Ok(_) => {}
+            // Each attempt asks again, because the members and the authority may have changed. It asks for the same id,
+            // since every id leaves a record in the cluster's state.
+            let given = admission.as_ref().map(|credentials| credentials.identity.node);
+            match self.ask_for_id(given.unwrap_or_else(|| NodeId(self.host.entropy.u64())), is_lost).await {
+                Ok(credentials) => {
+                    if given != Some(credentials.identity.node) {
+                        self.give_up_old_id(&credentials).await;
+                    }
+                    admission = Some(credentials);
+                }
                 Err(MemberError::Enrol(error)) if !error.is_permanent() => {
                     if !is_lost && self.is_needed_for_a_majority(refusals).await {
                         tracing::warn!("no leader can give this node a new id, so it returns under its old one");
@@ -80,7 +77,13 @@ impl Rejoin {
                         causes(&error)
                     ));
                 }
+                // The new id may be lost too, for example by a second promotion. The request for another one decides.
+                Err(_) if given.is_some() => admission = None,
                 Err(error) => return Err(error),
+            }
+            if let Some(credentials) = &admission {
+                let Err(error) = self.fetch_state(credentials).await else { return Ok(()) };
+                download_log.info(&format!("serving the former state until the new one is here: {}", causes(&error)));
             }
             sleep(pause).await;
             pause = RETRY.next(pause);
@@ -116,8 +119,8 @@ impl Rejoin {
         }
     }
 
-    async fn ask_for_id(&self, is_lost: bool) -> Result<NodeCredentials, MemberError> {
-        let params = self.client.describe(NodeId(self.host.entropy.u64()))?;
+    async fn ask_for_id(&self, id: NodeId, is_lost: bool) -> Result<NodeCredentials, MemberError> {
+        let params = self.client.describe(id)?;
         if !is_lost {
             return self.client.ask(&EnrolRequest::Rejoin(params), &self.client.members()).await;
         }
@@ -142,33 +145,16 @@ impl Rejoin {
         }
     }
 
-    /// Downloads the state under the new id. Returns `false` if the node has to ask for another id.
-    async fn fetch_state(&self, credentials: &NodeCredentials, log: &mut ThrottledLog) -> bool {
+    async fn give_up_old_id(&self, credentials: &NodeCredentials) {
         let (old, new) = (self.client.quic.identity().node, credentials.identity.node);
         tracing::warn!(%old, %new, "this node joins again under a new id");
         if let Some(member) = credentials.seed_peers.first() {
             self.stay_out_of_raft(member.node).await;
         }
-        let (admitted_at, mut pause) = (Instant::now(), RETRY.first);
-        let greeting = Arc::new(NewMemberGreeting::default());
-        while !greeting.is_refused.load(Ordering::Relaxed) && admitted_at.elapsed() < ADMISSION_LIFETIME {
-            match self.try_fetch_state(credentials, greeting.clone()).await {
-                Ok(()) => return true,
-                Err(error) => {
-                    log.info(&format!("serving the former state until the new one is here: {}", causes(&error)));
-                }
-            }
-            sleep(pause).await;
-            pause = RETRY.next(pause);
-        }
-        false
     }
 
-    async fn try_fetch_state(
-        &self,
-        credentials: &NodeCredentials,
-        greeting: Arc<NewMemberGreeting>,
-    ) -> Result<(), MemberError> {
+    /// Downloads the state under the new id.
+    async fn fetch_state(&self, credentials: &NodeCredentials) -> Result<(), MemberError> {
         // The peer port keeps the old id, under which this node still shares blobs with others that were left behind.
         let listen = self.transport.listen.iter().map(|address| SocketAddr::new(address.ip(), 0)).collect();
         let quic = Arc::new(Quic::bind(QuicParts {
@@ -187,7 +173,7 @@ impl Rejoin {
             IntroducedNodes::default(),
             Arc::default(),
         );
-        quic.connect(view.clone(), Arc::new(directory), greeting);
+        quic.connect(view.clone(), Arc::new(directory), Arc::new(NewMemberGreeting));
         let next = NextState::in_folder(&self.host, &self.folder);
         let downloaded = self.download(&Peers::new(quic.clone(), view.clone()), &credentials.seed_peers, &next).await;
         quic.close().await;
@@ -213,11 +199,7 @@ impl Rejoin {
 }
 
 /// The greeting of a node that has no log under its id yet.
-#[derive(Default)]
-struct NewMemberGreeting {
-    /// Whether the new id has become invalid too, for example by a second promotion.
-    is_refused: AtomicBool,
-}
+struct NewMemberGreeting;
 
 impl Greeting for NewMemberGreeting {
     fn own(&self) -> Bytes {
@@ -226,9 +208,5 @@ impl Greeting for NewMemberGreeting {
 
     fn check(&self, _: Peer, _: &[u8]) -> Result<(), PeerRefusal> {
         Ok(())
-    }
-
-    fn refused(&self, _: NodeId, why: PeerRefusal) {
-        self.is_refused.fetch_or(matches!(why, PeerRefusal::Lost | PeerRefusal::Removed), Ordering::Relaxed);
     }
 }
