@@ -137,6 +137,12 @@ impl Cluster {
         self.present().find(|node| node.member.as_ref().is_some_and(|member| member.spki == *spki))
     }
 
+    /// Returns whether the node has finished a rejoin, and so has given up the state that it had under this id.
+    pub fn has_rejoined(&self, node: NodeId) -> bool {
+        let key = self.get(node).and_then(|known| known.member.as_ref()).map(|member| &member.spki);
+        key.and_then(|key| self.by_spki(key)).is_some_and(|now| now.id() != node && now.takes_part())
+    }
+
     /// Returns the authorities that are not retired.
     pub fn trusted(&self) -> impl Iterator<Item = &Authority> {
         self.authorities.iter().filter(|authority| !authority.retired)

@@ -151,6 +151,12 @@ protocol!(
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
+protocol!(
+    /// Asks whether the receiver's cluster works, and has this node back under another id. The sender cannot know that
+    /// while a promise keeps it out of Raft.
+    HasRejoined = 0x0115, Control, Duration::from_secs(2), NodeId => bool, after_seen false
+);
+
 /// A candidate's request for a vote. openraft's own type has a further member, which earlier releases cannot decode.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Ballot {

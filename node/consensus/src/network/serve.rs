@@ -18,9 +18,9 @@ use crate::{
     log_check::LogReport,
     network::protocol::{
         Append, AppendResponse, AskProgress, AskPromise, Ballot, CaughtUp, CompareLogs, FetchState, FollowedLeader,
-        HasLeaderContact, HashAt, Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse, Propose,
-        ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader, StateDiffers,
-        TakeOver, Vote,
+        HasLeaderContact, HasRejoined, HashAt, Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse,
+        Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader,
+        StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
     proposal::writer::WriteError,
@@ -52,6 +52,7 @@ impl Consensus {
             .mount::<AskPromise>(self)
             .mount::<ReturnPromise>(self)
             .mount::<NeedsPromise>(self)
+            .mount::<HasRejoined>(self)
             .mount::<RenewLease>(self)
     }
 
@@ -383,6 +384,13 @@ impl Serve<NeedsPromise> for Consensus {
         // epoch. But a requester that has lost its state, for example through disk damage, gets past that check.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
+    }
+}
+
+impl Serve<HasRejoined> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, node: NodeId, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        self.check_promise()?;
+        Ok(Answer::head(self.followed_leader().is_some() && self.view.load().cluster.has_rejoined(node)))
     }
 }
 

@@ -6,16 +6,22 @@
 //!
 //! Dropping the promise cannot harm a takeover:
 //! - The candidate says no only if it has no attempt that it could still finish.
+//! - A candidate that is back under another id has given up the log that it would have continued.
 //! - A new attempt asks every node for a new promise.
 //! - If such a request arrives while this node is waiting for the answer, this node keeps its promise.
 
 use std::time::Duration;
 
-use flotilla_base::causes;
+use flotilla_base::{NodeId, causes};
 use flotilla_runtime::Blocking;
-use tokio::sync::watch;
+use flotilla_state::ClusterNode;
+use tokio::{sync::watch, task::JoinSet};
 
-use crate::{network::protocol::NeedsPromise, proposal::leader_client::LeaderClient, ticker::Ticker};
+use crate::{
+    network::protocol::{HasRejoined, NeedsPromise},
+    proposal::leader_client::LeaderClient,
+    ticker::Ticker,
+};
 
 /// How often to check whether another node is still trying to take over the cluster. Once it has given up, this node
 /// can return to Raft. Noticing that a few seconds late is harmless, because it only delays the operator.
@@ -45,7 +51,11 @@ async fn release_if_stale(leader_client: &LeaderClient, blocking: Blocking) {
     // This node has promised to let node `to` take over the cluster. Ask `to` whether it still needs the promise, and
     // drop the promise only if the answer is no. If there is no answer, the takeover may still be running or may have
     // succeeded.
-    if !leader_client.peers.call::<NeedsPromise>(to, &epoch).await.is_ok_and(|answer| !answer.head) {
+    let is_stale = match leader_client.peers.call::<NeedsPromise>(to, &epoch).await {
+        Ok(answer) => !answer.head,
+        Err(_) => has_rejoined(leader_client, to).await,
+    };
+    if !is_stale {
         return;
     }
     let release = move || promises.release_if(|held| *held == promise && promises.request_count() == request_count);
@@ -54,4 +64,15 @@ async fn release_if_stale(leader_client: &LeaderClient, blocking: Blocking) {
         Ok(None) => {}
         Err(error) => tracing::warn!(error = causes(&error), "failed to release a stale promotion promise"),
     }
+}
+
+/// Asks the other nodes whether the candidate has another id now, under which this node cannot reach it.
+async fn has_rejoined(leader_client: &LeaderClient, candidate: NodeId) -> bool {
+    let (cluster, mut answers) = (leader_client.view.load().cluster.clone(), JoinSet::new());
+    let others = cluster.present().map(ClusterNode::id);
+    for node in others.filter(|node| ![candidate, leader_client.writer.node].contains(node)) {
+        let peers = leader_client.peers.clone();
+        answers.spawn(async move { peers.call::<HasRejoined>(node, &candidate).await.is_ok_and(|answer| answer.head) });
+    }
+    answers.join_all().await.contains(&true)
 }

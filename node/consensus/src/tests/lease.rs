@@ -233,11 +233,34 @@ async fn changes_keep_waiting_for_a_recovery_node_that_dies_while_it_rejoins() {
             leader.propose(&root(), None, Op::SetNodeState { node: id(n), state: NodeState::Removed }).await.unwrap();
         }
         group.kill(id(4)).await;
-        let old = leader.view().load().cluster.nodes[&id(4)].clone();
-        let record = Box::new(NodeRecord { id: id(14), ..old.record });
-        let member = Box::new(Member { node: id(14), ..old.member.unwrap() });
-        leader.propose(&root(), None, Op::Rejoin { old: id(4), record, member }).await.unwrap();
+        rejoin(&leader, id(4), id(14)).await;
         tokio::time::sleep(3 * LONG_TIMEOUT).await;
         assert_eq!(create(&leader, "aa").await, Err(ProposeError::DisasterRecovery(refusal)));
     }
+}
+
+async fn rejoin(leader: &Consensus, old: NodeId, new: NodeId) {
+    let known = leader.view().load().cluster.nodes[&old].clone();
+    let record = Box::new(NodeRecord { id: new, ..known.record });
+    let member = Box::new(Member { node: new, ..known.member.unwrap() });
+    leader.propose(&root(), None, Op::Rejoin { old, record, member }).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn promises_end_once_their_candidate_is_back_under_another_id() {
+    let mut group = two_regions(LEASED).await;
+    cut_from_main_region(&group, &RECOVERY_NODES);
+    consent(&group).await;
+    let candidate = group.nodes[&id(4)].promised_to().unwrap();
+    group.kill(candidate).await;
+    group.hub.heal();
+    let leader = group.leader().await;
+    let promises = || group.nodes.values().filter(|node| node.promised_to().is_some()).count();
+    rejoin(&leader, candidate, id(14)).await;
+    tokio::time::sleep(LONG_TIMEOUT).await;
+    assert_eq!(promises(), 2, "the candidate can be promoted from its former state until it has the new one");
+    leader.propose(&root(), None, Op::SetNodeState { node: id(14), state: NodeState::Active }).await.unwrap();
+    tokio::time::sleep(LONG_TIMEOUT).await;
+    assert_eq!(promises(), 0);
+    create(&leader, "aa").await.unwrap();
 }
