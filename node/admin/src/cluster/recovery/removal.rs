@@ -14,9 +14,7 @@ use super::{DisasterRecovery, PAGE_SIZE};
 
 /// How long a removal looks for last copies.
 const SEARCH_TIME: Duration = Duration::from_secs(10);
-/// Number of objects that are read for each page of records. A record alone says only that an object was there once.
-const OBJECTS_PER_PAGE: usize = 16;
-/// How long the bucket may take to deliver them.
+/// How long the bucket may take to deliver an object. A record alone says only that the object was there once.
 const OBJECT_TIME: Duration = Duration::from_secs(5);
 
 struct NeededBlob {
@@ -111,10 +109,10 @@ impl DisasterRecovery {
             let holders = self.transfer.census(&mut answering, &needed).await;
             let alone: &[NodeId] = if answering.contains(&node) { &[node] } else { &[] };
             let last = Vec::from_iter(blobs.iter().zip(holders).filter(|(_, holders)| holders == alone).map(|it| it.0));
-            let objects = last.iter().filter(|blob| blob.has_object).map(|blob| blob.digest);
-            let sample = Vec::from_iter(objects.take(OBJECTS_PER_PAGE));
-            let is_bucket_failing = self.transfer.are_objects_present(&sample, OBJECT_TIME).await.contains(&false);
-            for blob in last.into_iter().filter(|blob| !blob.has_object || is_bucket_failing) {
+            let objects = Vec::from_iter(last.iter().filter(|blob| blob.has_object).map(|blob| blob.digest));
+            let present = self.transfer.are_objects_present(&objects, OBJECT_TIME).await;
+            let delivered = BTreeSet::from_iter(objects.into_iter().zip(present).filter(|it| it.1).map(|it| it.0));
+            for blob in last.into_iter().filter(|blob| !delivered.contains(&blob.digest)) {
                 *(if blob.is_pushed { &mut found.pushed } else { &mut found.cached }) += 1;
             }
             // A page of replaceable blobs causes no request.
