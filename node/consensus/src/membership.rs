@@ -282,7 +282,8 @@ impl MembershipManager {
                 && !leader_state.recovery_quorum.may_change(region, applied, entries_on);
             let is_one_of_three = recovery.requires_dr_regions() && leader_state.recovery_quorum.has_three(region);
             let is_counted = view.cluster.is_for_recovery(id);
-            let is_kept = (is_frozen || is_one_of_three) && is_counted && !voters.iter().any(|set| set.contains(&id));
+            // One of three may go if it has a vote, so that another node can take that.
+            let is_kept = is_counted && (is_frozen || is_one_of_three && !voters.iter().any(|set| set.contains(&id)));
             let maintenance_until = member.and_then(|member| member.maintenance_until);
             let in_maintenance = maintenance_until.is_some_and(|until| now < until);
             NodeInfo {

@@ -14,7 +14,7 @@ use flotilla_registry::{
 };
 
 use crate::{
-    Changes, Cluster, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, format::SUPPLIERS,
+    Changes, Cluster, ClusterNode, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, format::SUPPLIERS,
     payloads::replication::wanted_regions, refetch::note_supplier,
 };
 
@@ -46,6 +46,8 @@ pub struct View {
     /// The log index of the last change that can have cost an image its trusted signature: of a document or a cache
     /// rule, or the deletion or archiving of an image. Pushes and pulls do not advance it.
     pub trust_since: LogIndex,
+    /// The log index at which this process last saw the disaster recovery nodes change, or 0.
+    pub recovery_nodes_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
     first_stamped_event: Option<u64>,
@@ -84,6 +86,7 @@ impl View {
             replication_since: tables.applied()?.unwrap_or_default(),
             scans_since: tables.applied()?.unwrap_or_default(),
             trust_since: tables.applied()?.unwrap_or_default(),
+            recovery_nodes_since: LogIndex::default(),
             meta: tables.meta()?,
             rules: tables.rules_with_suppliers()?,
             templates: Arc::new(tables.templates()?),
@@ -155,6 +158,9 @@ impl View {
         }
         if changes.cluster {
             next.cluster = Arc::new(tables.cluster(&self.cluster)?);
+            if next.cluster.for_recovery().map(ClusterNode::id).ne(self.cluster.for_recovery().map(ClusterNode::id)) {
+                next.recovery_nodes_since = applied;
+            }
         }
         Ok(next)
     }

@@ -2,7 +2,8 @@
 
 use std::{
     fs,
-    time::{Duration, SystemTime},
+    path::PathBuf,
+    time::{Duration, Instant, SystemTime},
 };
 
 use cluster_tests::{Client, Cluster, Flotilla, Image, Upstream, cluster::Builder, ports, wait_for, wait_for_some};
@@ -15,7 +16,7 @@ use crate::{
         common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, create_rule, pull},
         damage::{blob_file_in, is_intact, start_accepting_pushes, wait_for_copies},
         push,
-        runbook::run_on_node,
+        runbook::{promote_one_of, run_on_node},
     },
 };
 
@@ -33,7 +34,12 @@ fn is_recovery_safe(cluster: &Cluster, asked: usize) -> Option<bool> {
 }
 
 fn listed(cluster: &Cluster, name: &str) -> Value {
-    cluster.nodes_seen_by(0).unwrap_or_default().into_iter().find(|node| node["nodeName"] == name).unwrap_or_default()
+    listed_by(cluster, 0, name)
+}
+
+fn listed_by(cluster: &Cluster, asked: usize, name: &str) -> Value {
+    let mut nodes = cluster.nodes_seen_by(asked).unwrap_or_default().into_iter();
+    nodes.find(|node| node["nodeName"] == name && node["state"] != "REMOVED").unwrap_or_default()
 }
 
 fn is_ready(node: &Client) -> bool {
@@ -184,16 +190,13 @@ fn a_node_that_is_left_behind_serves_until_it_has_rejoined() {
     assert_served(&push::root(&cluster, 1), OWN, "void", &void);
 }
 
-#[test]
-fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
+fn epoch(cluster: &Cluster, node: usize) -> Option<u64> {
+    cluster.aws(node).try_flotilla("GetStatus", &json!({})).ok()?["cluster"]["clusterEpoch"].as_u64()
+}
+
+/// Promotes the second node, and returns once the first has a new id. Its rejoin stalls until the file is removed.
+fn stall_rejoin() -> (Cluster, PathBuf) {
     let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]));
-    let epoch = |cluster: &Cluster, node| {
-        cluster
-            .aws(node)
-            .try_flotilla("GetStatus", &json!({}))
-            .ok()
-            .and_then(|it| it["cluster"]["clusterEpoch"].as_u64())
-    };
     cluster.kill(0);
     wait_for("a promotion", WAIT_TIMEOUT, || {
         let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --data /var/lib/flotilla");
@@ -210,7 +213,12 @@ fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
     fs::write(&obstacle, "A file in this place makes each download fail.").unwrap();
     cluster.restart(1);
     wait_for("a new id", WAIT_TIMEOUT, || cluster.node(0).log().iter().any(|line| line.contains("under a new id")));
+    (cluster, obstacle)
+}
 
+#[test]
+fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
+    let (mut cluster, obstacle) = stall_rejoin();
     [0, 1].into_iter().for_each(|node| cluster.kill(node));
     fs::remove_file(obstacle).unwrap();
     cluster.restart(0);
@@ -218,6 +226,20 @@ fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
     assert!(created.is_err(), "the node has acknowledged a change that the cluster will not keep");
     cluster.restart(1);
     wait_for("the node to rejoin", WAIT_TIMEOUT, || epoch(&cluster, 0) == Some(2));
+}
+
+#[test]
+fn a_rejoin_outlasts_a_new_authority() {
+    let (cluster, obstacle) = stall_rejoin();
+    let id = listed_by(&cluster, 1, "n1")["nodeId"].clone();
+    let logged = cluster.node(1).log().len();
+    run_on_node(&cluster, 1, "flotilla admin --data /var/lib/flotilla ca rotate").unwrap();
+    wait_for("a new certificate", WAIT_TIMEOUT, || {
+        cluster.node(1).log()[logged..].iter().any(|line| line.contains("installed a new certificate"))
+    });
+    fs::remove_file(obstacle).unwrap();
+    wait_for("the node to rejoin", WAIT_TIMEOUT, || listed_by(&cluster, 1, "n1")["state"] == "ACTIVE");
+    assert_eq!(listed_by(&cluster, 1, "n1")["nodeId"], id, "a failed download must not cost another id");
 }
 
 #[test]
@@ -281,6 +303,9 @@ fn a_region_whose_nodes_were_all_stopped_cleanly_is_missed() {
 #[test]
 fn a_drained_recovery_node_stays_drained_after_it_was_lost_and_sync_warns() {
     let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST).start();
+    let other_region = cluster.newcomer(&cluster.token(&json!({}))).1.env("FLOTILLA_NODE_REGION", "dr2");
+    cluster.adopt(other_region.env("FLOTILLA_NODE_DR", "true").start());
+    wait_for("a second recovery region", WAIT_TIMEOUT, || listed(&cluster, "n3")["state"] == "ACTIVE");
     cluster.node(0).run(&["dr", "update", "--sync"]);
     cluster.node(0).run(&["node", "drain", "n2", "--wait"]);
     assert!(warnings(&cluster).contains("`--sync` does not protect them"), "{}", warnings(&cluster));
@@ -290,6 +315,32 @@ fn a_drained_recovery_node_stays_drained_after_it_was_lost_and_sync_warns() {
     wait_until_lost(&cluster, 0, 1);
     cluster.restart(1);
     wait_for("the node to be drained again", WAIT_TIMEOUT, || listed(&cluster, "n2")["state"] == drained);
+}
+
+#[test]
+fn a_recovery_node_with_a_vote_is_waited_for_however_long_it_is_silent() {
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "dr"]).config(SOON_LOST);
+    let mut cluster = builder.start();
+    let recovery_node = cluster.newcomer(&cluster.token(&json!({}))).1.start();
+    cluster.adopt(recovery_node);
+    wait_for("the recovery node", WAIT_TIMEOUT, || listed_by(&cluster, 2, "n3")["state"] == "ACTIVE");
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+    promote_one_of(&cluster, &[2]);
+    [0, 1].into_iter().for_each(|node| cluster.restart(node));
+    let is_voter = |node: &&Value| node["state"] == "ACTIVE" && node["role"] != "LEARNER";
+    wait_for("three voters", WAIT_TIMEOUT, || {
+        cluster.nodes_seen_by(0).is_ok_and(|nodes| nodes.iter().filter(is_voter).count() == 3)
+    });
+    let root = cluster.aws(0);
+    wait_for("the setting", WAIT_TIMEOUT, || root.try_flotilla("PutRecoverySettings", &json!({"sync": true})).is_ok());
+    cluster.kill(2);
+    // This outlasts an election, the new leader's patience with a first answer, and the time until a loss.
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(20) {
+        let name = format!("app{}", begun.elapsed().as_millis());
+        assert!(root.try_ecr("CreateRepository", &json!({"repositoryName": name})).is_err());
+    }
+    assert_eq!(listed(&cluster, "n3")["state"], "ACTIVE");
 }
 
 #[test]

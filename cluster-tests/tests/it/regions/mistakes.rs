@@ -149,3 +149,35 @@ fn neither_a_retry_nor_a_removal_gets_past_a_silent_recovery_region() {
     assert!(removed["warnings"].to_string().contains("on the strength of the fence"), "{removed}");
     root.flotilla("UpdateAccessKey", &disabled);
 }
+
+#[test]
+fn a_silent_recovery_node_that_has_missed_a_removal_is_not_removed_behind_the_fence() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "dr", "dr"]).shaped(925).start();
+    for _ in 0..2 {
+        let recovery_node = cluster.newcomer(&cluster.token(&json!({}))).1.start();
+        cluster.adopt(recovery_node);
+    }
+    wait_for("all nodes to be active", WAIT_TIMEOUT, || {
+        cluster.nodes_seen_by(0).unwrap().iter().filter(|node| node["state"] == "ACTIVE").count() == 4
+    });
+    let root = cluster.aws(0);
+    root.flotilla("PutRecoverySettings", &json!({"fence": "LEASE", "leaseSeconds": 600}));
+    let remove = |node: &str| root.try_flotilla("RemoveNode", &json!({"node": node}));
+    let is_suspect = |cluster: &Cluster, name: &str| {
+        cluster.nodes_seen_by(0).unwrap().iter().any(|node| node["nodeName"] == name && node["suspect"] == true)
+    };
+    cluster.kill(3);
+    wait_for("the first node to be silent", WAIT_TIMEOUT, || is_suspect(&cluster, "n4"));
+    cluster.shaper().isolate(cluster.link(2));
+    root.flotilla("RemoveNode", &json!({"node": "n4", "compromised": true}));
+    wait_for("the second node to be silent", WAIT_TIMEOUT, || is_suspect(&cluster, "n3"));
+    assert!(format!("{:?}", remove("n3")).contains("--fence operator --force"));
+
+    cluster.shaper().heal();
+    wait_for("it to catch up", WAIT_TIMEOUT, || {
+        let nodes = cluster.nodes_seen_by(0).unwrap();
+        nodes.iter().any(|node| node["nodeName"] == "n3" && node["suspect"] != true && node["appliedLag"] == 0)
+    });
+    cluster.kill(2);
+    wait_for("the removal", WAIT_TIMEOUT, || remove("n3").is_ok());
+}

@@ -124,13 +124,28 @@ impl DisasterRecovery {
     }
 }
 
-/// Describes the danger of removing a recovery node while most of them are silent. They could agree on a promotion, and
-/// would trust that the fence has stopped this side.
+/// Describes the danger of removing a recovery node that the silent ones do not hear of. They could agree on a
+/// promotion, and would trust that the fence has stopped this side.
 pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView) -> Option<&'static str> {
-    let is_for_recovery = |node: &&NodeView| view.cluster.is_for_recovery(node.record.id);
-    let (silent, heard): (Vec<_>, Vec<_>) = nodes.iter().filter(is_for_recovery).partition(|node| node.suspect);
-    (view.recovery().lease.is_some() && is_for_recovery(&node) && silent.len() > heard.len())
-        .then_some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
+    if view.recovery().lease.is_none() || !view.cluster.is_for_recovery(node.record.id) {
+        return None;
+    }
+    let counted = Vec::from_iter(nodes.iter().filter(|node| view.cluster.is_for_recovery(node.record.id)));
+    let silent = Vec::from_iter(counted.iter().filter(|node| node.suspect));
+    // Such a node counts with an earlier set, whose majority need not overlap with the next one.
+    let is_behind = |node: &NodeView| {
+        node.health_seen.as_ref().map(|peer| peer.sample.seen.index).unwrap_or_default() < view.recovery_nodes_since
+    };
+    if silent.len() * 2 > counted.len() {
+        Some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
+    } else if silent.iter().filter(|node| is_behind(node)).count() * 2 >= counted.len() {
+        Some(
+            "the silent disaster recovery nodes have missed a change of their set, and may be promoted on the strength \
+             of the fence",
+        )
+    } else {
+        None
+    }
 }
 
 /// Returns whether `--fence` or `--sync` would protect less without the silent `node`, because too few recovery nodes
@@ -171,11 +186,18 @@ pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -
              with `flotilla dr update`"
                 .to_owned(),
         );
-    } else if recovery.sync && view.cluster.for_recovery().all(|node| node.takes_part() && node.weight() == 0) {
-        let text = "no disaster recovery node stores blobs any more, so `--sync` does not protect them: add one, or turn \
-                    it off with `flotilla dr update`";
-        warnings.push(text.to_owned());
     }
+    let mut stores_blobs: BTreeMap<&str, bool> = BTreeMap::new();
+    for node in view.cluster.for_recovery().filter(|_| recovery.sync) {
+        // Pushes wait for a rejoining node.
+        *stores_blobs.entry(&node.record.region).or_default() |= node.weight() > 0 || !node.takes_part();
+    }
+    warnings.extend(stores_blobs.into_iter().filter(|(_, stores_blobs)| !stores_blobs).map(|(region, _)| {
+        format!(
+            "no disaster recovery node in '{region}' stores blobs any more, so `--sync` does not protect them there: \
+             add one, or turn it off with `flotilla dr update`"
+        )
+    }));
     warnings.extend(short_regions(view, nodes).into_iter().map(|(region, (all, reachable))| {
         format!(
             "{reachable} of {} in '{region}' are reachable, and all changes wait for that \
