@@ -52,7 +52,9 @@ pub use bucket::{
 pub use cluster::{
     COPIES, SurveyResult, blob_key,
     remove::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus, SurplusPage},
-    replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement, stands_in, uses_bucket},
+    replica_requirement::{
+        DURABLE_COPIES, ReplicaRequirement, keepers, keepers_in, replica_requirement, stands_in, uses_bucket,
+    },
 };
 pub use error::TransferError;
 pub use fill::supplier::Supplier;

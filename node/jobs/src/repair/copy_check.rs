@@ -14,7 +14,7 @@ use flotilla_transfer::{BucketStanding, OBJECT_PATIENCE, keepers};
 use tokio::time::sleep;
 
 use super::{
-    plan::Spare,
+    plan::StandIn,
     walk::{PAGE_SIZE, Walk, is_needed},
 };
 use crate::{RepairPhase, Replicas, run_error::RunError};
@@ -143,7 +143,7 @@ impl Replicas {
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
         let is_full = self.progress().load().phase == RepairPhase::DiskFull;
         let (full, mut judged) = (others.full.load(), Vec::new());
-        for (Kept { digest, len, keepers, place, spare }, holders) in kept.into_iter().zip(holders) {
+        for (Kept { digest, len, keepers, place, stand_in }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
                 reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
@@ -153,11 +153,18 @@ impl Replicas {
             let has_room = |node| node == self.node || holders.contains(&node) || !full.contains(&node);
             let (near, anywhere) = (count(&|node| has_older_node && is_near(node) && has_room(node)), count(&|_| true));
             let is_not_cached_here = place == Place::Cache && !holders.iter().any(|holder| is_near(*holder));
+            // The other region's trouble must not keep this one from replacing its machines.
+            let finds_no_room = || {
+                let is_out_of_room =
+                    |node| if node == self.node { is_full && !self.has_spare_room(len) } else { full.contains(&node) };
+                let mut lacking = keepers.iter().filter(|node| is_near(**node) && !holders.contains(node)).peekable();
+                lacking.peek().is_some() && lacking.all(|node| is_out_of_room(*node))
+            };
             let copies = if in_bucket.contains(&digest) || is_not_cached_here {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if is_full && self.is_spare_copy(spare, &holders) {
+            } else if stand_in.is_some_and(|it| it.is_spare(&holders)) && finds_no_room() {
                 Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)
@@ -207,7 +214,13 @@ impl Replicas {
         } else {
             return Ok(None);
         };
-        Ok(Some(Kept { digest: *digest, len, keepers: on_disks, place, spare: self.spare_kind(view, digest, &record) }))
+        Ok(Some(Kept {
+            digest: *digest,
+            len,
+            keepers: on_disks,
+            place,
+            stand_in: self.stand_in(view, digest, &record),
+        }))
     }
 }
 
@@ -218,7 +231,7 @@ struct Kept {
     /// The nodes that must keep it, in all regions.
     keepers: Vec<NodeId>,
     place: Place,
-    spare: Option<Spare>,
+    stand_in: Option<StandIn>,
 }
 
 /// Says where a region keeps a blob.

@@ -43,7 +43,8 @@ impl Replicas {
                 () = drain.begun() => return,
                 walked = self.copy_from_other_regions() => walked,
             };
-            if self.is_awaited(seen) {
+            // Only a run reports the share of the ring, and a lack of room.
+            if self.is_awaited(seen) || matches!(walked, Ok(false)) {
                 self.run_now();
             }
             match walked {
@@ -76,7 +77,7 @@ impl Replicas {
                 {
                     continue;
                 }
-                let Some(_admission) = self.admit_copy(&copy) else {
+                let Some(_admission) = self.admit_copy(&copy).await else {
                     is_complete = false;
                     continue;
                 };

@@ -147,7 +147,7 @@ impl Replicas {
         let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
         // Find out which nodes have the blob. The first attempt for a newly pushed blob skips this, because the blob's
         // record already lists those nodes. A spare copy is the exception, because it depends on the other regions too.
-        if is_damaged || failures > 0 || missing.holders.is_empty() || missing.spare.is_some() {
+        if is_damaged || failures > 0 || missing.holders.is_empty() || missing.stand_in.is_some() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
         // If only other regions have the blob, leave the copying to the replication job and try again later. Copying it
@@ -170,7 +170,9 @@ impl Replicas {
                     None
                 } else {
                     // The next run reports the lack of room.
-                    let Some(admission) = self.admit_copy(&missing) else { return Ok(Some(CopyState::Discarded)) };
+                    let Some(admission) = self.admit_copy(&missing).await else {
+                        return Ok(Some(CopyState::Discarded));
+                    };
                     Some(admission)
                 };
                 self.transfer.replicate(&digest, missing.len, &missing.holders).await?;

@@ -3,6 +3,8 @@
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 
+use super::copy_check::MIN_COPIES;
+
 /// A blob that the hash ring assigns to this node, but that is not on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingBlob {
@@ -23,17 +25,24 @@ pub(crate) struct MissingBlob {
     pub is_throttled: bool,
     /// Whether the bucket has an intact object of the blob.
     pub has_object: bool,
-    /// Set if this node's copy must fit into the room for spare copies.
-    pub spare: Option<Spare>,
+    /// Set if this region keeps the blob in place of its homes.
+    pub stand_in: Option<StandIn>,
 }
 
-/// A copy that a region keeps in place of the blob's homes, as far as it has room.
+/// Describes how a region keeps a blob whose homes have too few nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spare {
-    /// The blob needs this copy to have two, unless the node that its home waits for returns or stays.
-    Second,
-    /// The blob has two copies without this one.
-    Further,
+pub(crate) struct StandIn {
+    /// Whether this node must keep a copy. The region's other owners merely cache the blob.
+    pub is_keeper: bool,
+    /// Whether a home waits for a node that is lost, joining or draining.
+    pub is_temporary: bool,
+}
+
+impl StandIn {
+    /// Returns whether a keeper's copy is a spare one, beside those on `holders`.
+    pub(crate) fn is_spare(self, holders: &[NodeId]) -> bool {
+        self.is_temporary || holders.len() >= MIN_COPIES
+    }
 }
 
 /// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
@@ -42,13 +51,11 @@ pub(crate) enum Tier {
     /// Only one copy is left.
     Endangered,
     Durable,
-    /// A [`Spare::Further`] copy. It comes late enough to be copied from the neighbour with the second one.
-    Further,
     Cached,
 }
 
 impl Tier {
-    pub(crate) const ALL: [Self; 4] = [Self::Endangered, Self::Durable, Self::Further, Self::Cached];
+    pub(crate) const ALL: [Self; 3] = [Self::Endangered, Self::Durable, Self::Cached];
 }
 
 /// The available remedy for a missing blob.
@@ -80,7 +87,8 @@ impl MissingBlob {
             (0, true, true) => RepairAction::Lost,
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
-            _ if self.spare == Some(Spare::Further) => RepairAction::Copy(Tier::Further),
+            // The last tier comes late enough to find the blob on the neighbour that keeps it.
+            _ if self.stand_in.is_some_and(|it| !it.is_keeper) => RepairAction::Copy(Tier::Cached),
             _ if self.is_endangered() => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),
@@ -118,7 +126,7 @@ mod tests {
             is_complete: true,
             is_throttled: false,
             has_object: false,
-            spare: None,
+            stand_in: None,
         }
     }
 

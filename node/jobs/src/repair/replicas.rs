@@ -19,6 +19,7 @@ use flotilla_base::NodeId;
 use flotilla_runtime::{Backoff, Host, Periodic, Published, Publisher, Throttle};
 use flotilla_state::View;
 use flotilla_transfer::{Refetch, Transfer};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
@@ -58,7 +59,7 @@ pub struct Replicas {
     progress: Published<RepairProgress>,
     wake: Notify,
     pub(crate) wake_immediate: Notify,
-    pub(super) spare_room: SpareRoom,
+    pub(super) spare_room: Arc<Mutex<SpareRoom>>,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
     pub(super) refetch: Refetch,
@@ -90,7 +91,7 @@ impl Replicas {
             progress,
             wake: Notify::new(),
             wake_immediate: Notify::new(),
-            spare_room: SpareRoom::default(),
+            spare_room: Arc::default(),
             wake_cross_region: Notify::new(),
             damage: DamageLog::new(metrics.clone()),
             refetch: Refetch::default(),

@@ -183,7 +183,7 @@ impl Replicas {
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
-                        *has_left_out |= !self.has_room_for(&missing);
+                        *has_left_out |= self.needs_spare_room(&missing) && !self.has_spare_room(missing.len);
                         counts_for(&mut progress, &missing).add(missing.len.0);
                     }
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
@@ -216,12 +216,11 @@ impl Replicas {
         loop {
             while running.len() < self.config.concurrent.max(1) {
                 let Some(copy) = copies.next() else { break };
-                let Some(admission) = self.admit_copy(&copy) else {
+                let Some(admission) = self.admit_copy(&copy).await else {
                     *has_left_out = true;
                     continue;
                 };
                 let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
-                let stands_in = self.stands_in(&copy.digest);
                 running.spawn(async move {
                     let _admission = admission;
                     let has_room =
@@ -234,12 +233,19 @@ impl Replicas {
                     if !has_room().await? {
                         return Ok((copy, Err(None)));
                     }
-                    // The region head would pass the blob on to all owners, whatever their room.
-                    let taken = if stands_in {
-                        transfer.replicate_directly(&copy.digest, copy.len, &copy.holders).await
-                    } else {
-                        transfer.replicate(&copy.digest, copy.len, &copy.holders).await
+                    let take = async || match copy.stand_in {
+                        // The region head may have no room for the blob.
+                        Some(_) => transfer.replicate_directly(&copy.digest, copy.len, &copy.holders).await,
+                        None => transfer.replicate(&copy.digest, copy.len, &copy.holders).await,
                     };
+                    let (mut taken, began) = (take().await, Instant::now());
+                    // Another region's copies give way once their keepers have verified theirs.
+                    while copy.is_durable
+                        && taken.as_ref().is_err_and(TransferError::is_disk_full)
+                        && transfer.blobs().wait_for_room(began).await
+                    {
+                        taken = take().await;
+                    }
                     Ok::<_, TransferError>((copy, taken.map_err(Some)))
                 });
             }

@@ -1,155 +1,137 @@
 //! Limits the room that a node gives to the blobs of another region, which has fewer than two nodes left. Without the
 //! limit, one node that leaves a large region would fill every smaller one, and end its pushes.
 //!
-//! Such *spare copies* stay below the low watermark, and second copies get that room first. They hold up no change of
-//! the ring, unless a leaving node would take a blob's second copy with it.
-//!
-//! A second copy has no limit if its home waits for no lost or draining node, because no other copy can turn up.
+//! A copy is *spare* if the blob has two others, or its home waits for a node. Spare copies stay below the low watermark.
+//! They hold up no change of the ring, unless a leaving node would take a blob's second copy with it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::NodeId;
+use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
+use flotilla_registry::NodeState;
 use flotilla_state::{BlobRecord, View};
-use flotilla_transfer::{blob_key, stands_in};
+use flotilla_transfer::{keepers_in, stands_in};
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use super::{
     copy_check::MIN_COPIES,
-    plan::{MissingBlob, Spare},
+    plan::{MissingBlob, StandIn},
     walk::PAGE_SIZE,
 };
 use crate::{Replicas, run_error::RunError};
 
+/// The time after which a new blob can be evicted.
+const EVICTION_DELAY: Duration = Duration::from_secs(6);
+
+/// The room for spare copies. Its counts only grow, so that a measurement cannot overlook a copy that is on its way.
 #[derive(Default)]
 pub(super) struct SpareRoom {
-    second: Arc<Mutex<Room>>,
-    further: Arc<Mutex<Room>>,
-}
-
-impl SpareRoom {
-    fn of(&self, spare: Spare) -> &Arc<Mutex<Room>> {
-        match spare {
-            Spare::Second => &self.second,
-            Spare::Further => &self.further,
-        }
-    }
-}
-
-/// The room for one kind of copies. Its counts only grow, so that a measurement cannot overlook a copy that is on its
-/// way.
-#[derive(Default)]
-struct Room {
     /// The bytes of all copies that have begun, and of those that have ended.
     begun: u64,
     ended: u64,
     /// The value that `begun` may reach.
     limit: u64,
+    /// Whether a copy has found no room below the high watermark since the last measurement.
+    is_exhausted: bool,
 }
 
-impl Room {
-    fn fits(&self, bytes: u64) -> bool {
-        self.begun + bytes <= self.limit
+impl SpareRoom {
+    fn on_their_way(&self) -> ByteLen {
+        ByteLen(self.begun - self.ended)
     }
 }
 
 /// Permits one copy. Drop it when the copy has ended.
-pub(super) struct Admission(Option<Arc<Mutex<Room>>>, u64);
+pub(super) struct Admission(Arc<Mutex<SpareRoom>>, u64);
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        if let Some(room) = &self.0 {
-            room.lock().ended += self.1;
-        }
+        self.0.lock().ended += self.1;
     }
 }
 
 impl Replicas {
-    /// Returns whether this region keeps the blob in place of its homes.
-    pub(super) fn stands_in(&self, digest: &Digest) -> bool {
-        let view = self.view.load();
-        let map = &view.cluster.map;
-        let (Some(region), Ok(Some(record))) = (map.region_of(self.node), view.tables().blob(digest)) else {
-            return false;
-        };
-        stands_in(map, view.bucket(), region, &record)
-    }
-
-    /// Returns the kind of spare copy that this node would keep of the blob, or `None` if its copy has no limit.
-    pub(super) fn spare_kind(&self, view: &View, digest: &Digest, record: &BlobRecord) -> Option<Spare> {
+    /// Returns `None` unless this region keeps the blob in place of its homes.
+    pub(super) fn stand_in(&self, view: &View, digest: &Digest, record: &BlobRecord) -> Option<StandIn> {
         let (cluster, map) = (&view.cluster, &view.cluster.map);
         let region = map.region_of(self.node).filter(|region| stands_in(map, view.bucket(), region, record))?;
-        let at_home: usize = record.homes.iter().map(|home| map.ring_members(home).len()).sum();
-        if !map.owners(region, blob_key(digest), MIN_COPIES.saturating_sub(at_home)).contains(self.node) {
-            return Some(Spare::Further);
-        }
-        let mut awaited = cluster.missing().chain(cluster.present().filter(|node| node.is_draining()));
-        awaited.any(|node| record.homes.contains(&node.record.region)).then_some(Spare::Second)
-    }
-
-    /// Returns whether a copy of this kind is a spare one. A blob that only this region has is treated like its own.
-    pub(super) fn is_spare_copy(&self, kind: Option<Spare>, holders: &[NodeId]) -> bool {
-        let map = &self.view.load().cluster.map;
-        kind.is_some() && holders.iter().any(|holder| map.region_of(*holder) != map.region_of(self.node))
+        let mut awaited = cluster.missing().chain(cluster.present().filter(|it| it.record.state != NodeState::Active));
+        Some(StandIn {
+            is_keeper: keepers_in(map, view.bucket(), region, digest, record).contains(&self.node),
+            is_temporary: awaited.any(|node| record.homes.contains(&node.record.region)),
+        })
     }
 
     /// Works out how many bytes of spare copies fit below the low watermark, beside this node's other durable blobs.
     pub(super) async fn measure_spare_room(&self) -> Result<(), RunError> {
-        let (blobs, mut after, mut used, mut lacked_seconds) = (self.transfer.blobs(), None, 0, 0);
-        let ended = [Spare::Second, Spare::Further].map(|kind| self.spare_room.of(kind).lock().ended);
+        let (blobs, mut after, mut used) = (self.transfer.blobs(), None, 0);
+        let ended = self.spare_room.lock().ended;
         while has_short_region(&self.view.load()) {
             let view = self.view.load();
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            let described =
-                page.iter().filter_map(|(digest, record)| self.describe(&view.cluster.map, *digest, record));
-            for (blob, is_owner) in described.filter(|(blob, _)| blob.is_durable) {
-                match (blobs.indexed_len(&blob.digest), blob.spare) {
-                    (Some(len), _) => used += len.0,
-                    (None, None) if is_owner => used += blob.len.0,
-                    (None, Some(Spare::Second)) => lacked_seconds += blob.len.0,
-                    (None, _) => {}
+            for (digest, record) in &page {
+                match self.describe(&view.cluster.map, *digest, record) {
+                    Some((blob, true)) if blob.is_durable && blob.stand_in.is_none() => used += blob.len.0,
+                    Some((blob, _)) if blob.is_durable => used += blobs.indexed_len(digest).unwrap_or_default().0,
+                    _ => {}
                 }
             }
             tokio::task::yield_now().await;
         }
-        let free = (blobs.usage().max.0 / 100 * u64::from(blobs.watermarks().low_percent)).saturating_sub(used);
-        self.spare_room.second.lock().limit = ended[0] + free;
-        self.spare_room.further.lock().limit = ended[1] + free.saturating_sub(lacked_seconds);
+        let limit = blobs.usage().max.0 / 100 * u64::from(blobs.watermarks().low_percent);
+        let mut room = self.spare_room.lock();
+        (room.limit, room.is_exhausted) = (ended + limit.saturating_sub(used), false);
         Ok(())
     }
 
     /// Returns `None` if the blob must not be copied. A spare copy uses up some of the room for such copies.
-    pub(super) fn admit_copy(&self, copy: &MissingBlob) -> Option<Admission> {
-        let Some(kind) = self.room_taken_by(copy) else { return Some(Admission(None, 0)) };
-        let shared = self.spare_room.of(kind);
-        let mut room = shared.lock();
-        room.fits(copy.len.0).then(|| {
-            room.begun += copy.len.0;
-            Admission(Some(shared.clone()), copy.len.0)
-        })
+    pub(super) async fn admit_copy(&self, copy: &MissingBlob) -> Option<Admission> {
+        if !is_spare(copy) {
+            return Some(Admission(self.spare_room.clone(), 0));
+        }
+        let (is_limited, bytes) = (self.needs_spare_room(copy), copy.len.0);
+        let admission = {
+            let mut room = self.spare_room.lock();
+            if room.is_exhausted || is_limited && room.begun + bytes > room.limit {
+                return None;
+            }
+            room.begun += bytes;
+            Admission(self.spare_room.clone(), bytes)
+        };
+        // The measurement counts on evicting the further copies, which stay as long as their keepers lack them.
+        for pause in [Duration::ZERO, EVICTION_DELAY] {
+            sleep(pause).await;
+            let on_their_way = self.spare_room.lock().on_their_way();
+            if self.transfer.make_room_below_high_watermark(on_their_way).await.unwrap_or(false) {
+                return Some(admission);
+            }
+        }
+        self.spare_room.lock().is_exhausted = true;
+        None
     }
 
-    pub(super) fn has_room_for(&self, copy: &MissingBlob) -> bool {
-        self.room_taken_by(copy).is_none_or(|kind| self.spare_room.of(kind).lock().fits(copy.len.0))
+    pub(super) fn has_spare_room(&self, len: ByteLen) -> bool {
+        let room = self.spare_room.lock();
+        !room.is_exhausted && room.begun + len.0 <= room.limit
     }
 
-    /// Returns the room that the copy counts against. A second copy that only moves within this region needs none, so
-    /// that a drain can end. The region head alone takes it.
-    fn room_taken_by(&self, copy: &MissingBlob) -> Option<Spare> {
+    /// Returns whether the copy must stay below the low watermark. A second copy that only moves within this region may
+    /// reach the high one, so that a drain can end.
+    pub(super) fn needs_spare_room(&self, copy: &MissingBlob) -> bool {
         let moves_here = || {
             let leaving = self.leaving_nodes();
             copy.holders.iter().any(|holder| leaving.contains(holder) && self.is_regional_peer(*holder))
                 && self.may_lose_second_copy(copy)
-                && self.transfer.is_region_head(&copy.digest)
         };
-        copy.spare.filter(|_| self.is_spare_copy(copy.spare, &copy.holders) && !moves_here())
+        is_spare(copy) && !moves_here()
     }
 
     /// Returns whether this node must have the blob before it reports that it has its share of the ring.
     pub(super) fn holds_up_ring(&self, copy: &MissingBlob) -> bool {
-        !self.is_spare_copy(copy.spare, &copy.holders) || self.may_lose_second_copy(copy)
+        !is_spare(copy) || self.may_lose_second_copy(copy)
     }
 
     fn may_lose_second_copy(&self, copy: &MissingBlob) -> bool {
@@ -157,6 +139,10 @@ impl Replicas {
         let staying = copy.holders.iter().filter(|holder| !leaving.contains(holder)).count();
         !leaving.is_empty() && staying < MIN_COPIES && (staying < copy.holders.len() || !copy.is_complete)
     }
+}
+
+fn is_spare(copy: &MissingBlob) -> bool {
+    copy.stand_in.is_some_and(|it| it.is_keeper && it.is_spare(&copy.holders))
 }
 
 /// Returns whether one of several regions has too few nodes for its blobs. Only then can there be spare copies.

@@ -93,7 +93,7 @@ impl Replicas {
         let is_node_leaving = !self.leaving_nodes().is_empty();
         let doubtful = Vec::from_iter(lacked.iter_mut().filter(|missing| {
             (missing.is_durable || is_damaged) && missing.holders.is_empty()
-                || is_node_leaving && missing.spare.is_some()
+                || is_node_leaving && missing.is_durable && missing.stand_in.is_some()
         }));
         let surveyed = self.transfer.survey_all_nodes(&digests_of(&doubtful)).await;
         fill_in(doubtful, surveyed);
@@ -161,9 +161,20 @@ impl Replicas {
         let copies = if is_durable { DURABLE_COPIES } else { COPIES };
         let is_owner = map.owners(region, blob_key(&digest), copies).contains(self.node);
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
-        let (has_object, spare) = (record.intact_object().is_some(), self.spare_kind(&view, &digest, record));
+        let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
+        let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
         Some((
-            MissingBlob { digest, len, is_durable, is_shared, holders, is_complete, is_throttled, has_object, spare },
+            MissingBlob {
+                digest,
+                len,
+                is_durable,
+                is_shared,
+                holders,
+                is_complete,
+                is_throttled,
+                has_object,
+                stand_in,
+            },
             is_owner,
         ))
     }

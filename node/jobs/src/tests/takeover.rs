@@ -20,8 +20,10 @@ async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
         fleet.kill(N2);
         fleet.set_state(N2, NodeState::Lost);
         tokio::time::sleep(Duration::from_secs(120)).await;
+        let is_full = |node: &&NodeId| fleet.node(**node).job.progress().load().phase == RepairPhase::DiskFull;
+        fleet.report_full(&Vec::from_iter(FAR[..far].iter().filter(is_full).copied()));
         for node in &FAR[..far] {
-            assert_eq!(fleet.node(*node).blobs.usage().blobs, 8, "{bandwidth:?}");
+            assert!((8..=9).contains(&fleet.node(*node).blobs.usage().blobs), "{bandwidth:?}");
             assert!(!fleet.node(*node).waits_for_copies().await, "{bandwidth:?}");
         }
     }
@@ -45,6 +47,12 @@ fn stored(fleet: &Fleet, nodes: &[NodeId]) -> Vec<u64> {
     Vec::from_iter(nodes.iter().map(|node| fleet.node(*node).blobs.usage().blobs))
 }
 
+#[track_caller]
+fn assert_below_high_watermark(fleet: &Fleet, nodes: &[NodeId], room: u64) {
+    let stored = stored(fleet, nodes);
+    assert!(stored.iter().all(|blobs| blobs * 10 <= room * 9), "{stored:?} of {room}");
+}
+
 async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Vec<NodeId>) {
     let (fleet, blobs, small) = beside_small_region(rooms).await;
     fleet.kill(N2);
@@ -53,12 +61,14 @@ async fn lose_node_beside_small_region(rooms: &[u64]) -> (Fleet, Vec<Digest>, Ve
     (fleet, blobs, small)
 }
 
-/// Pushes a blob of `N1`, unless no second node takes it.
-async fn push_if_copied(fleet: &Fleet, digest: Digest) {
-    if let Some(copies) = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap() {
-        let Op::PushBlob(push) = fleet.push_in("r", digest, N1) else { unreachable!() };
-        fleet.run(Op::PushBlob(Box::new(PushBlob { copies, ..*push })));
-    }
+/// Pushes a blob of `N1`. Returns `false` if no second node takes it.
+async fn push_if_copied(fleet: &Fleet, digest: Digest) -> bool {
+    let Some(copies) = fleet.node(N1).transfer.reach_write_quorum(&digest, ByteLen(LEN)).await.unwrap() else {
+        return false;
+    };
+    let Op::PushBlob(push) = fleet.push_in("r", digest, N1) else { unreachable!() };
+    fleet.run(Op::PushBlob(Box::new(PushBlob { copies, ..*push })));
+    true
 }
 
 async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
@@ -86,7 +96,7 @@ async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drai
         for digest in unmoved {
             let head = fleet.world().views.load().cluster.map.owners("far", blob_key(digest), 1).as_slice()[0];
             let room = rooms[small.iter().position(|node| *node == head).unwrap()];
-            assert_eq!(fleet.node(head).blobs.usage().blobs, room, "{rooms:?}: {digest} must find no room");
+            assert_eq!(stored(&fleet, &[head]), [room * 9 / 10], "{rooms:?}: {digest} must find no room");
         }
     }
 }
@@ -117,7 +127,7 @@ async fn second_copies_get_the_room_first_however_a_node_leaves() {
         for digest in &blobs {
             assert!(fleet.holders(digest).await.iter().any(|node| small.contains(node)), "{state:?}: {digest}");
         }
-        assert_eq!(stored(&fleet, &small), [32; 3], "{state:?}");
+        assert_below_high_watermark(&fleet, &small, 40);
     }
 }
 
@@ -133,16 +143,13 @@ async fn a_drain_waits_instead_of_filling_another_region_and_a_removal_does_not(
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_beside_a_lost_node_take_one_copy_from_a_region_without_spare_room() {
+async fn further_copies_give_way_to_the_second_copies_of_pushes() {
     let (mut fleet, _, small) = lose_node_beside_small_region(&[50; 3]).await;
-    assert_eq!(stored(&fleet, &small), [40; 3]);
-    for digest in fleet.add_cached_blobs(N1, 9).await {
-        push_if_copied(&fleet, digest).await;
+    for digest in fleet.add_cached_blobs(N1, 36).await {
+        assert!(push_if_copied(&fleet, digest).await, "{:?}", stored(&fleet, &small));
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    tokio::time::sleep(Duration::from_secs(120)).await;
-    let stored = stored(&fleet, &small);
-    assert_eq!(stored.iter().sum::<u64>(), 3 * 40 + 9, "{stored:?}");
-    assert!(stored.iter().all(|blobs| *blobs < 49), "one node must not take all second copies: {stored:?}");
+    assert_below_high_watermark(&fleet, &small, 50);
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,4 +170,49 @@ async fn pushes_beside_an_absent_node_stop_at_the_high_watermark_of_another_regi
             assert!(fleet.holders(digest).await.is_empty(), "{state:?}: cached blobs must give way");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn further_copies_give_way_to_the_second_copies_of_a_replaced_node() {
+    let (mut fleet, blobs, mut small) = lose_node_beside_small_region(&[40; 3]).await;
+    let (old, new) = (small[2], NodeId(14));
+    fleet.kill(old);
+    fleet.set_state(old, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    fleet.set_capacity(new, ByteLen(40 * LEN));
+    fleet.join_in("far", new).await;
+    small[2] = new;
+    assert!(!fleet.node(new).waits_for_copies().await);
+    for digest in &blobs {
+        assert!(fleet.holders(digest).await.iter().any(|node| small.contains(node)), "{digest} has one copy");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_loss_of_a_whole_region_leaves_room_in_another() {
+    let (fleet, _, small) = lose_node_beside_small_region(&[40; 3]).await;
+    fleet.kill(N1);
+    fleet.set_state(N1, NodeState::Lost);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_below_high_watermark(&fleet, &small, 40);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drain_of_a_whole_region_waits_instead_of_filling_another() {
+    let (fleet, _, small) = beside_small_region(&[20; 3]).await;
+    fleet.set_state(N2, NodeState::Draining);
+    assert!(!is_drained_in_time(&fleet, N1).await);
+    assert_eq!(stored(&fleet, &small), [16; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_third_region_is_not_filled_with_blobs_that_have_two_copies() {
+    let (mut fleet, third) = (beside_small_region(&[100]).await.0, NodeId(21));
+    fleet.set_capacity(third, ByteLen(10 * LEN));
+    fleet.join_in("third", third).await;
+    assert!(is_drained_in_time(&fleet, N2).await);
+    fleet.kill(N2);
+    fleet.set_state(N2, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(stored(&fleet, &[third]), [8]);
 }

@@ -3,8 +3,9 @@
 //! Invariant: a durable blob must be stored on at least two nodes, if the cluster has two.
 //!
 //! Normally only a blob's *home regions* must store it. They are listed in the blob's record. But if they have fewer
-//! than two nodes in total, every region must store the blob. A region that uses the bucket need not store a blob
-//! that has an intact object there. Nor does another region take over such a blob from a lost user of the bucket.
+//! than two nodes in total, every other region *stands in*: it must store as many copies as the homes lack. A region that
+//! uses the bucket need not store a blob that has an intact object there. Nor does another region take over such a blob
+//! from a lost user of the bucket.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -78,17 +79,33 @@ pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
 
 /// Returns the blob's keepers: the nodes that must store it permanently, in all regions.
 pub fn keepers(map: &ClusterMap, bucket: Option<&BucketUse>, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
-    let regions =
-        map.regions().filter(|region| replica_requirement(map, bucket, region, record) == ReplicaRequirement::Durable);
-    regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
+    map.regions().flat_map(|region| keepers_in(map, bucket, region, digest, record)).collect()
 }
 
-/// Returns whether the blob is kept permanently by other regions, and not by the region of `node`. The copy on `node`
-/// can then be treated like a cached blob.
+/// Returns the blob's keepers in one region. If that region stands in, its other owners merely cache the blob.
+pub fn keepers_in(
+    map: &ClusterMap,
+    bucket: Option<&BucketUse>,
+    region: &str,
+    digest: &Digest,
+    record: &BlobRecord,
+) -> Vec<NodeId> {
+    let copies = if stands_in(map, bucket, region, record) {
+        MIN_HOME_NODES.saturating_sub(record.homes.iter().map(|home| map.ring_members(home).len()).sum())
+    } else if replica_requirement(map, bucket, region, record) == ReplicaRequirement::Durable {
+        DURABLE_COPIES
+    } else {
+        return Vec::new();
+    };
+    map.owners(region, blob_key(digest), copies).as_slice().to_vec()
+}
+
+/// Returns whether the blob is kept permanently by other regions, or by other nodes of a region that stands in. The copy
+/// on `node` can then be treated like a cached blob.
 ///
 /// The keepers may not have the blob yet, so two of them must still verify it before this copy is evicted. Waiting for
 /// all of them would let one full node fill the disks of every other region.
-pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
+pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, digest: &Digest, record: &BlobRecord) -> bool {
     // A lost node is in no region, but its blobs count again as soon as it resumes.
     let Some(region) = map.region_of(node) else { return false };
     let has_other_copies = match &record.placement {
@@ -96,7 +113,10 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         Placement::Copies(copies) => copies.len() > 1 && !copies.contains(&node) && !record.homes.is_empty(),
         Placement::Cached | Placement::Bucket(_) => false,
     };
-    has_other_copies && replica_requirement(map, None, region, record) != ReplicaRequirement::Durable
+    let is_further_copy =
+        || stands_in(map, None, region, record) && !keepers_in(map, None, region, digest, record).contains(&node);
+    has_other_copies
+        && (replica_requirement(map, None, region, record) != ReplicaRequirement::Durable || is_further_copy())
 }
 
 /// Returns whether the bucket keeps the blob in place of the region of `node`. An object under other keys than the
@@ -128,6 +148,8 @@ mod tests {
 
     /// Node ids and their regions: two nodes each in `a`, `b` and `dr`, and one in `c`.
     const NODES: [(u64, &str); 7] = [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c"), (6, "dr"), (7, "dr")];
+
+    const DIGEST: Digest = Digest::Sha256([3; 32]);
 
     fn map_without(gone: &[u64]) -> ClusterMap {
         ClusterMap::new(vec![(1, ring_without(gone))])
@@ -221,23 +243,35 @@ mod tests {
     #[test]
     fn a_pushed_blob_counts_as_cached_only_if_other_regions_keep_it() {
         let map = map_without(&[]);
-        let on = |node, record: &BlobRecord| is_kept_elsewhere(&map, NodeId(node), record);
+        let on = |node, record: &BlobRecord| is_kept_elsewhere(&map, NodeId(node), &DIGEST, record);
         let pushed = pushed_to(&["a"]);
         assert_eq!([1, 3, 5, 6].map(|node| on(node, &pushed)), [false, true, true, false]);
         let under_way = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(2)]), ..pushed.clone() };
         assert!(on(3, &under_way), "a keeper without room must not pin the copies of other regions");
         let second_copy = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(3)]), ..pushed.clone() };
         assert!(!on(3, &second_copy), "a copy that acknowledged the push must stay until the keepers have the blob");
-        let mut keepers = keepers(&map, None, &Digest::Sha256([3; 32]), &pushed);
+        let mut keepers = keepers(&map, None, &DIGEST, &pushed);
         keepers.sort_unstable();
         assert_eq!(keepers, [1, 2, 6, 7].map(NodeId));
+    }
+
+    #[test]
+    fn a_region_that_stands_in_keeps_as_many_copies_as_the_home_lacks() {
+        for (gone, expected) in [(&[][..], 0), (&[2], 1), (&[1, 2], 2)] {
+            let (map, pushed) = (map_without(gone), pushed_to(&["a"]));
+            let keepers = keepers_in(&map, None, "b", &DIGEST, &pushed);
+            assert_eq!(keepers.len(), expected);
+            for node in [3, 4].map(NodeId) {
+                assert_eq!(is_kept_elsewhere(&map, node, &DIGEST, &pushed), !keepers.contains(&node));
+            }
+        }
     }
 
     #[test]
     fn copies_are_kept_for_a_lost_region_but_not_for_an_unsettled_one() {
         let (lost, again) = (ring_without(&[1, 2]), ring_without(&[]));
         let pushed = pushed_to(&["a"]);
-        let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &pushed);
+        let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &DIGEST, &pushed);
         assert!(!may_go(vec![(1, lost.clone())]), "every region must keep a blob whose home is lost");
         assert!(may_go(vec![(1, lost), (2, again.clone())]), "a ring never settles while one of its nodes is full");
         assert!(may_go(vec![(2, again)]));

@@ -19,7 +19,7 @@ use crate::{
 /// Decides which blobs may be evicted from this node's disk.
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
-/// - A durable blob must have an object that the bucket delivers at that moment, or verified copies in other regions.
+/// - A durable blob must have an object that the bucket delivers at that moment, or verified copies on its keepers.
 /// - For a cached blob, every repository that caches it must still have an upstream.
 pub struct EvictionPolicy {
     view: Published<View>,
@@ -79,8 +79,9 @@ impl EvictionPolicy {
             return Ok(is_kept && standing == Some(BucketStanding::Trusted));
         }
         if record.is_durable() {
-            let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
-            return Ok(is_elsewhere && self.handovers.is_confirmed(digest));
+            let is_elsewhere =
+                self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, digest, &record));
+            return Ok(is_elsewhere && self.handovers.is_confirmed(digest, view.cluster.map.epoch()));
         }
         if record.links == 0 {
             return Ok(is_current && !awaits_link());

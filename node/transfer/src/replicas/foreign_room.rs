@@ -5,31 +5,49 @@ use std::time::Duration;
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_storage::{EvictionGoal, EvictionRequest, StorageError};
+use tokio::time::Instant;
 
 use crate::{Transfer, cluster::replica_requirement::is_recovery_region};
 
 const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 impl Transfer {
-    /// Returns whether this node takes `len` bytes of a second copy from `sender`, and evicts cached blobs to that end.
-    /// Copies that another region should keep by itself must stay below the high watermark.
+    /// Returns whether this node takes `len` bytes of a second copy from `sender`. Copies that another region should
+    /// keep by itself must stay below the high watermark.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub async fn takes_second_copy(&self, sender: NodeId, len: ByteLen) -> Result<bool, StorageError> {
-        let blobs = &self.core.blobs;
-        if !self.relieves(sender) || blobs.fits_below_high_watermark(len).await? {
-            return Ok(true);
-        }
+        Ok(!self.relieves(sender) || self.make_room_below_high_watermark(len).await?)
+    }
+
+    /// Evicts until `len` more bytes fit below the high watermark, and returns whether they do.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub async fn make_room_below_high_watermark(&self, len: ByteLen) -> Result<bool, StorageError> {
+        let (blobs, began) = (&self.core.blobs, Instant::now());
         let (watermarks, capacity) = (blobs.watermarks(), blobs.usage().max.0.max(1));
         let share = u8::try_from(len.0.saturating_mul(100).div_ceil(capacity)).unwrap_or(u8::MAX);
         let Some(percent) = watermarks.high_percent.checked_sub(share) else { return Ok(false) };
-        let goal = EvictionGoal::Percent(percent.min(watermarks.low_percent));
-        let time_limit = EVICTION_TIME_LIMIT;
-        blobs
-            .evict(EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit })
-            .await?;
-        blobs.fits_below_high_watermark(len).await
+        let (goal, time_limit) = (EvictionGoal::Percent(percent.min(watermarks.low_percent)), EVICTION_TIME_LIMIT);
+        let mut has_evicted = false;
+        while !blobs.fits_below_high_watermark(len).await? {
+            // Pushed blobs can go only after their keepers have verified their copies.
+            if std::mem::replace(&mut has_evicted, true) && !blobs.wait_for_room(began).await {
+                return Ok(false);
+            }
+            blobs
+                .evict(EvictionRequest {
+                    goal,
+                    selection: None,
+                    is_dry_run: false,
+                    prefers_used_once: false,
+                    time_limit,
+                })
+                .await?;
+        }
+        Ok(true)
     }
 
     /// Returns whether `sender` has a neighbour of its own for second copies, and this node need not keep its blobs.

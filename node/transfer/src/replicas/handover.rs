@@ -117,7 +117,8 @@ impl Serve<Verify> for Transfer {
 pub struct Handovers {
     pending: Mutex<BTreeSet<Digest>>,
     work_available: Notify,
-    confirmed: TtlCache<Digest, ()>,
+    /// Each verification has its ring epoch, because a keeper of an earlier ring may have given up its copy.
+    confirmed: TtlCache<Digest, u64>,
     last_confirmed_at: Mutex<Option<Instant>>,
     /// The blob store is opened before its transfers exist, and they own it.
     transfer: OnceLock<Weak<Transfer>>,
@@ -133,8 +134,8 @@ impl Default for Handovers {
 impl Handovers {
     /// Returns whether enough other nodes have recently verified their copies of the blob, so that this node may evict
     /// its own. If not, queues the blob for such a verification in the background.
-    pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
-        let is_confirmed = self.confirmed.get(digest).is_some();
+    pub(crate) fn is_confirmed(&self, digest: &Digest, epoch: u64) -> bool {
+        let is_confirmed = self.confirmed.get(digest) == Some(epoch);
         let mut pending = self.pending.lock();
         if !is_confirmed && pending.len() < MAX_BLOBS {
             pending.insert(*digest);
@@ -184,8 +185,9 @@ impl Transfer {
         let pending: BTreeSet<Digest> = handovers.pending.lock().iter().take(BATCH_SIZE).copied().collect();
         let mut any_confirmed = false;
         for digest in &pending {
+            let epoch = self.core.cluster.nodes().map.epoch();
             if self.is_intact_elsewhere(digest).await {
-                handovers.confirmed.put(*digest, (), VERIFICATION_TTL);
+                handovers.confirmed.put(*digest, epoch, VERIFICATION_TTL);
                 any_confirmed = true;
             }
         }
@@ -218,7 +220,9 @@ impl Transfer {
         };
         let copies = self.copy_away(digest, len, may_take).await;
         let nodes = self.core.cluster.nodes();
-        let staying = copies.into_iter().filter(|node| nodes.get(*node).is_some_and(|known| known.weight() > 0));
+        let stays = |node: &NodeId| nodes.get(*node).is_some_and(|known| known.weight() > 0);
+        let others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
+        let staying = copies.into_iter().chain(others).filter(stays);
         let holders: BTreeSet<NodeId> = staying.chain(self.other_keepers(digest)).collect();
         self.verify_on(&Vec::from_iter(holders), digest).await.len() >= COPIES_FOR_EVICTION
     }

@@ -50,7 +50,7 @@ impl Core {
             for (digest, len) in page {
                 let durable = tables.blob(&digest)?.filter(|record| record.is_durable());
                 let is_kept = durable.is_some_and(|record| {
-                    !is_kept_elsewhere(map, node, &record) && !is_kept_by_bucket(&view, node, &digest, &record)
+                    !is_kept_elsewhere(map, node, &digest, &record) && !is_kept_by_bucket(&view, node, &digest, &record)
                 });
                 let is_owner = || map.nodes().len() <= 1 || map.is_owner(node, blob_key(&digest), COPIES);
                 let amount = match is_kept {

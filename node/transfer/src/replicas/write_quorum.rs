@@ -177,8 +177,7 @@ impl Transfer {
         self.nodes_for_copy(&any_digest, Vec::new(), |_| true).first().copied()
     }
 
-    /// Has two other nodes store this node's blob, and returns those that do. Of the other regions, only those that
-    /// `may_take` it are asked.
+    /// Has two other nodes store this node's blob, and returns those that do. It asks only the regions that `may_take` it.
     pub(super) async fn copy_away(
         &self,
         digest: &Digest,
@@ -203,12 +202,12 @@ impl Transfer {
         let is_only_owner = rest().all(|node| node.weight == 0);
         let shareless = rest().map(|node| node.id).filter(|node| is_only_owner && !self.is_joining(*node));
         let near = cluster.other_candidates(digest).into_iter().chain(troubled);
-        for node in near.chain(shareless).chain(self.remote_nodes(digest, may_take)) {
+        for node in near.chain(shareless).chain(self.remote_nodes(digest)) {
             if !others.contains(&node) {
                 others.push(node);
             }
         }
-        others.retain(|node| !cluster.is_suspect(*node));
+        others.retain(|node| !cluster.is_suspect(*node) && map.region_of(*node).is_none_or(&may_take));
         others.sort_by_key(|node| cluster.has_disk_trouble(*node));
         others.truncate(MAX_NODES_TRIED);
         others
@@ -373,13 +372,13 @@ impl Transfer {
         Ok(true)
     }
 
-    /// Returns the nodes of the other regions that `may_take` the blob. The nearest region comes first, in the order of
-    /// its ring. A copy there is thus one that the region may have to keep anyway, and no single node gets them all.
-    fn remote_nodes(&self, digest: &Digest, may_take: impl Fn(&str) -> bool) -> Vec<NodeId> {
+    /// Returns the nodes of the other regions. The nearest region comes first, in the order of its ring. A copy there is
+    /// thus one that the region may have to keep anyway, and no single node gets them all.
+    fn remote_nodes(&self, digest: &Digest) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         let (nodes, health) = (cluster.nodes(), cluster.health.load());
         let stays = |node: &&RingNode| !nodes.get(node.id).is_some_and(ClusterNode::is_draining);
-        let is_remote = |node: &&RingNode| !cluster.is_in_region(node.id) && may_take(&node.region);
+        let is_remote = |node: &&RingNode| !cluster.is_in_region(node.id);
         let mut remote = Vec::from_iter(nodes.map.nodes().iter().filter(is_remote).filter(stays));
         remote.sort_by_cached_key(|node| {
             let rtt = nodes.map.ring_members(&node.region).iter().map(|member| health.rtt(member.id)).min();
