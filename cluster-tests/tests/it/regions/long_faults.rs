@@ -319,13 +319,10 @@ fn a_drained_recovery_node_stays_drained_after_it_was_lost_and_sync_warns() {
 
 #[test]
 fn a_recovery_node_with_a_vote_is_waited_for_however_long_it_is_silent() {
-    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "dr"]).config(SOON_LOST);
+    let builder = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "dr"]).config(SOON_LOST);
     let mut cluster = builder.start();
-    let recovery_node = cluster.newcomer(&cluster.token(&json!({}))).1.start();
-    cluster.adopt(recovery_node);
-    wait_for("the recovery node", WAIT_TIMEOUT, || listed_by(&cluster, 2, "n3")["state"] == "ACTIVE");
-    [0, 1].into_iter().for_each(|node| cluster.kill(node));
-    promote_one_of(&cluster, &[2]);
+    (0..3).for_each(|node| cluster.kill(node));
+    promote_one_of(&cluster, &[3]);
     [0, 1].into_iter().for_each(|node| cluster.restart(node));
     let is_voter = |node: &&Value| node["state"] == "ACTIVE" && node["role"] != "LEARNER";
     wait_for("three voters", WAIT_TIMEOUT, || {
@@ -333,14 +330,14 @@ fn a_recovery_node_with_a_vote_is_waited_for_however_long_it_is_silent() {
     });
     let root = cluster.aws(0);
     wait_for("the setting", WAIT_TIMEOUT, || root.try_flotilla("PutRecoverySettings", &json!({"sync": true})).is_ok());
-    cluster.kill(2);
+    cluster.kill(3);
     // This outlasts an election, the new leader's patience with a first answer, and the time until a loss.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(20) {
         let name = format!("app{}", begun.elapsed().as_millis());
         assert!(root.try_ecr("CreateRepository", &json!({"repositoryName": name})).is_err());
     }
-    assert_eq!(listed(&cluster, "n3")["state"], "ACTIVE");
+    assert_eq!(listed(&cluster, "n4")["state"], "ACTIVE");
 }
 
 #[test]
