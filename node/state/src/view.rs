@@ -46,7 +46,7 @@ pub struct View {
     /// The log index of the last change that can have cost an image its trusted signature: of a document or a cache
     /// rule, or the deletion or archiving of an image. Pushes and pulls do not advance it.
     pub trust_since: LogIndex,
-    /// The log index at which this process last saw the disaster recovery nodes change, or 0.
+    /// The log index at which the set of disaster recovery nodes last changed, or a later one.
     pub recovery_nodes_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
@@ -86,7 +86,7 @@ impl View {
             replication_since: tables.applied()?.unwrap_or_default(),
             scans_since: tables.applied()?.unwrap_or_default(),
             trust_since: tables.applied()?.unwrap_or_default(),
-            recovery_nodes_since: LogIndex::default(),
+            recovery_nodes_since: tables.applied()?.unwrap_or_default(),
             meta: tables.meta()?,
             rules: tables.rules_with_suppliers()?,
             templates: Arc::new(tables.templates()?),

@@ -172,6 +172,10 @@ fn a_silent_recovery_node_that_has_missed_a_removal_is_not_removed_behind_the_fe
     root.flotilla("RemoveNode", &json!({"node": "n4", "compromised": true}));
     wait_for("the second node to be silent", WAIT_TIMEOUT, || is_suspect(&cluster, "n3"));
     assert!(format!("{:?}", remove("n3")).contains("--fence operator --force"));
+    assert!(cluster.node_mut(0).terminate().success());
+    cluster.restart(0);
+    wait_for("the node to be silent again", WAIT_TIMEOUT, || is_suspect(&cluster, "n3"));
+    assert!(format!("{:?}", remove("n3")).contains("--fence operator --force"), "a restart must not end the refusal");
 
     cluster.shaper().heal();
     wait_for("it to catch up", WAIT_TIMEOUT, || {

@@ -140,8 +140,8 @@ pub(super) fn danger_of_removal(view: &View, nodes: &[NodeView], node: &NodeView
         Some("most disaster recovery nodes are silent, and may be promoted on the strength of the fence")
     } else if silent.iter().filter(|node| is_behind(node)).count() * 2 >= counted.len() {
         Some(
-            "the silent disaster recovery nodes have missed a change of their set, and may be promoted on the strength \
-             of the fence",
+            "the silent disaster recovery nodes may have missed a change of their set, and may be promoted on the \
+             strength of the fence",
         )
     } else {
         None
