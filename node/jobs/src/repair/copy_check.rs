@@ -153,10 +153,18 @@ impl Replicas {
             let has_room = |node| node == self.node || holders.contains(&node) || !full.contains(&node);
             let (near, anywhere) = (count(&|node| has_older_node && is_near(node) && has_room(node)), count(&|_| true));
             let is_not_cached_here = place == Place::Cache && !holders.iter().any(|holder| is_near(*holder));
-            // The other region's trouble must not keep this one from replacing its machines.
+            // The other region's trouble must not keep this one from replacing its machines, unless the next
+            // replacement here would take the last copy.
+            let is_last_copy = holders.len() < MIN_COPIES;
+            let is_at_risk_here = is_last_copy && holders.iter().all(|holder| is_near(*holder));
             let finds_no_room = || {
-                let is_out_of_room =
-                    |node| if node == self.node { is_full && !self.has_spare_room(len) } else { full.contains(&node) };
+                let is_out_of_room = |node| {
+                    if node == self.node {
+                        is_full && !self.has_spare_room(len, is_last_copy)
+                    } else {
+                        full.contains(&node)
+                    }
+                };
                 let mut lacking = keepers.iter().filter(|node| is_near(**node) && !holders.contains(node)).peekable();
                 lacking.peek().is_some() && lacking.all(|node| is_out_of_room(*node))
             };
@@ -164,7 +172,7 @@ impl Replicas {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if stand_in.is_some_and(|it| it.is_spare(&holders)) && finds_no_room() {
+            } else if stand_in.is_some_and(|it| it.is_spare(&holders)) && !is_at_risk_here && finds_no_room() {
                 Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)

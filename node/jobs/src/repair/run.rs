@@ -183,7 +183,7 @@ impl Replicas {
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
-                        *has_left_out |= self.needs_spare_room(&missing) && !self.has_spare_room(missing.len);
+                        *has_left_out |= self.lacks_room_for(&missing);
                         counts_for(&mut progress, &missing).add(missing.len.0);
                     }
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,

@@ -1,7 +1,9 @@
 //! Limits the room that a node gives to the blobs of another region, which has fewer than two nodes left. Without the
 //! limit, one node that leaves a large region would fill every smaller one, and end its pushes.
 //!
-//! A copy is *spare* if the blob has two others, or its home waits for a node. Spare copies stay below the low watermark.
+//! A copy is *spare* if the blob has two others, or its home waits for a node. Spare copies stay below the low watermark,
+//! or below the high one if the blob would have one copy without them.
+//!
 //! They hold up no change of the ring, unless a leaving node would take a blob's second copy with it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -30,13 +32,18 @@ pub(super) struct SpareRoom {
     /// The bytes of all copies that have begun, and of those that have ended.
     begun: u64,
     ended: u64,
-    /// The value that `begun` may reach.
-    limit: u64,
+    /// The values that `begun` may reach, by the low and the high watermark.
+    low_limit: u64,
+    high_limit: u64,
     /// Whether a copy has found no room below the high watermark since the last measurement.
     is_exhausted: bool,
 }
 
 impl SpareRoom {
+    fn fits(&self, len: ByteLen, is_second_copy: bool) -> bool {
+        !self.is_exhausted && self.begun + len.0 <= if is_second_copy { self.high_limit } else { self.low_limit }
+    }
+
     fn on_their_way(&self) -> ByteLen {
         ByteLen(self.begun - self.ended)
     }
@@ -63,7 +70,7 @@ impl Replicas {
         })
     }
 
-    /// Works out how many bytes of spare copies fit below the low watermark, beside this node's other durable blobs.
+    /// Works out how many bytes of spare copies fit below the watermarks, beside this node's other durable blobs.
     pub(super) async fn measure_spare_room(&self) -> Result<(), RunError> {
         let (blobs, mut after, mut used) = (self.transfer.blobs(), None, 0);
         let ended = self.spare_room.lock().ended;
@@ -81,9 +88,10 @@ impl Replicas {
             }
             tokio::task::yield_now().await;
         }
-        let limit = blobs.usage().max.0 / 100 * u64::from(blobs.watermarks().low_percent);
+        let limit = |percent| ended + (blobs.usage().max.0 / 100 * u64::from(percent)).saturating_sub(used);
+        let (low, high) = (limit(blobs.watermarks().low_percent), limit(blobs.watermarks().high_percent));
         let mut room = self.spare_room.lock();
-        (room.limit, room.is_exhausted) = (ended + limit.saturating_sub(used), false);
+        (room.low_limit, room.high_limit, room.is_exhausted) = (low, high, false);
         Ok(())
     }
 
@@ -92,10 +100,10 @@ impl Replicas {
         if !is_spare(copy) {
             return Some(Admission(self.spare_room.clone(), 0));
         }
-        let (is_limited, bytes) = (self.needs_spare_room(copy), copy.len.0);
+        let (is_second_copy, bytes) = (self.is_second_copy(copy), copy.len.0);
         let admission = {
             let mut room = self.spare_room.lock();
-            if room.is_exhausted || is_limited && room.begun + bytes > room.limit {
+            if !room.fits(copy.len, is_second_copy) {
                 return None;
             }
             room.begun += bytes;
@@ -113,20 +121,19 @@ impl Replicas {
         None
     }
 
-    pub(super) fn has_spare_room(&self, len: ByteLen) -> bool {
-        let room = self.spare_room.lock();
-        !room.is_exhausted && room.begun + len.0 <= room.limit
+    pub(super) fn has_spare_room(&self, len: ByteLen, is_second_copy: bool) -> bool {
+        self.spare_room.lock().fits(len, is_second_copy)
     }
 
-    /// Returns whether the copy must stay below the low watermark. A second copy that only moves within this region may
-    /// reach the high one, so that a drain can end.
-    pub(super) fn needs_spare_room(&self, copy: &MissingBlob) -> bool {
-        let moves_here = || {
-            let leaving = self.leaving_nodes();
-            copy.holders.iter().any(|holder| leaving.contains(holder) && self.is_regional_peer(*holder))
-                && self.may_lose_second_copy(copy)
-        };
-        is_spare(copy) && !moves_here()
+    pub(super) fn lacks_room_for(&self, copy: &MissingBlob) -> bool {
+        is_spare(copy) && !self.has_spare_room(copy.len, self.is_second_copy(copy))
+    }
+
+    /// Returns whether the blob has one copy, or will have one when a neighbour has left.
+    fn is_second_copy(&self, copy: &MissingBlob) -> bool {
+        let leaving = self.leaving_nodes();
+        let moves_here = copy.holders.iter().any(|holder| leaving.contains(holder) && self.is_regional_peer(*holder));
+        copy.holders.len() < MIN_COPIES || moves_here && self.may_lose_second_copy(copy)
     }
 
     /// Returns whether this node must have the blob before it reports that it has its share of the ring.

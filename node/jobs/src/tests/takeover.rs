@@ -110,7 +110,7 @@ async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no
 #[tokio::test(start_paused = true)]
 async fn a_region_head_stores_no_spare_copy_for_a_neighbour_with_more_room() {
     let (fleet, _, small) = lose_node_beside_small_region(&[10, 100]).await;
-    assert_eq!(stored(&fleet, &small), [8, 60]);
+    assert_eq!(stored(&fleet, &small), [9, 60]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,4 +215,15 @@ async fn a_third_region_is_not_filled_with_blobs_that_have_two_copies() {
     fleet.set_state(N2, NodeState::Removed);
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(stored(&fleet, &[third]), [8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_waits_while_its_neighbour_has_the_last_copies_of_a_lost_region() {
+    let (mut fleet, _, small) = lose_node_beside_small_region(&[100]).await;
+    fleet.kill(N1);
+    fleet.set_state(N1, NodeState::Lost);
+    fleet.set_capacity(FAR[1], ByteLen(20 * LEN));
+    fleet.join_in("far", FAR[1]).await;
+    assert!(fleet.node(FAR[1]).waits_for_copies().await);
+    assert_eq!(stored(&fleet, &[small[0], FAR[1]]), [60, 18]);
 }

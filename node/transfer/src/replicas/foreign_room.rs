@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_state::ClusterNode;
 use flotilla_storage::{EvictionGoal, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
-use crate::{Transfer, cluster::replica_requirement::is_recovery_region};
+use crate::{Transfer, cluster::replica_requirement::is_recovery_region, stands_in};
 
 const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
@@ -19,6 +21,27 @@ impl Transfer {
     /// Fails on a disk error.
     pub async fn takes_second_copy(&self, sender: NodeId, len: ByteLen) -> Result<bool, StorageError> {
         Ok(!self.relieves(sender) || self.make_room_below_high_watermark(len).await?)
+    }
+
+    /// Like [`Transfer::takes_second_copy`], for a known blob. The limit also applies if a draining neighbour hands over
+    /// a blob that this region keeps in place of its homes.
+    pub(super) async fn takes_copy_of(
+        &self,
+        digest: &Digest,
+        sender: NodeId,
+        len: ByteLen,
+    ) -> Result<bool, StorageError> {
+        let is_handed_over = {
+            let view = self.core.cluster.view.load();
+            let (map, record) = (&view.cluster.map, view.tables().blob(digest).ok().flatten());
+            view.cluster.get(sender).is_some_and(ClusterNode::is_draining)
+                && record.is_some_and(|record| stands_in(map, view.bucket(), self.core.cluster.region(map), &record))
+        };
+        if is_handed_over {
+            self.make_room_below_high_watermark(len).await
+        } else {
+            self.takes_second_copy(sender, len).await
+        }
     }
 
     /// Evicts until `len` more bytes fit below the high watermark, and returns whether they do.

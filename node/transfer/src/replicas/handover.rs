@@ -207,8 +207,8 @@ impl Transfer {
     /// Makes sure that a durable blob does not need the disk of this draining node, and returns whether that is so.
     ///
     /// If its keepers are full or silent, other active nodes take copies in their place. No node gives up a durable
-    /// blob before its keepers have verified theirs. A region that stands in for the blob's homes is not asked, because
-    /// it limits the room for such copies.
+    /// blob before its keepers have verified theirs. Another region that stands in for the blob's homes is not asked,
+    /// because it limits the room for such copies.
     pub async fn hand_over(&self, digest: &Digest, len: ByteLen) -> bool {
         if self.is_intact_elsewhere(digest).await {
             return true;
@@ -216,7 +216,8 @@ impl Transfer {
         let may_take = |region: &str| {
             let view = self.core.cluster.view.load();
             let record = view.tables().blob(digest).ok().flatten();
-            !record.is_some_and(|record| stands_in(&view.cluster.map, view.bucket(), region, &record))
+            region == self.core.cluster.region(&view.cluster.map)
+                || !record.is_some_and(|record| stands_in(&view.cluster.map, view.bucket(), region, &record))
         };
         let copies = self.copy_away(digest, len, may_take).await;
         let nodes = self.core.cluster.nodes();

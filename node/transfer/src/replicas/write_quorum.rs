@@ -423,7 +423,7 @@ impl Transfer {
         let is_second_copy = !with_owners && rate_limit.is_none() && !holders.is_empty();
         if is_second_copy
             && self.core.blobs.indexed_len(digest).is_none()
-            && !self.takes_second_copy(sender, *len).await.map_err(|error| Fault::failed(&error))?
+            && !self.takes_copy_of(digest, sender, *len).await.map_err(|error| Fault::failed(&error))?
         {
             return Err(Fault::new(FaultKind::Full, "this node keeps its remaining room for its own region"));
         }
