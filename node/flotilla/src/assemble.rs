@@ -365,7 +365,7 @@ fn replica_progress_source(host: &Host, replicas: &Replicas) -> BacklogSource {
             repair: moving(&progress.repair, repair),
             rebalance: moving(&progress.rebalance, rebalance),
             lost_blobs: progress.lost_blobs,
-            is_full: progress.phase == flotilla_jobs::RepairPhase::DiskFull,
+            is_full: progress.phase.lacks_room(),
         }
     })
 }

@@ -20,6 +20,8 @@ pub struct Cluster {
     /// The joining nodes that were disaster recovery nodes under their former ids. It changes only together with a
     /// node's record.
     pub rejoining_for_recovery: BTreeSet<NodeId>,
+    /// The nodes whose last report of their share left out spare copies. It changes only together with a node's record.
+    pub lacking_spare_copies: BTreeSet<NodeId>,
     /// The times at which nodes were removed or replaced. A node that has rejoined still has its files, so it has no
     /// entry. The map changes only together with a node's record.
     pub departures: BTreeMap<NodeId, Timestamp>,
@@ -102,12 +104,22 @@ impl Cluster {
         self.active(region).filter(|node| node.weight() > 0).all(|node| node.placed() >= self.map.epoch())
     }
 
+    /// Returns whether a node with a share in `region`, or in any region, has left spare copies out of its report.
+    pub fn lacks_spare_copies(&self, region: Option<&str>) -> bool {
+        self.active(region).any(|node| node.weight() > 0 && self.lacking_spare_copies.contains(&node.id()))
+    }
+
+    /// Returns whether the nodes' reports show that no copy on a leaving node is needed.
+    pub fn needs_no_leaving_node(&self) -> bool {
+        self.is_placed(None) && !self.lacks_spare_copies(None)
+    }
+
     /// Returns whether a draining node has handed over its blobs, so that the cluster no longer needs its disk.
     ///
     /// The node does not wait for other regions once it has confirmed that they need none of its copies.
     pub fn has_handed_over(&self, node: &ClusterNode) -> bool {
         let has_confirmed = node.placed() >= self.map.epoch() && self.is_placed(Some(&node.record.region));
-        node.is_draining() && (has_confirmed || self.is_placed(None))
+        node.is_draining() && (has_confirmed || self.needs_no_leaving_node())
     }
 
     /// Returns the disaster recovery nodes, which `dr.fence` and `dr.sync` wait for. A marked node counts once it has

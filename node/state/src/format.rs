@@ -25,8 +25,8 @@ use crate::{ScanPriority, WaitingImage};
 ///
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
-/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `drains`, `events`,
-/// `event-counts`, `first-stamped-event`, `queued-scans` and `signing-counts`.
+/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `resumable`, `departures`, `drains`, `rejoining`,
+/// `lacking-spare-copies`, `events`, `event-counts`, `first-stamped-event`, `queued-scans` and `signing-counts`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
@@ -325,6 +325,10 @@ pub(crate) const KEY_RESUMABLE: &[u8] = b"resumable";
 pub(crate) const KEY_DEPARTURES: &[u8] = b"departures";
 pub(crate) const KEY_DRAINS: &[u8] = b"drains";
 pub(crate) const KEY_REJOINING: &[u8] = b"rejoining";
+pub(crate) const KEY_LACKING: &[u8] = b"lacking-spare-copies";
+/// The rows of [`META`] that refer to nodes, and so mean nothing in another cluster.
+pub(crate) const KEYS_OF_NODES: [&[u8]; 6] =
+    [KEY_PROMOTION, KEY_RESUMABLE, KEY_DEPARTURES, KEY_DRAINS, KEY_REJOINING, KEY_LACKING];
 pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";

@@ -523,4 +523,12 @@ pub enum Op {
         history: Box<flotilla_registry::replica::History>,
         tag_source: String,
     },
+
+    // The following operation needs level 35.
+    /// Like [`Op::Placed`], for a node that lacks copies which a leaving node may have, and which its region keeps
+    /// only in place of another one.
+    PlacedWithoutSpareCopies {
+        node: NodeId,
+        epoch: u64,
+    },
 }

@@ -117,8 +117,7 @@ impl Refounding {
                 let (cluster, cluster_epoch) = (Some(self.cluster), Epoch(1));
                 Some(encode_row(&Meta { cluster, cluster_epoch, ring_epoch: 1, ..meta }))
             }
-            // These rows refer to nodes of the old cluster.
-            META if [KEY_PROMOTION, KEY_RESUMABLE, KEY_DEPARTURES, KEY_DRAINS, KEY_REJOINING].contains(&key) => None,
+            META if KEYS_OF_NODES.contains(&key) => None,
             SETTINGS => {
                 let mut settings: Settings = decode_row(table, &row)?;
                 settings.account_settings.insert(RESTORED_STATE_TIME.to_owned(), self.taken_at.0.to_string());

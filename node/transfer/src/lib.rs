@@ -66,8 +66,12 @@ pub use progress::{LISTED_FOR, Meter, Progress, Supplied};
 pub use reader::{FillCompletion, Reader};
 pub use records::{NoRecords, Records};
 pub use replicas::{
-    availability::Availability, eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings,
-    refetch::Refetch, write_quorum::StoreOutcome,
+    availability::Availability,
+    eviction_policy::EvictionPolicy,
+    handover::{Handovers, StayingCopies},
+    holdings::Holdings,
+    refetch::Refetch,
+    write_quorum::StoreOutcome,
 };
 #[cfg(any(test, feature = "test-support"))]
 pub use simulation::{Bug, SimulatedParts};

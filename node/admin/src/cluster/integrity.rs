@@ -141,7 +141,12 @@ impl Reports {
         let is_draining = cluster.present().any(|node| node.is_draining() && !cluster.has_handed_over(node));
         let is_awaited = |node: &&NodeIntegrity| {
             let Some(node) = cluster.get(node.id).filter(|node| node.weight() > 0) else { return false };
-            (is_draining || !cluster.map.is_region_settled(&node.record.region)) && node.placed() < cluster.map.epoch()
+            let is_behind = node.placed() < cluster.map.epoch();
+            if is_draining {
+                is_behind || cluster.lacking_spare_copies.contains(&node.id())
+            } else {
+                is_behind && !cluster.map.is_region_settled(&node.record.region)
+            }
         };
         let sentence = |node: &NodeIntegrity| match &node.report {
             Ok(report) => format!("{} {}", node.name, report.ring_work),

@@ -17,7 +17,7 @@ use super::{
     plan::StandIn,
     walk::{PAGE_SIZE, Walk, is_needed},
 };
-use crate::{RepairPhase, Replicas, run_error::RunError};
+use crate::{Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
 pub(super) const MIN_COPIES: usize = 2;
@@ -141,7 +141,7 @@ impl Replicas {
         // If all nodes of the region are new, it has no copies to protect, and no other node to serve its clients.
         let is_established = |node: &NodeId| cluster.get(*node).is_some_and(|known| known.placed() > 0);
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
-        let is_full = self.progress().load().phase == RepairPhase::DiskFull;
+        let is_full = self.progress().load().phase.lacks_room();
         let (full, mut judged) = (others.full.load(), Vec::new());
         for (Kept { digest, len, keepers, place, stand_in }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
@@ -172,7 +172,7 @@ impl Replicas {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if stand_in.is_some_and(|it| it.is_spare(&holders)) && !is_at_risk_here && finds_no_room() {
+            } else if stand_in.is_some_and(|it| it.is_spare_beside(&holders)) && !is_at_risk_here && finds_no_room() {
                 Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)

@@ -1,9 +1,13 @@
 //! The draining node's part of a drain. The node finds out whether the other regions need any of its copies, so that
 //! its drain does not have to wait for a region that is full or silent.
+//!
+//! It gives up a second copy only if that is a spare one for a region that awaits a node, and no neighbour takes it.
+//! That region's other blobs may have one copy for the same lack of room, and its trouble must stop no drain here.
 
+use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_state::{BlobRecord, ClusterNode, Op, View};
-use flotilla_transfer::{OBJECT_PATIENCE, keepers};
+use flotilla_transfer::{OBJECT_PATIENCE, keepers, stands_in};
 
 use super::{
     drain_verification::has_no_successor,
@@ -13,6 +17,14 @@ use crate::{Replicas, run_error::RunError};
 
 /// The number of copies in the draining node's own region that make those elsewhere irrelevant.
 const ENOUGH_NEAR_COPIES: usize = 2;
+
+/// The second copies that a drain gives up.
+#[derive(Default)]
+struct GivenUp {
+    blobs: u64,
+    /// Larger ones are not offered to the neighbours, each of which would search for room again.
+    smallest: Option<ByteLen>,
+}
 
 impl Replicas {
     /// Returns whether this node is draining, and has not yet reported for `epoch` that it has handed over its blobs.
@@ -33,7 +45,7 @@ impl Replicas {
         let mut view = self.view.clone();
         let is_dispensable = tokio::select! {
             biased;
-            _ = view.wait_until(|view| view.cluster.map.epoch() != epoch || view.cluster.is_placed(None)) => {
+            _ = view.wait_until(|view| view.cluster.map.epoch() != epoch || view.cluster.needs_no_leaving_node()) => {
                 return Ok(false);
             }
             checked = checked => checked?,
@@ -45,14 +57,13 @@ impl Replicas {
     }
 
     async fn are_copies_dispensable(&self, region: &str) -> Result<bool, RunError> {
-        let mut after: Option<Digest> = None;
+        let (mut after, mut given_up) = (None::<Digest>, GivenUp::default());
         loop {
             let view = self.view.load();
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
-            let Some((last, _)) = page.last() else { return Ok(true) };
+            let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            let doubtful =
-                page.iter().filter(|(digest, record)| relies_on_other_regions(&view, region, digest, record));
+            let doubtful = page.iter().filter(|(digest, record)| is_unproven(&view, region, digest, record));
             let doubtful = Vec::from_iter(doubtful.map(|(digest, record)| (*digest, record.size.unwrap_or_default())));
             let mut irreplaceable = Vec::new();
             for (digest, record) in page.iter().filter(|_| has_no_successor(&view.cluster, region)) {
@@ -75,22 +86,61 @@ impl Replicas {
             }
             let objects = self.transfer.are_objects_present(&held, OBJECT_PATIENCE).await;
             for ((digest, len), has_object) in held.iter().zip(&lens).zip(objects) {
-                if !has_object && !self.transfer.hand_over(digest, *len).await {
+                if !has_object && !self.is_dispensable(region, digest, *len, &mut given_up).await? {
                     tracing::info!(%digest, "the drain waits: too few other nodes have an intact copy of a blob");
                     return Ok(false);
                 }
             }
             tokio::task::yield_now().await;
         }
+        if given_up.blobs > 0 {
+            tracing::warn!(
+                blobs = given_up.blobs,
+                "this region has no room for this node's second copies of another region's blobs, which will have \
+                 one copy until that region has two nodes again"
+            );
+        }
+        Ok(true)
+    }
+
+    /// Hands over a blob if it has too few other copies, and returns whether this node may leave with its own.
+    async fn is_dispensable(
+        &self,
+        region: &str,
+        digest: &Digest,
+        len: ByteLen,
+        given_up: &mut GivenUp,
+    ) -> Result<bool, RunError> {
+        let staying = self.transfer.copies_that_stay(digest).await;
+        if staying.are_enough {
+            return Ok(true);
+        }
+        let is_spare = {
+            let view = self.view.load();
+            let stand_in = view.tables().blob(digest)?.and_then(|record| self.stand_in(&view, digest, &record));
+            stand_in.is_some_and(|it| it.is_temporary) && view.cluster.lacks_spare_copies(Some(region))
+        };
+        let may_give_up = is_spare && !staying.intact.is_empty();
+        if !may_give_up || given_up.smallest.is_none_or(|smallest| len < smallest) {
+            let are_enough = self.transfer.hand_over(digest, len, staying).await.are_enough;
+            if are_enough || !may_give_up {
+                return Ok(are_enough);
+            }
+            given_up.smallest = Some(len);
+        }
+        given_up.blobs += 1;
+        Ok(true)
     }
 }
 
-/// Returns whether the blob is durable, and too few nodes of `region` must keep it.
-fn relies_on_other_regions(view: &View, region: &str, digest: &Digest, record: &BlobRecord) -> bool {
+/// Returns whether the blob is durable, and the reports of `region` do not prove that two of its nodes have it.
+fn is_unproven(view: &View, region: &str, digest: &Digest, record: &BlobRecord) -> bool {
     let map = &view.cluster.map;
     let near_copies = || {
         let all = keepers(map, view.bucket(), digest, record).into_iter();
         all.filter(|keeper| map.region_of(*keeper) == Some(region)).count()
     };
-    is_needed(record) && record.is_durable() && !view.is_erased(digest) && near_copies() < ENOUGH_NEAR_COPIES
+    // A report may leave out spare copies.
+    let is_proven = || near_copies() >= ENOUGH_NEAR_COPIES && !stands_in(map, view.bucket(), region, record);
+    is_needed(record) && record.is_durable() && !view.is_erased(digest) && !is_proven()
 }

@@ -39,8 +39,8 @@ pub(crate) struct StandIn {
 }
 
 impl StandIn {
-    /// Returns whether a keeper's copy is a spare one, beside those on `holders`.
-    pub(crate) fn is_spare(self, holders: &[NodeId]) -> bool {
+    /// Returns whether one more copy than those on `holders` would be a spare one.
+    pub(crate) fn is_spare_beside(self, holders: &[NodeId]) -> bool {
         self.is_temporary || holders.len() >= MIN_COPIES
     }
 }
@@ -75,6 +75,11 @@ pub(crate) enum RepairAction {
 }
 
 impl MissingBlob {
+    /// Returns whether this node must keep the blob, but only as far as its room for another region's blobs goes.
+    pub(crate) fn is_spare(&self) -> bool {
+        self.stand_in.is_some_and(|it| it.is_keeper && it.is_spare_beside(&self.holders))
+    }
+
     pub(crate) fn is_endangered(&self) -> bool {
         self.holders.len() == 1 && !self.has_object
     }

@@ -58,6 +58,14 @@ pub enum RepairPhase {
     Copying,
     /// The run stopped because the disk has no room for durable blobs.
     DiskFull,
+    /// The run has left out copies for another region, because they would take the room of this one's pushes.
+    NoSpareRoom,
+}
+
+impl RepairPhase {
+    pub fn lacks_room(self) -> bool {
+        matches!(self, Self::DiskFull | Self::NoSpareRoom)
+    }
 }
 
 impl CopyCounts {
@@ -95,7 +103,7 @@ impl RepairProgress {
             _ if self.epoch != epoch => "has not started on the new ring yet".to_owned(),
             RepairPhase::Verifying => format!("is verifying its copies ({} so far)", self.verified_blobs),
             RepairPhase::Counting => "is counting the blobs that it lacks".to_owned(),
-            RepairPhase::DiskFull => "has no room for blobs that it must keep".to_owned(),
+            RepairPhase::DiskFull | RepairPhase::NoSpareRoom => "has no room for blobs that it must keep".to_owned(),
             RepairPhase::Copying if left > 0 => format!("is copying {}", count(left, "blob")),
             RepairPhase::Copying => "is checking for recently pushed blobs".to_owned(),
             RepairPhase::Idle if self.unreachable_blobs > 0 => {

@@ -40,6 +40,7 @@ enum StopReason {
     /// The hash ring has changed. The next run works on the new ring.
     RingChanged,
     DiskFull,
+    NoSpareRoom,
 }
 
 impl Replicas {
@@ -70,19 +71,19 @@ impl Replicas {
         }
         let began = Instant::now();
         let outcome = self.work(epoch, tries).await;
-        let phase =
-            if matches!(outcome, Ok(Some(StopReason::DiskFull))) { RepairPhase::DiskFull } else { RepairPhase::Idle };
+        let phase = match outcome {
+            Ok(Some(StopReason::DiskFull)) => RepairPhase::DiskFull,
+            Ok(Some(StopReason::NoSpareRoom)) => RepairPhase::NoSpareRoom,
+            _ => RepairPhase::Idle,
+        };
         self.update_progress(|progress| {
             progress.phase = phase;
             progress.runs += 1;
         });
-        let stop = outcome?;
+        outcome?;
         self.log_summary(began.elapsed());
         let progress = self.progress().load();
-        Ok(stop == Some(StopReason::DiskFull)
-            || progress.failed_blobs > 0
-            || progress.unreachable_blobs > 0
-            || progress.placed < epoch)
+        Ok(phase.lacks_room() || progress.failed_blobs > 0 || progress.unreachable_blobs > 0 || progress.placed < epoch)
     }
 
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<StopReason>, RunError> {
@@ -114,7 +115,7 @@ impl Replicas {
         if let Some(error) = walk.unrecorded {
             return Err(error);
         }
-        let shortage = has_left_out.then_some(StopReason::DiskFull);
+        let shortage = has_left_out.then_some(StopReason::NoSpareRoom);
         let progress = self.progress().load();
         let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0;
         if !self.is_awaited(epoch) {
@@ -127,38 +128,44 @@ impl Replicas {
 
     /// Ends a repair run in two steps:
     /// 1. Copies the permanently kept blobs that were pushed during the run.
-    /// 2. Reports that this node has all of its blobs under version `epoch` of the hash ring.
+    /// 2. Reports that this node has all of its blobs under version `epoch` of the hash ring, or all but spare copies.
     ///
     /// Step 1 is not repeated for even later pushes, or a steady stream of pushes would keep the run from ending. Those
     /// pushes need no repair, because they are already stored on two nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
-        let mut walk = Walk::new();
+        let may_lack_spare_copies = self.view.load().meta.settles_without_spare_copies();
+        let (mut walk, mut has_left_out, mut lacks_spare_copies) = (Walk::new(), false, false);
         while let Some(mut page) = self.next_durable(&mut walk).await? {
             self.find_holders(&mut page, false).await;
             // Ignore blobs that no node has. Waiting for them would keep the change of the hash ring from ever
             // completing.
-            page.retain(|missing| missing.action() != RepairAction::Lost && self.holds_up_ring(missing));
+            page.retain(|missing| missing.action() != RepairAction::Lost && self.counts_for_report(missing));
             let copies =
                 page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
-            let mut has_left_out = false;
             if let Some(stop) = self.execute(copies, epoch, &mut has_left_out).await? {
                 return Ok(Some(stop));
             }
-            if has_left_out {
-                return Ok(Some(StopReason::DiskFull));
-            }
             for missing in &page {
-                if !self.transfer.holds(&missing.digest).await? {
-                    return Ok(None);
+                if self.transfer.holds(&missing.digest).await? {
+                    continue;
                 }
+                if !(missing.is_spare() && may_lack_spare_copies) {
+                    return Ok(has_left_out.then_some(StopReason::NoSpareRoom));
+                }
+                lacks_spare_copies = true;
             }
         }
         if self.epoch() != epoch {
             return Ok(Some(StopReason::RingChanged));
         }
-        self.proposer.propose(Op::Placed { node: self.node, epoch }).await?;
-        self.update_progress(|progress| progress.placed = epoch);
-        Ok(None)
+        let node = self.node;
+        if lacks_spare_copies {
+            self.proposer.propose(Op::PlacedWithoutSpareCopies { node, epoch }).await?;
+        } else {
+            self.proposer.propose(Op::Placed { node, epoch }).await?;
+            self.update_progress(|progress| progress.placed = epoch);
+        }
+        Ok(has_left_out.then_some(StopReason::NoSpareRoom))
     }
 
     fn suspect_lost(&self, missing: &MissingBlob) {
@@ -325,6 +332,7 @@ impl Replicas {
         // A drain may wait for this node even though its region's ring has not changed.
         let is_needed = !cluster.map.is_settled() || view.meta.settles_by_region() && cluster.present().count() > 1;
         is_needed && cluster.get(self.node).map_or(0, ClusterNode::placed) < epoch
+            || cluster.lacking_spare_copies.contains(&self.node)
     }
 }
 

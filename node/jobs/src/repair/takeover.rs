@@ -4,7 +4,8 @@
 //! A copy is *spare* if the blob has two others, or its home waits for a node. Spare copies stay below the low watermark,
 //! or below the high one if the blob would have one copy without them.
 //!
-//! They hold up no change of the ring, unless a leaving node would take a blob's second copy with it.
+//! They hold up no change of the ring. A node that lacks one which a leaving node may have says so in its report, and
+//! each draining node must then [check its own blobs](super::hand_over).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -97,7 +98,7 @@ impl Replicas {
 
     /// Returns `None` if the blob must not be copied. A spare copy uses up some of the room for such copies.
     pub(super) async fn admit_copy(&self, copy: &MissingBlob) -> Option<Admission> {
-        if !is_spare(copy) {
+        if !copy.is_spare() {
             return Some(Admission(self.spare_room.clone(), 0));
         }
         let (is_second_copy, bytes) = (self.is_second_copy(copy), copy.len.0);
@@ -126,7 +127,7 @@ impl Replicas {
     }
 
     pub(super) fn lacks_room_for(&self, copy: &MissingBlob) -> bool {
-        is_spare(copy) && !self.has_spare_room(copy.len, self.is_second_copy(copy))
+        copy.is_spare() && !self.has_spare_room(copy.len, self.is_second_copy(copy))
     }
 
     /// Returns whether the blob has one copy, or will have one when a neighbour has left.
@@ -136,9 +137,9 @@ impl Replicas {
         copy.holders.len() < MIN_COPIES || moves_here && self.may_lose_second_copy(copy)
     }
 
-    /// Returns whether this node must have the blob before it reports that it has its share of the ring.
-    pub(super) fn holds_up_ring(&self, copy: &MissingBlob) -> bool {
-        !is_spare(copy) || self.may_lose_second_copy(copy)
+    /// Returns whether this node's report of its share of the ring must not pass over the blob.
+    pub(super) fn counts_for_report(&self, copy: &MissingBlob) -> bool {
+        !copy.is_spare() || self.may_lose_second_copy(copy)
     }
 
     fn may_lose_second_copy(&self, copy: &MissingBlob) -> bool {
@@ -146,10 +147,6 @@ impl Replicas {
         let staying = copy.holders.iter().filter(|holder| !leaving.contains(holder)).count();
         !leaving.is_empty() && staying < MIN_COPIES && (staying < copy.holders.len() || !copy.is_complete)
     }
-}
-
-fn is_spare(copy: &MissingBlob) -> bool {
-    copy.stand_in.is_some_and(|it| it.is_keeper && it.is_spare(&copy.holders))
 }
 
 /// Returns whether one of several regions has too few nodes for its blobs. Only then can there be spare copies.

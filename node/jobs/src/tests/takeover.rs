@@ -2,9 +2,8 @@
 
 use flotilla_oci::Digest;
 use flotilla_state::{Op, PushBlob};
-use flotilla_transfer::blob_key;
 
-use super::{membership::FAR, *};
+use super::{integrity::until, membership::FAR, *};
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
@@ -20,7 +19,7 @@ async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
         fleet.kill(N2);
         fleet.set_state(N2, NodeState::Lost);
         tokio::time::sleep(Duration::from_secs(120)).await;
-        let is_full = |node: &&NodeId| fleet.node(**node).job.progress().load().phase == RepairPhase::DiskFull;
+        let is_full = |node: &&NodeId| fleet.node(**node).job.progress().load().phase.lacks_room();
         fleet.report_full(&Vec::from_iter(FAR[..far].iter().filter(is_full).copied()));
         for node in &FAR[..far] {
             assert!((8..=9).contains(&fleet.node(*node).blobs.usage().blobs), "{bandwidth:?}");
@@ -79,26 +78,56 @@ async fn is_drained_in_time(fleet: &Fleet, node: NodeId) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_the_drain_costs_no_second_copy() {
-    for rooms in [&[20, 20, 20, 20][..], &[100, 100, 5], &[20, 20, 20, 30]] {
+async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_second_copies_move_while_there_is_room() {
+    for rooms in [&[10; 4][..], &[20; 4], &[100, 100, 5], &[5, 100, 30], &[20, 20, 20, 30]] {
         let (fleet, blobs, small) = lose_node_beside_small_region(rooms).await;
-        let (leaving, mut held, mut unmoved) = (*small.last().unwrap(), Vec::new(), Vec::new());
+        let (leaving, staying) = small.split_last().unwrap();
+        let mut held = Vec::new();
         for digest in &blobs {
-            held.extend(fleet.holders(digest).await.contains(&leaving).then_some(digest));
+            held.extend(fleet.holders(digest).await.contains(leaving).then_some(digest));
         }
-        let is_drained = is_drained_in_time(&fleet, leaving).await;
+        assert!(is_drained_in_time(&fleet, *leaving).await, "{rooms:?}");
         for digest in held {
-            let staying = fleet.holders(digest).await.into_iter().filter(|node| ![leaving, N2].contains(node));
-            unmoved.extend((staying.count() < 2).then_some(digest));
-        }
-        assert_eq!(is_drained, unmoved.is_empty(), "{rooms:?}: {unmoved:?}");
-        // The nodes race for the spare room, so sometimes more second copies must move to a node than its disk takes.
-        for digest in unmoved {
-            let head = fleet.world().views.load().cluster.map.owners("far", blob_key(digest), 1).as_slice()[0];
-            let room = rooms[small.iter().position(|node| *node == head).unwrap()];
-            assert_eq!(stored(&fleet, &[head]), [room * 9 / 10], "{rooms:?}: {digest} must find no room");
+            if !fleet.holders(digest).await.iter().any(|node| staying.contains(node)) {
+                let full = Vec::from_iter(rooms[..staying.len()].iter().map(|room| room * 9 / 10));
+                assert_eq!(stored(&fleet, staying), full, "{rooms:?}: {digest} must find no room");
+            }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_that_waits_for_room_holds_up_no_drain_in_the_region_that_lacks_it() {
+    let (mut fleet, blobs, small) = beside_small_region(&[10; 4]).await;
+    assert!(!is_drained_in_time(&fleet, N2).await);
+    assert!(is_drained_in_time(&fleet, small[3]).await);
+    assert!(!is_drained_in_time(&fleet, N2).await, "its blobs still lack their second copies");
+    fleet.set_capacity(NodeId(20), ByteLen(100 * LEN));
+    fleet.join(NodeId(20)).await;
+    assert!(is_drained_in_time(&fleet, N2).await);
+    for digest in &blobs {
+        assert!(fleet.holders(digest).await.contains(&NodeId(20)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_gives_up_no_copy_while_the_other_region_cannot_vouch_for_its_own() {
+    for state in [NodeState::Active, NodeState::Lost, NodeState::Draining] {
+        let (fleet, _, small) = lose_node_beside_small_region(&[10; 4]).await;
+        if state != NodeState::Draining {
+            fleet.kill(N1);
+        }
+        fleet.set_state(N1, state);
+        assert!(!is_drained_in_time(&fleet, small[3]).await, "{state:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_gives_up_no_second_copy_of_a_region_that_awaits_no_node() {
+    let (fleet, _, small) = lose_node_beside_small_region(&[20; 4]).await;
+    fleet.set_state(N2, NodeState::Removed);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert!(!is_drained_in_time(&fleet, small[3]).await);
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,7 +168,13 @@ async fn a_drain_waits_instead_of_filling_another_region_and_a_removal_does_not(
     fleet.kill(N2);
     fleet.set_state(N2, NodeState::Removed);
     tokio::time::sleep(Duration::from_secs(120)).await;
-    assert_eq!(stored(&fleet, &small), [20; 2]);
+    assert!(stored(&fleet, &small).iter().all(|blobs| *blobs > 16), "the removal must start a run");
+    // A blob counts twice while it is being published, so a run may leave the last room to the next one.
+    until("the disks must fill", async || {
+        small.iter().for_each(|node| fleet.node(*node).job.run_now());
+        stored(&fleet, &small) == [20; 2]
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -210,6 +210,7 @@ impl Op {
             Self::PutReplication { .. } => (23, AllNodes, Disaster),
             Self::FollowImageDeletion { .. } | Self::FollowTagDeletion { .. } => (24, AllNodes, Disaster),
             Self::ReceiveImageWithSource { .. } => (31, AllNodes, Disaster),
+            Self::PlacedWithoutSpareCopies { .. } => (35, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

@@ -8,7 +8,7 @@ use super::Tables;
 use crate::{
     Authority, Cluster, ClusterNode, DesiredVoters, JoinRequest, JoinToken, Promotion,
     format::{
-        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_DRAINS, KEY_PROMOTION, KEY_REJOINING,
+        AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, KEY_DEPARTURES, KEY_DRAINS, KEY_LACKING, KEY_PROMOTION, KEY_REJOINING,
         KEY_RESUMABLE, KEY_VOTERS, MEMBERS, META, NODES, RINGS, VOTERS, corrupt, decode_row, node_key, number_key,
     },
 };
@@ -67,6 +67,10 @@ impl Tables<'_> {
         Ok(self.row(META, KEY_REJOINING)?.unwrap_or_default())
     }
 
+    pub(crate) fn lacking_spare_copies(&self) -> Result<BTreeSet<NodeId>, StoreError> {
+        Ok(self.row(META, KEY_LACKING)?.unwrap_or_default())
+    }
+
     pub(crate) fn departures(&self) -> Result<BTreeMap<NodeId, Timestamp>, StoreError> {
         Ok(self.row(META, KEY_DEPARTURES)?.unwrap_or_default())
     }
@@ -86,6 +90,7 @@ impl Tables<'_> {
             nodes,
             resumable,
             rejoining_for_recovery,
+            lacking_spare_copies: self.lacking_spare_copies()?,
             departures,
             map,
             voters,

@@ -336,7 +336,9 @@ pub(super) fn ops(world: &World, action: &Action) -> Vec<Op> {
         Action::Weight { node, weight } => vec![Op::SetWeight { node: NodeId(*node), weight: *weight }],
         Action::Placed { node, behind } => {
             let epoch = world.tables().meta().unwrap().ring_epoch.saturating_sub(*behind);
-            vec![Op::Placed { node: NodeId(*node), epoch }]
+            let node = NodeId(*node);
+            let is_partial = epoch % 3 == 0 && world.tables().meta().unwrap().settles_without_spare_copies();
+            vec![if is_partial { Op::PlacedWithoutSpareCopies { node, epoch } } else { Op::Placed { node, epoch } }]
         }
         Action::Voters { nodes, stale } => {
             let base_version = world.tables().desired_voters().unwrap().version + u64::from(*stale);

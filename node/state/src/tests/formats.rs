@@ -320,6 +320,7 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures
         .record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, remote_source: Some("a".into()) }]);
     fixtures.operation(&receive_with_source());
+    fixtures.operation(&Op::PlacedWithoutSpareCopies { node: NodeId(2), epoch: 3 });
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }

@@ -1,5 +1,7 @@
-//! Keeps the pushes of a region whose other nodes are away or full from filling this node's disk with their second
-//! copies. Otherwise this region's own pushes would end too.
+//! Keeps another region's blobs below this node's high watermark when they are sent here: as the second copy of a push
+//! whose own neighbours are away or full, or by a draining neighbour. Otherwise this region's own pushes would end too.
+//!
+//! The repair job budgets the copies that this node fetches by itself, and makes room for them here.
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ impl Transfer {
     /// # Errors
     /// Fails on a disk error.
     pub async fn takes_second_copy(&self, sender: NodeId, len: ByteLen) -> Result<bool, StorageError> {
-        Ok(!self.relieves(sender) || self.make_room_below_high_watermark(len).await?)
+        Ok(!self.replaces_neighbour_of(sender) || self.make_room_below_high_watermark(len).await?)
     }
 
     /// Like [`Transfer::takes_second_copy`], for a known blob. The limit also applies if a draining neighbour hands over
@@ -74,7 +76,7 @@ impl Transfer {
     }
 
     /// Returns whether `sender` has a neighbour of its own for second copies, and this node need not keep its blobs.
-    fn relieves(&self, sender: NodeId) -> bool {
+    fn replaces_neighbour_of(&self, sender: NodeId) -> bool {
         let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
         let mut others = nodes.present().chain(nodes.missing()).filter(|node| node.id() != sender);
         !cluster.is_in_region(sender)

@@ -158,6 +158,19 @@ impl Handovers {
     }
 }
 
+/// The verified copies of a blob that remain when this node has left.
+pub struct StayingCopies {
+    pub intact: Vec<NodeId>,
+    /// Whether there are two, or the blob's only keeper has it.
+    pub are_enough: bool,
+}
+
+impl StayingCopies {
+    fn of(intact: Vec<NodeId>) -> Self {
+        Self { are_enough: intact.len() >= COPIES_FOR_EVICTION, intact }
+    }
+}
+
 impl Transfer {
     /// Starts the task that makes the blobs in `handovers` safe to evict from this node. It does so by asking other
     /// nodes to verify their own copies. The task ends when the node stops.
@@ -204,28 +217,40 @@ impl Transfer {
         self.verify_on(&keepers, digest).await.len() >= keepers.len().clamp(1, COPIES_FOR_EVICTION)
     }
 
-    /// Makes sure that a durable blob does not need the disk of this draining node, and returns whether that is so.
-    ///
-    /// If its keepers are full or silent, other active nodes take copies in their place. No node gives up a durable
-    /// blob before its keepers have verified theirs. Another region that stands in for the blob's homes is not asked,
-    /// because it limits the room for such copies.
-    pub async fn hand_over(&self, digest: &Digest, len: ByteLen) -> bool {
-        if self.is_intact_elsewhere(digest).await {
-            return true;
+    /// Has the nodes that stay verify their copies of a durable blob of this draining node.
+    pub async fn copies_that_stay(&self, digest: &Digest) -> StayingCopies {
+        let keepers = self.other_keepers(digest);
+        let needed = keepers.len().clamp(1, COPIES_FOR_EVICTION);
+        let mut intact = self.verify_on(&keepers, digest).await;
+        if intact.len() >= needed {
+            return StayingCopies { intact, are_enough: true };
         }
+        let mut others = self.survey_all_nodes(&[*digest]).await.pop().map(|found| found.holders).unwrap_or_default();
+        others.retain(|node| self.stays(*node) && !keepers.contains(node));
+        intact.extend(self.verify_on(&others, digest).await);
+        StayingCopies::of(intact)
+    }
+
+    /// Has other active nodes take the copies that `staying` lacks, in place of keepers that are full or silent.
+    ///
+    /// No node gives up a durable blob before its keepers have verified theirs. Another region that stands in for the
+    /// blob's homes is not asked, because it limits the room for such copies.
+    pub async fn hand_over(&self, digest: &Digest, len: ByteLen, staying: StayingCopies) -> StayingCopies {
         let may_take = |region: &str| {
             let view = self.core.cluster.view.load();
             let record = view.tables().blob(digest).ok().flatten();
             region == self.core.cluster.region(&view.cluster.map)
                 || !record.is_some_and(|record| stands_in(&view.cluster.map, view.bucket(), region, &record))
         };
-        let copies = self.copy_away(digest, len, may_take).await;
-        let nodes = self.core.cluster.nodes();
-        let stays = |node: &NodeId| nodes.get(*node).is_some_and(|known| known.weight() > 0);
-        let others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
-        let staying = copies.into_iter().chain(others).filter(stays);
-        let holders: BTreeSet<NodeId> = staying.chain(self.other_keepers(digest)).collect();
-        self.verify_on(&Vec::from_iter(holders), digest).await.len() >= COPIES_FOR_EVICTION
+        let mut intact = staying.intact;
+        let mut copies = self.copy_away(digest, len, &intact, may_take).await;
+        copies.retain(|node| self.stays(*node));
+        intact.extend(self.verify_on(&copies, digest).await);
+        StayingCopies::of(intact)
+    }
+
+    fn stays(&self, node: NodeId) -> bool {
+        self.core.cluster.nodes().get(node).is_some_and(|known| known.weight() > 0)
     }
 
     /// Returns the other nodes that must keep the blob permanently. The list is empty if the blob is only cached.

@@ -177,16 +177,20 @@ impl Transfer {
         self.nodes_for_copy(&any_digest, Vec::new(), |_| true).first().copied()
     }
 
-    /// Has two other nodes store this node's blob, and returns those that do. It asks only the regions that `may_take` it.
+    /// Has other nodes store this node's blob until two have it, counting `intact`, and returns those that take it. It
+    /// asks only the regions that `may_take` it.
     pub(super) async fn copy_away(
         &self,
         digest: &Digest,
         len: ByteLen,
+        intact: &[NodeId],
         may_take: impl Fn(&str) -> bool,
     ) -> Vec<NodeId> {
         let holders = vec![self.core.cluster.node];
         let request = StoreCopyRequest { digest: *digest, len, holders, with_owners: false, rate_limit: None };
-        self.copy_to_first(self.nodes_for_copy(digest, Vec::new(), may_take), WRITE_QUORUM, &request).await
+        let mut nodes = self.nodes_for_copy(digest, Vec::new(), may_take);
+        nodes.retain(|node| !intact.contains(node));
+        self.copy_to_first(nodes, WRITE_QUORUM.saturating_sub(intact.len()), &request).await
     }
 
     /// Returns the other nodes to ask for a copy, best first. The list begins with `others`, which have the blob.

@@ -17,7 +17,7 @@ use flotilla_registry::{Member, Refusal};
 use crate::{
     ClusterNode, Outcome,
     apply::{Applier, OpError},
-    format::{MEMBERS, RINGS, node_key, number_key},
+    format::{KEY_LACKING, MEMBERS, META, RINGS, node_key, number_key},
 };
 
 /// Maximum number of hash ring changes that may be unfinished at once. A change is unfinished while its blobs are still
@@ -86,12 +86,22 @@ impl Applier<'_, '_> {
         self.settle_rings()
     }
 
-    pub(in crate::apply) fn record_placed(&mut self, node: NodeId, epoch: u64) -> Result<Outcome, OpError> {
+    pub(in crate::apply) fn record_placed(
+        &mut self,
+        node: NodeId,
+        epoch: u64,
+        lacks_spare_copies: bool,
+    ) -> Result<Outcome, OpError> {
         let record = self.present_node(node)?;
         if epoch > self.meta.ring_epoch {
             return Err(Refusal::Moved.into());
         }
         let member = self.member_or_new(record.id)?;
+        let mut lacking = self.tables().lacking_spare_copies()?;
+        // A late report about an earlier ring says nothing about the later one.
+        if epoch >= member.placed && if lacks_spare_copies { lacking.insert(node) } else { lacking.remove(&node) } {
+            self.put(META, KEY_LACKING.to_vec(), &lacking)?;
+        }
         let member = Member { placed: member.placed.max(epoch), ..member };
         self.put(MEMBERS, node_key(node), &member)?;
         self.settle_rings()?;
