@@ -95,12 +95,13 @@ impl Replicas {
         nodes: &mut BTreeSet<NodeId>,
     ) -> Result<Open, RunError> {
         let cluster = self.view.load().cluster.clone();
-        let mut kept = Vec::new();
+        let (mut kept, lacks_spare_room) = (Vec::new(), self.progress().load().phase == RepairPhase::NoSpareRoom);
         for digest in digests {
             let Some(record) = self.view.load().tables().blob(&digest)? else { continue };
             let Some((blob, is_owner)) = self.describe(&cluster.map, digest, &record) else { continue };
             let took_push = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
-            if (took_push || is_owner && blob.is_durable) && !blob.has_object {
+            let is_left_out = lacks_spare_room && blob.is_spare() && !self.has_spare_room(blob.len, true);
+            if (took_push || is_owner && blob.is_durable) && !blob.has_object && !is_left_out {
                 kept.push((digest, Some(blob.len)));
             }
         }

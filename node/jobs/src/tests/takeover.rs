@@ -131,6 +131,19 @@ async fn a_drain_gives_up_no_second_copy_of_a_region_that_awaits_no_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_without_room_for_spare_copies_waits_for_the_second_copies_of_its_own_region() {
+    let (mut fleet, _, small) = lose_node_beside_small_region(&[20; 2]).await;
+    let digest = fleet.add_cached_blobs(small[0], 1).await[0];
+    fleet.run(fleet.push_in("far", digest, small[0]));
+    let has_copy = async || fleet.holders(&digest).await.contains(&small[1]);
+    until("the second owner must get a copy", has_copy).await;
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    fleet.node(small[1]).blobs.remove(&digest).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), fleet.node(small[1]).watch_second_copies()).await.unwrap();
+    assert!(has_copy().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no_room() {
     let (fleet, ..) = lose_node_beside_small_region(&[20, 20]).await;
     assert!(!is_drained_in_time(&fleet, N1).await);
