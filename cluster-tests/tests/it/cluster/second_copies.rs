@@ -1,6 +1,6 @@
 //! Tests that a node which starts with its own folder waits for the blobs that have one other copy, and for no others.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Instant};
 
 use cluster_tests::{Cluster, Image, cluster::Builder, shaper::Link, wait_for};
 
@@ -79,19 +79,52 @@ fn a_lost_node_that_starts_again_is_ready_only_with_its_second_copies() {
     assert!(pushed.blobs.iter().all(is_held), "a ready node lacks a blob that has one other copy");
 }
 
+fn two_nodes_that_repair_at(bytes_per_second: usize) -> Cluster {
+    let config =
+        format!("[raft]\nlost_after_seconds = 3\n[repair]\nbytes_per_second = {bytes_per_second}\nconcurrent = 1");
+    let cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).config(&config).shaped(656));
+    wait_until_settled_in(&cluster, 1);
+    cluster
+}
+
+/// Lets the second node miss a push while it is lost, and waits until it is unready after its return.
+fn resume_without(cluster: &Cluster, pushed: &Image) {
+    cluster.shaper().isolate(cluster.link(1));
+    wait_until_lost(cluster, 0, 1);
+    push::image(&push::root(cluster, 0), "own/app", "v1", pushed);
+    cluster.shaper().heal();
+    wait_for("it to be unready", WAIT_TIMEOUT, || cluster.client(1).get("/readyz").status != 200);
+}
+
+#[test]
+fn a_node_that_resumes_is_ready_without_its_second_copies_while_no_neighbour_is() {
+    let (mut cluster, earlier) = (two_nodes_that_repair_at(1024), Image::oci(657, &[MIB; 3]));
+    push::image(&push::root(&cluster, 0), "own/app", "v0", &earlier);
+    resume_without(&cluster, &Image::oci(656, &[MIB; 3]));
+    let files = Vec::from_iter(earlier.layers().iter().map(|it| blob_file_in(cluster.node(0).folder(), it)));
+    cluster.kill(0);
+    files.iter().for_each(|file| fs::remove_file(file).unwrap());
+    cluster.restart(0);
+    let is_waiting = || cluster.client(0).get("/readyz").body.ends_with(b"only one other node has\n");
+    wait_for("the neighbour to wait too", WAIT_TIMEOUT, is_waiting);
+    let is_heard =
+        || cluster.nodes_seen_by(1).unwrap_or_default().iter().filter(|it| it["suspect"] != true).count() == 2;
+    wait_for("it to hear the neighbour", WAIT_TIMEOUT, is_heard);
+    // A node that counts on its neighbour stays ready only until its next count of the copies.
+    let mut ready_since = None;
+    wait_for("it to stay ready", WAIT_TIMEOUT, || {
+        let is_ready = cluster.client(1).get("/readyz").status == 200;
+        ready_since = ready_since.or_else(|| Some(Instant::now())).filter(|_| is_ready);
+        ready_since.is_some_and(|since| since.elapsed().as_secs() >= 2)
+    });
+    assert!(is_waiting());
+}
+
 #[test]
 fn a_lost_node_that_resumes_without_a_restart_is_unready_until_it_has_its_second_copies() {
-    let config = "[raft]\nlost_after_seconds = 3\n[repair]\nbytes_per_second = 1048576\nconcurrent = 1";
-    let cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).config(config).shaped(656));
-    let pushed = Image::oci(656, &[MIB; 6]);
-    wait_until_settled_in(&cluster, 1);
-    cluster.shaper().isolate(cluster.link(1));
-    wait_until_lost(&cluster, 0, 1);
-    push::image(&push::root(&cluster, 0), "own/app", "v1", &pushed);
-    cluster.shaper().heal();
-    let is_ready = || cluster.client(1).get("/readyz").status == 200;
-    wait_for("it to be unready", WAIT_TIMEOUT, || !is_ready());
-    wait_for("it to be ready", WAIT_TIMEOUT, is_ready);
+    let (cluster, pushed) = (two_nodes_that_repair_at(1 << 20), Image::oci(656, &[MIB; 6]));
+    resume_without(&cluster, &pushed);
+    wait_for("it to be ready", WAIT_TIMEOUT, || cluster.client(1).get("/readyz").status == 200);
     let is_held = |blob| blob_file_in(cluster.node(1).folder(), blob).exists();
     assert!(pushed.blobs.iter().all(is_held), "a ready node lacks a blob that has one other copy");
 }

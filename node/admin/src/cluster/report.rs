@@ -174,14 +174,25 @@ impl Reports {
 
     /// Asks the nodes of this node's region, and returns those that have no room for the blobs that they must keep.
     pub async fn full_neighbours(&self) -> Vec<NodeId> {
-        let mut nodes = self.nodes.all();
-        let region = nodes.iter().find(|node| node.record.id == self.node).map(|own| own.record.region.clone());
-        nodes.retain(|node| Some(&node.record.region) == region.as_ref());
-        self.add_reports(&mut nodes).await;
+        let nodes = self.own_region().await;
         let work = |node: &NodeView| node.report.as_ref()?.as_ref().ok()?.work;
         let has_trouble = |node: &NodeView| node.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full);
         let full = nodes.iter().filter(|node| has_trouble(node) || work(node).is_some_and(|work| work.is_full));
         full.map(|node| node.record.id).collect()
+    }
+
+    /// Asks the other nodes of this node's region, and returns whether one of them is ready.
+    pub async fn has_ready_neighbour(&self) -> bool {
+        let is_ready = |node: &NodeView| matches!(&node.report, Some(Ok(report)) if report.ready);
+        self.own_region().await.iter().any(|node| node.record.id != self.node && is_ready(node))
+    }
+
+    async fn own_region(&self) -> Vec<NodeView> {
+        let mut nodes = self.nodes.all();
+        let region = nodes.iter().find(|node| node.record.id == self.node).map(|own| own.record.region.clone());
+        nodes.retain(|node| Some(&node.record.region) == region.as_ref());
+        self.add_reports(&mut nodes).await;
+        nodes
     }
 
     fn halt(&self) -> Option<String> {

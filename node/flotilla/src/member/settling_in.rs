@@ -11,7 +11,10 @@ use std::{
     future::pending,
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -125,7 +128,7 @@ impl SettlingIn {
     }
 
     /// Waits until this node has been lost and has resumed, and then for its second copies. It stays ready unless a
-    /// neighbour was back before it, because its region has been serving. Returns `None` at shutdown.
+    /// neighbour was back before it and is ready, because its region has been serving. Returns `None` at shutdown.
     async fn wait_after_resuming(&self) -> Option<()> {
         let mut views = self.consensus.view();
         let since = views.wait_until(|view| !self.is_on_ring(view)).await?.applied;
@@ -138,12 +141,20 @@ impl SettlingIn {
             is_back
         };
         views.wait_until(is_back).await?;
+        let is_relieved = AtomicBool::new(has_neighbour);
         let report = |must_wait: bool| {
-            let (cluster, health) = (self.cluster(), self.health.load());
-            let is_relieved = has_neighbour && self.neighbours(&cluster).any(|it| serves(it, &health));
-            self.local.set_settling_in((must_wait && is_relieved).then_some(SECOND_COPIES));
+            self.local.set_settling_in((must_wait && is_relieved.load(Ordering::Relaxed)).then_some(SECOND_COPIES));
         };
-        self.replicas.watch_second_copies(since, &self.health, report).await;
+        let ask_neighbours = async {
+            loop {
+                is_relieved.store(self.reports.has_ready_neighbour().await, Ordering::Relaxed);
+                sleep(NEIGHBOUR_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = self.replicas.watch_second_copies(since, &self.health, report) => {}
+            () = ask_neighbours, if has_neighbour => {}
+        }
         Some(())
     }
 
