@@ -7,7 +7,7 @@
 mod http;
 pub(crate) mod http_rotation;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::NodeId;
@@ -19,6 +19,9 @@ use flotilla_service::{Proposer, ServiceError};
 use flotilla_state::{Authority, Op, Promotion, View};
 use flotilla_storage::{ExportedKeys, Keyring};
 use serde::{Deserialize, Serialize};
+
+/// How long a request for keys waits for this node to catch up. It is shorter than the requester's deadline.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The purpose label with which the keyring encrypts the authorities' private keys. Decrypting them requires the same
 /// label.
@@ -176,9 +179,16 @@ impl Authorities {
     ///
     /// The keys must be read before the membership is checked. Otherwise a compromised node could pass the check, be
     /// removed, and then receive the new key that was created to lock it out. The order used here is safe, because this
-    /// node always learns of the removal before it gets the new key.
-    pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
-        let keys = self.keyring.export();
+    /// node learns of the removal before it encrypts with the new key. It may have fetched newer keys ahead of its log,
+    /// so it hands those out only after catching up.
+    pub(crate) async fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
+        let mut keys = self.keyring.export();
+        let active = keys.sealing;
+        if keys.keys.iter().any(|(id, _)| *id > active)
+            && !tokio::time::timeout(CATCH_UP_TIMEOUT, self.proposer.barrier()).await.is_ok_and(|it| it.is_ok())
+        {
+            keys.keys.retain(|(id, _)| *id <= active);
+        }
         let cluster = &self.view.load().cluster;
         match cluster.get(node) {
             Some(_) if cluster.admits(node) => Ok(keys),

@@ -133,7 +133,7 @@ impl Enrolment {
             (EnrolRequest::Join(params), _) => self.join(from, proven.spki, *params).await,
             (EnrolRequest::Renew { certificate_request }, Some(node)) => {
                 let credentials = self.authorities.certify(node, &certificate_request).await?;
-                self.admitted(node, credentials)
+                self.admitted(node, credentials).await
             }
             (EnrolRequest::Rejoin(params), Some(node)) => self.rejoin(node, proven.spki, *params).await,
             (EnrolRequest::Return(params), Some(node)) => {
@@ -198,7 +198,7 @@ impl Enrolment {
             node_with_key(&self.view(), &spki).filter(|node| *node == params.node && cluster.may_resume(*node));
         if let Some(node) = cluster.by_spki(&spki).map(ClusterNode::id).or(resuming) {
             let credentials = self.authorities.certify(node, &params.certificate_request).await?;
-            return self.admitted(node, credentials);
+            return self.admitted(node, credentials).await;
         }
         if token.approve {
             // A waiting request has no place for the mark, so the node would silently be an ordinary one.
@@ -210,7 +210,7 @@ impl Enrolment {
             return match self.propose(Op::RequestJoin(Box::new(request))).await? {
                 Outcome::Joined(node) => {
                     let credentials = self.authorities.certify(node.id(), &certificate_request).await?;
-                    self.admitted(node.id(), credentials)
+                    self.admitted(node.id(), credentials).await
                 }
                 _ => Ok(EnrolAnswer::Waiting { fingerprint: spki }),
             };
@@ -238,7 +238,7 @@ impl Enrolment {
             true => self.authorities.credentials(issued.certificate),
             false => self.authorities.certify(node.id(), &params.certificate_request).await?,
         };
-        self.admitted(node.id(), credentials)
+        self.admitted(node.id(), credentials).await
     }
 
     /// Admits a node that has proved its right in another way. A token with its secret is stored just long enough for
@@ -306,11 +306,11 @@ impl Enrolment {
         let op = Op::Rejoin { old, record: Box::new(record), member: Box::new(member) };
         match self.propose(op).await? {
             Outcome::Joined(node) if node.id() == params.node => {
-                self.admitted(node.id(), self.authorities.credentials(issued.certificate))
+                self.admitted(node.id(), self.authorities.credentials(issued.certificate)).await
             }
             Outcome::Joined(node) => {
                 let credentials = self.authorities.certify(node.id(), &params.certificate_request).await?;
-                self.admitted(node.id(), credentials)
+                self.admitted(node.id(), credentials).await
             }
             _ => Err(ServiceError::Unexpected("Rejoin")),
         }
@@ -332,8 +332,8 @@ impl Enrolment {
         Ok(found.ok_or(Refusal::NoJoinToken)?)
     }
 
-    fn admitted(&self, node: NodeId, credentials: NodeCredentials) -> Result<EnrolAnswer, ServiceError> {
-        let keys = self.authorities.keys_for(node)?;
+    async fn admitted(&self, node: NodeId, credentials: NodeCredentials) -> Result<EnrolAnswer, ServiceError> {
+        let keys = self.authorities.keys_for(node).await?;
         let view = self.view();
         let mut members: Vec<_> = view.cluster.present().filter_map(EnrolledMember::of).collect();
         // The new node accepts the state only from a listed node, and any voter may be the leader.

@@ -29,6 +29,7 @@ use crate::{
     log_check::LogCheck,
     log_store::LogStore,
     metrics::Metrics,
+    network::key_check::KeyCheck,
     network::rollback_check::RollbackChecker,
     promotion::{fence::Fence, lease::RecoveryLease, promise::PromiseStore},
     proposal::{
@@ -105,6 +106,7 @@ pub struct Consensus {
     pub(crate) candidacy: Arc<Candidacy>,
     pub(crate) heartbeat: Duration,
     pub(crate) rollback_checker: RollbackChecker,
+    pub(crate) key_check: KeyCheck,
     pub(crate) peers_health: Published<PeersHealth>,
     /// Limits the number of snapshots that are received at once.
     pub(crate) snapshot_permits: Semaphore,

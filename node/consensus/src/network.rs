@@ -1,6 +1,7 @@
 //! openraft's network layer, implemented over [`Peers`].
 
 pub(crate) mod contacts;
+pub(crate) mod key_check;
 pub(crate) mod protocol;
 pub(crate) mod rollback_check;
 pub(crate) mod serve;

@@ -243,6 +243,7 @@ pub(crate) async fn start(
         catch_up,
         caught_up,
         was_isolated: OnceLock::new(),
+        key_check: Default::default(),
         synced: 0.into(),
         lease,
         heartbeat: config.profile.heartbeat(),

@@ -3,22 +3,25 @@
 //!
 //! Invariant: if the keys are rotated because a node was removed, that node never gets the new key. Two rules ensure
 //! this:
-//! - A node accepts the new key only after it has applied the removal.
+//! - A node encrypts with the new key, or hands it out, only after it has applied the removal. It may fetch the key
+//!   earlier, so that it can decrypt the entries that follow.
 //! - Before a node hands out keys, it checks that the requester is still a member.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, Secret, causes};
-use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_consensus::ClusterKeys;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerError, Peers, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Period, Periodic};
 use flotilla_service::ServiceError;
 use flotilla_state::{Authority, View};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::Rotation;
-use crate::authorities::PURPOSE;
+use crate::{Authorities, authorities::PURPOSE};
 
 /// Timeout of a keyring request, which has to write and sync a file.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -71,9 +74,45 @@ impl Serve<ChangeKeys> for Rotation {
 
 impl Serve<GetKeys> for Rotation {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<ExportedKeys>, Fault> {
-        let keys = self.authorities.keys_for(from.node).map_err(|refusal| Fault::failed(&refusal))?;
+        let keys = self.authorities.keys_for(from.node).await.map_err(|refusal| Fault::failed(&refusal))?;
         tracing::info!(from = %from.node, "sending the cluster keys to another node");
         Ok(Answer::head(keys))
+    }
+}
+
+impl ClusterKeys for Rotation {
+    fn has(&self, id: u32) -> bool {
+        self.authorities.keyring.has(id)
+    }
+
+    fn fetch_from(&self, node: NodeId) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.authorities.fetch_newer_keys(&self.peers, node).await.is_ok() })
+    }
+}
+
+impl Authorities {
+    /// Adds the keys of `node` that are newer than this node's active one, for decryption alone.
+    ///
+    /// # Errors
+    /// Fails if the node does not answer. Other failures are logged, because waiting would not mend them.
+    pub async fn fetch_newer_keys(&self, peers: &Peers, node: NodeId) -> Result<(), PeerError> {
+        let added = match peers.call::<GetKeys>(node, &()).await {
+            Ok(Answer { head: theirs, .. }) => {
+                let keyring = self.keyring.clone();
+                let add = move || {
+                    let mut newer =
+                        theirs.keys.iter().filter(|(id, _)| *id > keyring.active_key_id() && !keyring.has(*id));
+                    newer.try_for_each(|(id, key)| keyring.add(*id, &Secret::new(*key)))
+                };
+                self.host.blocking.run(add).await.map_err(|error| causes(&error))
+            }
+            Err(error) if error.fault().is_some() => Err(causes(&error)),
+            Err(error) => return Err(error),
+        };
+        if let Err(error) = added {
+            tracing::warn!(from = %node, error, "failed to get the newer cluster keys of another node");
+        }
+        Ok(())
     }
 }
 
@@ -110,6 +149,7 @@ impl Rotation {
     /// The task syncs at once if the replicated state shows that this node lacks a new key. It also syncs periodically,
     /// because the removal of an old key is not visible in that state.
     pub(super) fn spawn_key_sync(self: &Arc<Self>) {
+        self.authorities.consensus.keep_keys_ahead(Arc::<Self>::downgrade(self));
         self.host.tasks.spawn_job("keys", self.clone(), |rotation| async move {
             rotation.host.tasks.drain().unless_begun(rotation.run_key_sync()).await;
         });

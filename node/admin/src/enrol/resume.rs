@@ -33,6 +33,6 @@ impl Enrolment {
                 Err(error) => return Err(error),
             }
         }
-        self.admitted(node, credentials)
+        self.admitted(node, credentials).await
     }
 }

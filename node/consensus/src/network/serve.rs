@@ -119,6 +119,7 @@ impl Serve<Append> for Consensus {
         {
             self.pace_replay(committed.index).await;
         }
+        self.key_check.before_entries(from.node, &request.entries).await?;
         self.check_promise()?;
         self.check_history(from)?;
         // openraft would take any entry at a committed index for the one that it has. A replaced leader may have other
@@ -195,6 +196,7 @@ impl Serve<Install> for Consensus {
                 tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
                 Fault::failed(&error)
             })?;
+            self.key_check.before_snapshot(from.node).await?;
             self.check_promise()?;
             let snapshot = Snapshot { meta, snapshot: file.for_installing() };
             match self.raft.install_full_snapshot(vote, snapshot).await {

@@ -188,7 +188,11 @@ impl Rejoin {
         let (mut outcome, mut has_older_members) = (Err(MemberError::Unproven), false);
         for member in members {
             match download_state(&self.host, peers, member.node, next.begin().await?).await {
-                Ok(()) => return Ok(()),
+                // The node must be able to decrypt that state, even if the link fails at its restart.
+                Ok(()) => {
+                    let fetched = self.authorities.fetch_newer_keys(peers, member.node).await;
+                    return fetched.map_err(|error| DownloadError::Request(error).into());
+                }
                 Err(DownloadError::Unsupported) => has_older_members = true,
                 Err(error) => outcome = Err(error.into()),
             }
