@@ -3,6 +3,7 @@
 mod account;
 mod backlog;
 mod backup_status;
+mod broken_links;
 mod bucket;
 mod cache;
 mod config_warnings;
@@ -28,6 +29,7 @@ mod upstreams;
 pub use account::Account;
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
 pub use backup_status::BackupStatus;
+use broken_links::GetSilentPeers;
 pub use bucket::BucketOverview;
 use bucket::{GetBucketNotes, GetHeldBack};
 pub use cache::{CacheReport, Caches, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
@@ -68,6 +70,7 @@ impl Admin {
             .mount::<GetNodeReport>(&self.reports)
             .mount::<GetDiskHealth>(&self.reports)
             .mount::<GetHalt>(&self.reports)
+            .mount::<GetSilentPeers>(&self.reports)
             .mount::<GetConfigWarnings>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
             .mount::<GetFailingKeys>(&self.reports)

@@ -22,6 +22,19 @@ fn every_node_warns_of_one_that_only_the_leader_cannot_reach() {
 }
 
 #[test]
+fn the_leader_warns_of_two_voters_that_cannot_reach_each_other() {
+    let cluster = Builder::new(crate::FLOTILLA, 3).shaped(931).start();
+    let leader = cluster.leader(0);
+    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let warning = format!("node '{}' cannot reach '{}'", cluster.name(one), cluster.name(other));
+    let warns = || cluster.aws(leader).flotilla("GetStatus", &json!({}))["warnings"].to_string().contains(&warning);
+    cluster.shaper().cut(cluster.link(one), cluster.link(other));
+    wait_for("the warning", WAIT_TIMEOUT, warns);
+    cluster.shaper().heal();
+    wait_for("the warning to end", WAIT_TIMEOUT, || !warns());
+}
+
+#[test]
 fn the_time_without_a_leader_includes_the_time_that_a_survivor_was_off() {
     let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
     cluster.kill(1);

@@ -68,7 +68,9 @@ impl Reports {
         let membership = self.nodes.membership();
         let backups = BackupStatus::of(&view, self.host.clock.now());
         let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity), unapplied].concat();
-        warnings.extend(self.key_access(&nodes).await.warnings(&nodes, self.node));
+        let (key_access, broken_links) = tokio::join!(self.key_access(&nodes), self.broken_link_warnings(&nodes));
+        warnings.extend(broken_links);
+        warnings.extend(key_access.warnings(&nodes, self.node));
         warnings.extend(size::warnings(view.repository_names.counts(), *self.artifacts.load()));
         warnings.extend(self.nodes.review_warning());
         warnings.extend(backups.iter().flat_map(BackupStatus::warnings));
