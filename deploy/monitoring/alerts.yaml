@@ -199,7 +199,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} lacks blobs of which only one copy is left."
+          summary: "{{ $labels.instance }} lacks blobs that one more failure would lose."
           runbook_url: docs/troubleshooting.md#flotillablobsunderreplicated
 
       - alert: FlotillaBlobsMisplaced

@@ -195,7 +195,7 @@ impl ClusterNode {
         self.member.as_ref().map_or(0, |member| member.placed)
     }
 
-    pub(crate) fn ring_node(&self) -> RingNode {
+    pub fn ring_node(&self) -> RingNode {
         RingNode {
             id: self.record.id,
             region: self.record.region.clone(),

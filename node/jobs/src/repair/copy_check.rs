@@ -8,6 +8,8 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_peer::Health;
+use flotilla_placement::ClusterMap;
+use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_runtime::{Backoff, Published};
 use flotilla_state::{Cluster, ClusterNode, Placement, View};
 use flotilla_transfer::{BucketStanding, OBJECT_PATIENCE, keepers};
@@ -15,7 +17,7 @@ use tokio::time::sleep;
 
 use super::{
     plan::StandIn,
-    walk::{PAGE_SIZE, Walk, is_needed},
+    walk::{PAGE_SIZE, is_needed},
 };
 use crate::{Replicas, run_error::RunError};
 
@@ -63,32 +65,26 @@ impl Replicas {
         }
     }
 
-    /// Returns whether this node has every blob that it must keep. It needs no majority. Cancel safe.
+    /// Returns whether this node has every blob that it must keep, or will have to once it is on the ring. It needs no
+    /// majority. Cancel safe.
     pub async fn has_durable_blobs(&self) -> bool {
-        // The ring assigns nothing to a node that is still joining.
-        if !self.view.load().cluster.get(self.node).is_some_and(ClusterNode::takes_part) {
-            return self.are_all_blobs_cached().await.unwrap_or(false);
-        }
-        let mut walk = Walk::new();
-        loop {
-            match self.next_durable(&mut walk).await {
-                Ok(Some(lacked)) if lacked.is_empty() => tokio::task::yield_now().await,
-                page => return matches!(page, Ok(None)),
-            }
-        }
+        self.lacks_no_durable_blob().await.unwrap_or(false)
     }
 
-    async fn are_all_blobs_cached(&self) -> Result<bool, RunError> {
-        let mut after = None;
-        loop {
+    async fn lacks_no_durable_blob(&self) -> Result<bool, RunError> {
+        let (map, mut after) = (ring_after_joining(&self.view.load().cluster, self.node), None);
+        while map.region_of(self.node).is_some() {
             let page = self.view.load().tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             let Some((last, _)) = page.last() else { return Ok(true) };
-            if page.iter().any(|(_, record)| is_needed(record) && record.placement != Placement::Cached) {
-                return Ok(false);
+            for (blob, is_owner) in page.iter().filter_map(|(digest, record)| self.describe(&map, *digest, record)) {
+                if is_owner && blob.is_durable && !self.has_complete_copy(&blob).await? {
+                    return Ok(false);
+                }
             }
             after = Some(*last);
             tokio::task::yield_now().await;
         }
+        Ok(false)
     }
 
     /// Walks the blob records, and waits at each page until none of its blobs lacks a copy.
@@ -230,6 +226,20 @@ impl Replicas {
             stand_in: self.stand_in(view, digest, &record),
         }))
     }
+}
+
+/// Returns the ring as it will be when `own` is on it, together with the joining nodes if it is one of them.
+fn ring_after_joining(cluster: &Cluster, own: NodeId) -> ClusterMap {
+    if cluster.get(own).is_some_and(ClusterNode::takes_part) {
+        return cluster.map.clone();
+    }
+    let joining = cluster.nodes.values().filter(|node| node.id() == own || node.record.state == NodeState::Joining);
+    let activated = joining.map(|node| {
+        let record = NodeRecord { state: NodeState::Active, ..node.record.clone() };
+        ClusterNode { record, member: node.member.clone() }.ring_node()
+    });
+    // The first entry of a node counts.
+    ClusterMap::new(vec![(cluster.map.epoch(), activated.chain(cluster.map.nodes().iter().cloned()).collect())])
 }
 
 /// A blob that this node's region must keep.

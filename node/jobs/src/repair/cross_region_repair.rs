@@ -5,7 +5,10 @@
 //!
 //! For each blob, only one node of the region fetches it from outside. The region's other nodes copy it from that node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use flotilla_runtime::Periodic;
 use flotilla_transfer::StoreOutcome;
@@ -43,8 +46,10 @@ impl Replicas {
                 () = drain.begun() => return,
                 walked = self.copy_from_other_regions() => walked,
             };
-            // Only a run reports the share of the ring, and a lack of room.
-            if self.is_awaited(seen) || matches!(walked, Ok(false)) {
+            // Only a run reports the share of the ring, a lack of room, and the blobs that are left.
+            let progress = self.progress().load();
+            let has_backlog = progress.phase.lacks_room() || progress.repair.blobs_left() > 0;
+            if self.is_awaited(seen) || has_backlog || matches!(walked, Ok(false)) {
                 self.run_now();
             }
             match walked {
@@ -62,7 +67,7 @@ impl Replicas {
     async fn copy_from_other_regions(&self) -> Result<bool, RunError> {
         // A change of the ring starts this pass before the repair run has measured the room.
         self.measure_spare_room().await?;
-        let (mut walk, mut is_complete) = (Walk::new(), true);
+        let (mut walk, mut is_complete, mut lacks_room) = (Walk::new(), true, false);
         while let Some(mut page) = self.next_missing(&mut walk).await? {
             page.retain(|missing| {
                 missing.action() == RepairAction::CopyThrottled && self.transfer.is_region_head(&missing.digest)
@@ -90,11 +95,13 @@ impl Replicas {
                     kept => {
                         self.metrics.failures.inc();
                         is_complete = false;
+                        lacks_room |= kept == StoreOutcome::Full && copy.is_durable;
                         tracing::debug!(%digest, ?kept, "failed to copy a blob from another region");
                     }
                 }
             }
         }
+        self.lacks_room_for_throttled.store(lacks_room, Ordering::Relaxed);
         Ok(is_complete)
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct MissingBlob {
     pub has_object: bool,
     /// Set if this region keeps the blob in place of its homes.
     pub stand_in: Option<StandIn>,
+    /// Whether this is a recovery region without any copy, as after its absence. A disaster could then lose the blob.
+    pub is_missed_by_region: bool,
 }
 
 /// Describes how a region keeps a blob whose homes have too few nodes.
@@ -132,6 +134,7 @@ mod tests {
             is_throttled: false,
             has_object: false,
             stand_in: None,
+            is_missed_by_region: false,
         }
     }
 

@@ -11,7 +11,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 
@@ -61,6 +64,8 @@ pub struct Replicas {
     pub(crate) wake_immediate: Notify,
     pub(super) spare_room: Arc<Mutex<SpareRoom>>,
     pub(crate) wake_cross_region: Notify,
+    /// Whether the last pass of the cross-region repair found no room for a durable blob.
+    pub(super) lacks_room_for_throttled: AtomicBool,
     pub(crate) damage: DamageLog,
     pub(super) refetch: Refetch,
     /// The last version (epoch) of the hash ring for which this node re-verified its copies.
@@ -93,6 +98,7 @@ impl Replicas {
             wake_immediate: Notify::new(),
             spare_room: Arc::default(),
             wake_cross_region: Notify::new(),
+            lacks_room_for_throttled: AtomicBool::new(false),
             damage: DamageLog::new(metrics.clone()),
             refetch: Refetch::default(),
             verified_epoch: AtomicU64::new(0),
@@ -173,7 +179,8 @@ impl Replicas {
                 tracing::warn!(error, "failed to fetch this node's required replicas");
                 true
             });
-            if !has_work_left && self.progress.load().lost_blobs == 0 {
+            let progress = self.progress.load();
+            if !has_work_left && progress.lost_blobs + progress.repair.blobs_left() == 0 {
                 job.succeeded();
             }
             let interval = Duration::from_secs(self.config.every_seconds.max(1));

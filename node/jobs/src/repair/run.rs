@@ -9,7 +9,7 @@
 //!
 //! Finished copies are kept, so an interrupted run only has to repeat the scans.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use flotilla_runtime::panics;
 use flotilla_state::{ClusterNode, Op};
@@ -51,28 +51,32 @@ impl Replicas {
         if self.progress().load().epoch != epoch {
             self.transfer.blobs().reconsider_unevictable();
         }
+        // The counts stay until new ones replace them. A gap would look like good news, and restart the alerts' timers.
         self.update_progress(|progress| {
-            let RepairProgress { placed, runs, .. } = *progress;
-            *progress = RepairProgress { epoch, placed, runs, ..RepairProgress::default() };
+            let RepairProgress { placed, runs, repair, rebalance, lost_blobs, .. } = *progress;
+            *progress = RepairProgress { epoch, placed, runs, repair, rebalance, lost_blobs, ..Default::default() };
         });
         self.transfer.blobs().check_files().await;
         if self.must_hand_over(epoch) {
+            self.publish_counts(&RepairProgress::default());
             return self.hand_over(epoch).await;
         }
         if !self.has_work() {
             // There is nothing to copy, for example because this is the only node. Still check whether any blob that
             // must be kept permanently is missing, so that its loss is reported.
-            let mut walk = Walk::new();
+            let (mut walk, mut counted) = (Walk::new(), RepairProgress::default());
             while let Some(page) = self.next_durable(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
-                self.update_progress(|progress| progress.lost_blobs += page.len() as u64);
+                counted.lost_blobs += page.len() as u64;
             }
+            self.publish_counts(&counted);
             return Ok(false);
         }
         let began = Instant::now();
         let outcome = self.work(epoch, tries).await;
         let phase = match outcome {
             Ok(Some(StopReason::DiskFull)) => RepairPhase::DiskFull,
+            _ if self.lacks_room_for_throttled.load(Ordering::Relaxed) => RepairPhase::DiskFull,
             Ok(Some(StopReason::NoSpareRoom)) => RepairPhase::NoSpareRoom,
             _ => RepairPhase::Idle,
         };
@@ -176,9 +180,8 @@ impl Replicas {
     /// Counts the blobs that this node lacks. Returns the urgency levels (tiers) that have blobs to copy. Sets
     /// `has_left_out` if a throttled spare copy will find no room.
     async fn count(&self, walk: &mut Walk, has_left_out: &mut bool) -> Result<Vec<Tier>, RunError> {
-        let mut tiers = Vec::new();
+        let (mut tiers, mut progress) = (Vec::new(), RepairProgress::default());
         while let Some(page) = self.next_missing(walk).await? {
-            let mut progress = (*self.progress().load()).clone();
             for missing in page {
                 match missing.action() {
                     RepairAction::Copy(tier) => {
@@ -204,10 +207,17 @@ impl Replicas {
                     }
                 }
             }
-            self.update_progress(|current| *current = progress);
         }
+        self.publish_counts(&progress);
         tiers.sort_unstable();
         Ok(tiers)
+    }
+
+    fn publish_counts(&self, counted: &RepairProgress) {
+        let RepairProgress { repair, rebalance, lost_blobs, nowhere_blobs, unreachable_blobs, .. } = *counted;
+        self.update_progress(|progress| {
+            *progress = RepairProgress { repair, rebalance, lost_blobs, nowhere_blobs, unreachable_blobs, ..*progress };
+        });
     }
 
     /// Copies the blobs in the given order, a few at a time. Sets `has_left_out` if a spare copy finds no room.
@@ -336,8 +346,8 @@ impl Replicas {
     }
 }
 
-/// Returns the progress counters for copying this blob. Copying an endangered blob counts as repair, and anything else
-/// as rebalancing.
+/// Returns the progress counters for copying this blob. It counts as repair if one failure could lose the blob, and
+/// otherwise as rebalancing.
 fn counts_for<'a>(progress: &'a mut RepairProgress, copy: &MissingBlob) -> &'a mut CopyCounts {
-    if copy.is_endangered() { &mut progress.repair } else { &mut progress.rebalance }
+    if copy.is_endangered() || copy.is_missed_by_region { &mut progress.repair } else { &mut progress.rebalance }
 }

@@ -10,7 +10,8 @@ use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
 use flotilla_state::{BlobRecord, Op, Placement, View};
 use flotilla_transfer::{
-    COPIES, DURABLE_COPIES, ReplicaRequirement, SurveyResult, TransferError, blob_key, keepers, replica_requirement,
+    COPIES, DURABLE_COPIES, ReplicaRequirement, SurveyResult, TransferError, blob_key, is_recovery_region, keepers,
+    replica_requirement,
 };
 
 use crate::{
@@ -99,6 +100,7 @@ impl Replicas {
         fill_in(doubtful, surveyed);
         self.find_on_leaving_neighbours(lacked).await;
         for missing in lacked {
+            missing.is_missed_by_region &= !missing.holders.iter().any(|holder| self.is_regional_peer(*holder));
             missing.is_throttled = self.limiter.is_throttled(&missing.holders);
         }
     }
@@ -136,7 +138,7 @@ impl Replicas {
 
     /// Returns whether the blob is stored here with the length in its record. This detects files that were truncated
     /// while the node was down.
-    async fn has_complete_copy(&self, blob: &MissingBlob) -> Result<bool, TransferError> {
+    pub(super) async fn has_complete_copy(&self, blob: &MissingBlob) -> Result<bool, TransferError> {
         let blobs = self.transfer.blobs();
         Ok(self.transfer.holds(&blob.digest).await?
             && (blobs.indexed_len(&blob.digest).is_none_or(|len| len == blob.len)
@@ -163,6 +165,9 @@ impl Replicas {
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
         let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
         let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
+        // The replication queue accounts for a push until it is placed.
+        let is_placed = !matches!(record.placement, Placement::Copies(_));
+        let is_missed_by_region = is_durable && is_placed && is_recovery_region(map, region);
         Some((
             MissingBlob {
                 digest,
@@ -174,6 +179,7 @@ impl Replicas {
                 is_throttled,
                 has_object,
                 stand_in,
+                is_missed_by_region,
             },
             is_owner,
         ))

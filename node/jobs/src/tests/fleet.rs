@@ -184,7 +184,12 @@ impl Fleet {
 
     /// Starts a node and admits it to the cluster, without putting it on the ring.
     pub(super) async fn admit(&mut self, region: &str, id: NodeId) {
-        let join = Join { token: Some([1; 32]), record: record(id, region), member: member(id) };
+        self.admit_as(member(id), region).await;
+    }
+
+    pub(super) async fn admit_as(&mut self, member: flotilla_registry::Member, region: &str) {
+        let id = member.node;
+        let join = Join { token: Some([1; 32]), record: record(id, region), member };
         self.world.run(Op::Join(Box::new(join))).unwrap();
         self.start(id, self.machine()).await;
     }

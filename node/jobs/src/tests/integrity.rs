@@ -63,7 +63,7 @@ impl Fleet {
         Scrub::start(self.node(node).job.clone(), "/scrub.json".into()).await
     }
 
-    async fn with_nodes(nodes: &[(&str, NodeId)]) -> Self {
+    pub(super) async fn with_nodes(nodes: &[(&str, NodeId)]) -> Self {
         let mut fleet = Self::founded(RepairConfig::default()).await;
         for (region, node) in nodes {
             fleet.join_in(region, *node).await;

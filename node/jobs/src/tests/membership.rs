@@ -41,6 +41,16 @@ impl Fleet {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_is_still_joining_lacks_nothing_if_its_disk_has_the_pushed_blobs() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    let digest = fleet.add_durable_blobs(N1, 1).await[0];
+    fleet.admit("r", N2).await;
+    assert!(!fleet.node(N2).job.has_durable_blobs().await);
+    fleet.node(N2).transfer.replicate(&digest, ByteLen(LEN), &[N1]).await.unwrap();
+    assert!(fleet.node(N2).job.has_durable_blobs().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_still_joining_lacks_every_pushed_blob_and_no_cached_one() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
     fleet.admit("far", N2).await;

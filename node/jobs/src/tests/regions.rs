@@ -121,3 +121,33 @@ async fn a_recovery_region_confirms_no_blobs_while_its_only_node_rejoins() {
     fleet.run(Op::Rejoin { old: N2, record, member: Box::new(Member { node: new, ..marked }) });
     assert!(!fleet.node(N1).transfer.sync_regions(&blobs).await);
 }
+
+/// Adds a recovery node beside 60 placed blobs, which it can copy at one per second.
+async fn with_late_recovery_node(room: u64) -> (Fleet, NodeId) {
+    let mut fleet = Fleet::with_nodes(&[("r", N2)]).await;
+    fleet.add_placed_blobs(&["r"]).await;
+    fleet.set_bandwidth(ByteLen(LEN));
+    fleet.set_capacity(N3, ByteLen(room * LEN));
+    fleet.admit_as(Member { dr: true, ..member(N3) }, "dr").await;
+    fleet.set_state(N3, NodeState::Active);
+    (fleet, N3)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_region_counts_the_blobs_that_it_has_missed_as_lacking_copies_until_it_has_them() {
+    let (fleet, late) = with_late_recovery_node(100).await;
+    let node = fleet.node(late);
+    node.progress_until(|progress| progress.repair.blobs_left() > 0).await;
+    node.job.run_now();
+    let mut progress = node.job.progress();
+    let caught_up = progress.wait_until(|progress| progress.repair.blobs_left() == 0);
+    tokio::time::timeout(Duration::from_secs(120), caught_up).await.unwrap();
+    assert_eq!(node.blobs.usage().blobs, 60, "the count must not drop while a run counts anew");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bandwidth_limit_does_not_hide_that_a_recovery_node_is_full() {
+    let (fleet, late) = with_late_recovery_node(10).await;
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    fleet.node(late).progress_until(|progress| progress.phase == RepairPhase::DiskFull).await;
+}
