@@ -17,4 +17,5 @@ pub(crate) mod push;
 pub(crate) mod push_clients;
 pub(crate) mod quorum;
 mod second_copies;
+mod short_contacts;
 pub(crate) mod upgrade;

@@ -1,6 +1,7 @@
 //! A node's status, and the report that it sends to the node that builds the cluster overview.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -181,10 +182,10 @@ impl Reports {
         full.map(|node| node.record.id).collect()
     }
 
-    /// Asks the other nodes of this node's region, and returns whether one of them is ready.
-    pub async fn has_ready_neighbour(&self) -> bool {
-        let is_ready = |node: &NodeView| matches!(&node.report, Some(Ok(report)) if report.ready);
-        self.own_region().await.iter().any(|node| node.record.id != self.node && is_ready(node))
+    /// Asks the other nodes of this node's region whether they are ready. Omits those that do not answer.
+    pub async fn readiness_of_neighbours(&self) -> BTreeMap<NodeId, bool> {
+        let others = self.own_region().await.into_iter().filter(|node| node.record.id != self.node);
+        others.filter_map(|node| Some((node.record.id, node.report?.ok()?.ready))).collect()
     }
 
     async fn own_region(&self) -> Vec<NodeView> {

@@ -39,6 +39,7 @@ const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node that returns as lost or joining stays unready until it is back on the ring.
 const PLACEMENT_PATIENCE: Duration = Duration::from_secs(10);
 const JOINING: &str = "this node serves, but waits until it is active and the cluster has its voters";
+const VOTERS: &str = "this node serves, but the cluster could not spare another voter while some are silent";
 const COPYING: &str = "this node serves, but waits until the pushed blobs of its region have their copies";
 const SECOND_COPIES: &str = "this node serves, but waits for pushed blobs that only one other node has";
 const ISOLATED: &str = "this node serves, but is isolated and lacks pushed blobs that a silent node may have";
@@ -106,7 +107,24 @@ impl SettlingIn {
             self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
             self.local.set_checking_missed_blobs(false);
             self.write_mark(&host).await;
+            drain.unless_begun(self.take_over_from_unready_neighbours()).await;
         });
+    }
+
+    /// Makes this rolled-back node ready once all its neighbours say that they are not. Silence does not suffice,
+    /// because the neighbours that have its missing blobs refuse to answer it.
+    async fn take_over_from_unready_neighbours(&self) {
+        loop {
+            sleep(NEIGHBOUR_CHECK_INTERVAL).await;
+            let (readiness, cluster) = (self.reports.readiness_of_neighbours().await, self.cluster());
+            if self.neighbours(&cluster).all(|node| readiness.get(&node.id()) == Some(&false)) {
+                return self.local.set_settling_in(None);
+            }
+        }
+    }
+
+    async fn has_ready_neighbour(&self, is_counted: impl Fn(NodeId) -> bool) -> bool {
+        self.reports.readiness_of_neighbours().await.into_iter().any(|(node, is_ready)| is_ready && is_counted(node))
     }
 
     /// Waits for all that a new node needs if it `must_wait`, and otherwise just for the second copies that it lacks.
@@ -147,7 +165,7 @@ impl SettlingIn {
         };
         let ask_neighbours = async {
             loop {
-                is_relieved.store(self.reports.has_ready_neighbour().await, Ordering::Relaxed);
+                is_relieved.store(self.has_ready_neighbour(|_| true).await, Ordering::Relaxed);
                 sleep(NEIGHBOUR_CHECK_INTERVAL).await;
             }
         };
@@ -210,13 +228,23 @@ impl SettlingIn {
         let (voters_publisher, voters) = Publisher::new(BTreeSet::new());
         let (others, reason) = (OtherNodes { health: self.health.clone(), voters, full }, Mutex::new(JOINING));
         let publish_voters = || self.consensus.settled_voters().map(|voters| voters_publisher.publish(voters));
+        // Either wait can be long, so it ends only when both conditions hold in a row.
         let settle = async {
-            while !self.has_its_place() {
-                sleep(CHECK_INTERVAL).await;
+            loop {
+                while !self.has_its_place() {
+                    sleep(CHECK_INTERVAL).await;
+                }
+                *reason.lock() = COPYING;
+                publish_voters();
+                self.replicas.wait_for_copies(&others).await;
+                if self.can_spare_a_neighbour().await {
+                    return;
+                }
+                *reason.lock() = VOTERS;
+                while !self.can_spare_a_neighbour().await {
+                    sleep(NEIGHBOUR_CHECK_INTERVAL).await;
+                }
             }
-            *reason.lock() = COPYING;
-            publish_voters();
-            self.replicas.wait_for_copies(&others).await;
         };
         let watch = async {
             let mut is_last_resort = false;
@@ -269,13 +297,29 @@ impl SettlingIn {
             |node: &&ClusterNode| (all_may_vote || !node.is_marked_for_recovery()) && !health.is_suspect(node.id());
         let candidates = cluster.active(None).filter(can_vote).count();
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
-        // A node that has just started suspects nobody yet.
-        let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
-        let answering = voters.iter().filter(|voter| **voter == self.node || has_answered(**voter)).count();
-        let can_spare_one = answering.saturating_sub(1) * 2 > voters.len();
         cluster.get(self.node).is_some_and(ClusterNode::takes_part)
             && (working >= voters_for(candidates) || voters.contains(&self.node))
-            && (can_spare_one || answering >= candidates.min(voters.len()))
+            && (!self.needs_every_answering_voter(&voters) || self.answering(&voters) >= candidates)
+    }
+
+    /// Returns whether the majority would survive the replacement of this region's next machine. Without a ready
+    /// neighbour that votes, waiting would protect no vote, and could leave the region without a ready node.
+    async fn can_spare_a_neighbour(&self) -> bool {
+        let Some(voters) = self.consensus.settled_voters().filter(|_| self.has_its_place()) else { return false };
+        !self.needs_every_answering_voter(&voters) || !self.has_ready_neighbour(|node| voters.contains(&node)).await
+    }
+
+    /// Returns whether some voters are silent, and the loss of another would end the majority.
+    fn needs_every_answering_voter(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let answering = self.answering(voters);
+        answering < voters.len() && answering.saturating_sub(1) * 2 <= voters.len()
+    }
+
+    fn answering(&self, nodes: &BTreeSet<NodeId>) -> usize {
+        let health = self.health.load();
+        // A node that has just started suspects nobody yet.
+        let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
+        nodes.iter().filter(|node| **node == self.node || has_answered(**node)).count()
     }
 
     fn cluster(&self) -> Arc<Cluster> {
