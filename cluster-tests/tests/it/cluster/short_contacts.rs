@@ -19,7 +19,7 @@ fn readiness(node: &Client) -> (u16, String) {
 
 #[test]
 fn a_node_that_has_missed_a_key_rotation_has_the_key_before_the_secrets() {
-    let cluster = Builder::new(crate::FLOTILLA, 3).shaped(660).start();
+    let cluster = Builder::new(crate::FLOTILLA, 3).config("[raft]\nlost_after_seconds = 3").shaped(660).start();
     let (leader, late) = (cluster.leader(0), json!({"repositoryNames": ["own/late"]}));
     let away = (leader + 1) % 3;
     cluster.shaper().isolate(cluster.link(away));

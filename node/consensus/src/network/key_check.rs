@@ -3,9 +3,9 @@
 //! A rotation replaces the stored secrets. If the link failed between the entries and the key, the node could check no
 //! login until it returned.
 
-use std::sync::{
-    OnceLock, Weak,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    sync::{OnceLock, Weak},
+    time::Duration,
 };
 
 use flotilla_base::NodeId;
@@ -13,12 +13,14 @@ use flotilla_peer::{Fault, FaultKind};
 use flotilla_state::{CommandBatch, Op};
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::{Consensus, types::Entry};
 
-/// The number of unanswered requests for keys after which the log goes on without them. The leader may reach this node
-/// without being reachable.
-const MAX_ATTEMPTS: u32 = 3;
+/// How long the leader may keep offering entries without answering the request for keys. The log then goes on without
+/// them, because the leader may reach this node without being reachable.
+const PATIENCE: Duration = Duration::from_secs(15);
 
 /// This node's cluster keys.
 pub trait ClusterKeys: Send + Sync {
@@ -31,7 +33,8 @@ pub trait ClusterKeys: Send + Sync {
 #[derive(Default)]
 pub(crate) struct KeyCheck {
     keys: OnceLock<Weak<dyn ClusterKeys>>,
-    attempts: AtomicU32,
+    /// The first and the latest of the offers since the leader last answered.
+    offers: Mutex<Option<(Instant, Instant)>>,
 }
 
 impl Consensus {
@@ -46,19 +49,29 @@ impl KeyCheck {
         self.fetch_if(leader, |keys| entries.iter().flat_map(key_ids).any(|id| !keys.has(id))).await
     }
 
-    /// A snapshot's keys are unknown until it is installed.
+    /// A snapshot's keys are unknown until it is installed. Call this before receiving it, so that a refusal is cheap.
     pub(super) async fn before_snapshot(&self, leader: NodeId) -> Result<(), Fault> {
         self.fetch_if(leader, |_| true).await
     }
 
     async fn fetch_if(&self, leader: NodeId, is_due: impl FnOnce(&dyn ClusterKeys) -> bool) -> Result<(), Fault> {
         let Some(keys) = self.keys.get().and_then(Weak::upgrade).filter(|keys| is_due(&**keys)) else { return Ok(()) };
-        // An attempt is counted first, because the leader may give up the request meanwhile.
-        if self.attempts.fetch_add(1, Ordering::Relaxed) < MAX_ATTEMPTS && !keys.fetch_from(leader).await {
+        if self.note_offer().elapsed() >= PATIENCE {
+            return Ok(());
+        }
+        if !keys.fetch_from(leader).await {
             return Err(Fault::new(FaultKind::Busy, "this node first needs the leader's cluster keys"));
         }
-        self.attempts.store(0, Ordering::Relaxed);
+        *self.offers.lock() = None;
         Ok(())
+    }
+
+    /// Returns when the present series of offers began. A pause ends a series, because the link was down.
+    fn note_offer(&self) -> Instant {
+        let (mut offers, now) = (self.offers.lock(), Instant::now());
+        let first = offers.filter(|(_, latest)| latest.elapsed() < PATIENCE).map_or(now, |(first, _)| first);
+        *offers = Some((first, now));
+        first
     }
 }
 
@@ -73,4 +86,38 @@ fn key_ids(entry: &Entry) -> Vec<u32> {
         _ => Vec::new(),
     });
     ids.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    struct Unreachable;
+
+    impl ClusterKeys for Unreachable {
+        fn has(&self, _: u32) -> bool {
+            false
+        }
+
+        fn fetch_from(&self, _: NodeId) -> BoxFuture<'_, bool> {
+            Box::pin(async { false })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_log_goes_on_without_keys_only_after_a_long_series_of_offers() {
+        let (check, keys) = (KeyCheck::default(), Arc::new(Unreachable));
+        assert!(check.keys.set(Arc::<Unreachable>::downgrade(&keys)).is_ok());
+        let (quick, slow) = (Duration::from_millis(1), PATIENCE / 2);
+        for pause in [[quick; 10].as_slice(), &[PATIENCE; 3], &[slow]].concat() {
+            advance(pause).await;
+            assert!(check.before_snapshot(NodeId(1)).await.is_err(), "{pause:?}");
+        }
+        advance(slow).await;
+        assert!(check.before_snapshot(NodeId(1)).await.is_ok());
+    }
 }

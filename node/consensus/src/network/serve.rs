@@ -184,6 +184,7 @@ impl Serve<Install> for Consensus {
         if own > vote {
             return Ok(Answer::head(own));
         }
+        self.key_check.before_snapshot(from.node).await?;
         self.notice_return();
         let _election_pause = self.candidacy.pause_elections();
         let inner = self.state.clone();
@@ -196,7 +197,6 @@ impl Serve<Install> for Consensus {
                 tracing::warn!(from = %from.node, error = causes(&error), "failed to receive a snapshot");
                 Fault::failed(&error)
             })?;
-            self.key_check.before_snapshot(from.node).await?;
             self.check_promise()?;
             let snapshot = Snapshot { meta, snapshot: file.for_installing() };
             match self.raft.install_full_snapshot(vote, snapshot).await {
