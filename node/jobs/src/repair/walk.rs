@@ -165,9 +165,9 @@ impl Replicas {
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
         let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
         let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
-        // The replication queue accounts for a push until it is placed.
-        let is_placed = !matches!(record.placement, Placement::Copies(_));
-        let is_missed_by_region = is_durable && is_placed && is_recovery_region(map, region);
+        // Once this node has had its share of the ring, the replication queue accounts for all that it lacks.
+        let is_filling = view.cluster.get(self.node).is_some_and(|own| own.placed() < map.epoch());
+        let is_missed_by_region = is_durable && is_filling && is_recovery_region(map, region);
         Some((
             MissingBlob {
                 digest,

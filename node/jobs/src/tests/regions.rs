@@ -122,10 +122,11 @@ async fn a_recovery_region_confirms_no_blobs_while_its_only_node_rejoins() {
     assert!(!fleet.node(N1).transfer.sync_regions(&blobs).await);
 }
 
-/// Adds a recovery node beside 60 placed blobs, which it can copy at one per second.
+/// Adds a recovery node beside 60 pushed blobs, which it can copy at one per second.
 async fn with_late_recovery_node(room: u64) -> (Fleet, NodeId) {
     let mut fleet = Fleet::with_nodes(&[("r", N2)]).await;
-    fleet.add_placed_blobs(&["r"]).await;
+    fleet.add_durable_blobs(N1, 60).await;
+    integrity::until("the blobs must have two copies", async || fleet.node(N2).blobs.usage().blobs == 60).await;
     fleet.set_bandwidth(ByteLen(LEN));
     fleet.set_capacity(N3, ByteLen(room * LEN));
     fleet.admit_as(Member { dr: true, ..member(N3) }, "dr").await;
