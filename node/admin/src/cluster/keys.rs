@@ -29,6 +29,9 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The pause between attempts to get a missing key from the other nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The comparisons that follow a missed rotation at that interval. The job's own retries are further apart.
+const CATCH_UP_ATTEMPTS: usize = 3;
+
 /// How often this node compares its keyring with those of the other nodes. The comparison catches up on missed changes.
 /// If this node missed the request to drop an old key, it keeps that key for at most this long, or twice as long
 /// in a large cluster, where the change may have to pass through a voter.
@@ -179,11 +182,32 @@ impl Rotation {
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                 }
-                _ => job.run(self.sync_keys_from_peers()).await.unwrap_or(()),
+                Some(view) => {
+                    let fetched = newest(&view).map(|it| &it.key).filter(|key| keyring.decrypt(PURPOSE, key).is_ok());
+                    let fetched = fetched.map(|key| key.key_id);
+                    drop(view);
+                    self.catch_up(&mut job, fetched).await;
+                }
+                None => job.run(self.sync_keys_from_peers()).await.unwrap_or(()),
             }
             if lacks_key(&self.view.load(), keyring) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+        }
+    }
+
+    /// Follows a rotation that this node has missed. A key that it has `fetched` is used at once, because the others may
+    /// refuse tokens of the old one. Only they know whether that must be dropped.
+    async fn catch_up(&self, job: &mut Periodic, fetched: Option<u32>) {
+        let Some(id) = fetched else { return job.run(self.sync_keys_from_peers()).await.unwrap_or(()) };
+        if let Err(error) = self.change_own_keys(KeyChange::EncryptWith { id }).await {
+            tracing::warn!(error = causes(&error), "failed to switch to the new cluster key");
+        }
+        for _ in 0..CATCH_UP_ATTEMPTS {
+            if job.run(self.sync_keys_from_peers()).await.is_ok() {
+                return;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 

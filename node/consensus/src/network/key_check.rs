@@ -42,6 +42,11 @@ impl Consensus {
     pub fn keep_keys_ahead(&self, keys: Weak<dyn ClusterKeys>) {
         let _already_set = self.key_check.keys.set(keys);
     }
+
+    /// Returns whether this node refuses entries because it cannot ask the leader for their key.
+    pub fn is_waiting_for_keys(&self) -> bool {
+        self.key_check.offers.lock().is_some_and(|(first, latest)| first < latest && latest.elapsed() < PATIENCE)
+    }
 }
 
 impl KeyCheck {

@@ -68,8 +68,10 @@ fn needs_contact(renewer: &CredentialRenewer, sees_leader: bool) -> bool {
     let is_lost =
         consensus.view().load().cluster.get(renewer.node).is_some_and(|own| own.record.state == NodeState::Lost);
     let is_passed_over = sees_leader && status.leader_heard >= PASSED_OVER_AFTER;
+    // An old connection can bring entries, while a new one needs the authority that a rotation has made.
+    let is_stuck = is_passed_over || consensus.is_waiting_for_keys();
     // A node whose consensus has stopped could not catch up, and would only be lost again.
-    status.health == ConsensusHealth::Healthy && (status.is_isolated || is_lost || is_passed_over)
+    status.health == ConsensusHealth::Healthy && (status.is_isolated || is_lost || is_stuck)
 }
 
 async fn ask_to_resume(renewer: &CredentialRenewer) -> Result<(), MemberError> {
