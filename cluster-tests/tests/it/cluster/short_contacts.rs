@@ -66,7 +66,9 @@ fn a_region_whose_disks_were_all_rolled_back_keeps_a_ready_node_while_they_rejoi
     roll_back(&mut cluster, [1, 2]);
     let knows = |node: usize| cluster.node(node).log().iter().any(|line| line.contains("under a new id"));
     wait_for("both to begin their rejoins", WAIT_TIMEOUT, || knows(1) && knows(2));
-    wait_for("a ready node", WAIT_TIMEOUT, || [1, 2].iter().any(|node| readiness(&cluster.client(*node)).0 == 200));
+    let ready = || [1, 2].into_iter().filter(|node| readiness(&cluster.client(*node)).0 == 200).count();
+    wait_for("a ready node", WAIT_TIMEOUT, || ready() > 0);
+    assert_eq!(ready(), 1, "the node that has applied less may lack pushes");
 }
 
 /// Starts the nodes on earlier copies of their folders, in which every download of a new state fails.

@@ -182,10 +182,10 @@ impl Reports {
         full.map(|node| node.record.id).collect()
     }
 
-    /// Asks the other nodes of this node's region whether they are ready. Omits those that do not answer.
-    pub async fn readiness_of_neighbours(&self) -> BTreeMap<NodeId, bool> {
+    /// Asks the other nodes of this node's region for their reports. Omits those that do not answer.
+    pub async fn reports_of_neighbours(&self) -> BTreeMap<NodeId, NodeReport> {
         let others = self.own_region().await.into_iter().filter(|node| node.record.id != self.node);
-        others.filter_map(|node| Some((node.record.id, node.report?.ok()?.ready))).collect()
+        others.filter_map(|node| Some((node.record.id, node.report?.ok()?))).collect()
     }
 
     async fn own_region(&self) -> Vec<NodeView> {

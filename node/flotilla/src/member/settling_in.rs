@@ -107,24 +107,33 @@ impl SettlingIn {
             self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
             self.local.set_checking_missed_blobs(false);
             self.write_mark(&host).await;
-            drain.unless_begun(self.take_over_from_unready_neighbours()).await;
+            if has_neighbours {
+                drain.unless_begun(self.take_over_from_unready_neighbours()).await;
+            }
         });
     }
 
-    /// Makes this rolled-back node ready once all its neighbours say that they are not. Silence does not suffice,
-    /// because the neighbours that have its missing blobs refuse to answer it.
-    async fn take_over_from_unready_neighbours(&self) {
+    /// Keeps this rolled-back node ready while no neighbour is, if none of them can have a push that it lacks.
+    ///
+    /// They must all say that they have applied less, so only one node takes over. Silence proves nothing, because the
+    /// nodes that know of the rollback refuse to answer.
+    async fn take_over_from_unready_neighbours(&self) -> Infallible {
+        let mut has_taken_over = false;
         loop {
             sleep(NEIGHBOUR_CHECK_INTERVAL).await;
-            let (readiness, cluster) = (self.reports.readiness_of_neighbours().await, self.cluster());
-            if self.neighbours(&cluster).all(|node| readiness.get(&node.id()) == Some(&false)) {
-                return self.local.set_settling_in(None);
-            }
+            let (reports, cluster) = (self.reports.reports_of_neighbours().await, self.cluster());
+            let own = (self.consensus.view().load().applied, self.node);
+            let is_behind = |node: &ClusterNode| {
+                reports.get(&node.id()).map_or(has_taken_over, |it| !it.ready && (it.applied, node.id()) < own)
+            };
+            let is_needed = self.neighbours(&cluster).all(is_behind);
+            has_taken_over = is_needed && (has_taken_over || self.replicas.has_durable_blobs().await);
+            self.local.set_settling_in((!has_taken_over).then_some(ROLLED_BACK));
         }
     }
 
     async fn has_ready_neighbour(&self, is_counted: impl Fn(NodeId) -> bool) -> bool {
-        self.reports.readiness_of_neighbours().await.into_iter().any(|(node, is_ready)| is_ready && is_counted(node))
+        self.reports.reports_of_neighbours().await.into_iter().any(|(node, report)| report.ready && is_counted(node))
     }
 
     /// Waits for all that a new node needs if it `must_wait`, and otherwise just for the second copies that it lacks.
