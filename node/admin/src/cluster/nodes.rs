@@ -9,7 +9,7 @@ use flotilla_peer::{Health, PeerHealth};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{Permit, Proposer, ServiceError};
-use flotilla_state::{ClusterNode, Op, View};
+use flotilla_state::{Cluster, ClusterNode, Op, View};
 use flotilla_storage::DiskHealth;
 
 use super::{
@@ -156,8 +156,10 @@ impl Nodes {
             let remedy = "if they are shut down, first run `flotilla dr update --fence operator --force`";
             return Err(ServiceError::NotNow(format!("{danger}: {remedy}")));
         }
+        let given_up = second_copies_warning(&self.view.load().cluster, node);
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
         let mut warnings = self.departure_warnings(node);
+        warnings.extend(given_up);
         warnings.extend(danger.map(|danger| format!("{danger}, which may no longer stop this side: shut them down")));
         Ok((self.node_view(node)?, warnings))
     }
@@ -376,4 +378,17 @@ pub(super) fn look_up(view: &View, node: &str) -> Option<ClusterNode> {
         view.cluster.get(NodeId(id))
     };
     view.cluster.by_name(node).or_else(by_id).cloned()
+}
+
+/// Returns a warning if the node is drained although its region has found no room for some of its copies.
+pub(super) fn second_copies_warning(cluster: &Cluster, node: NodeId) -> Option<String> {
+    let NodeRecord { name, region, .. } = &cluster.get(node).filter(|node| cluster.has_handed_over(node))?.record;
+    (cluster.lacks_spare_copies(Some(region)) && cluster.missing().any(|lost| lost.record.region != *region)).then(
+        || {
+            format!(
+                "without node '{name}', more blobs of a region with a lost node may have one copy, because '{region}' \
+             has no room for them"
+            )
+        },
+    )
 }

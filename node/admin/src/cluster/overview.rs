@@ -175,6 +175,7 @@ impl Reports {
         if node.record.state == NodeState::Joining && was_active && !node.suspect {
             warnings.push(format!("node '{name}' has returned, but is not active yet"));
         }
+        warnings.extend(super::nodes::second_copies_warning(&self.view.load().cluster, node.record.id));
         if let Some(reason) = &node.halted {
             warnings.push(format!("consensus has stopped on node '{name}': {reason}"));
         }

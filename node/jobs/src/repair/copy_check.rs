@@ -155,11 +155,7 @@ impl Replicas {
             let is_at_risk_here = is_last_copy && holders.iter().all(|holder| is_near(*holder));
             let finds_no_room = || {
                 let is_out_of_room = |node| {
-                    if node == self.node {
-                        is_full && !self.has_spare_room(len, is_last_copy)
-                    } else {
-                        full.contains(&node)
-                    }
+                    if node == self.node { is_full && !self.has_spare_room(len, true) } else { full.contains(&node) }
                 };
                 let mut lacking = keepers.iter().filter(|node| is_near(**node) && !holders.contains(node)).peekable();
                 lacking.peek().is_some() && lacking.all(|node| is_out_of_room(*node))
@@ -168,7 +164,9 @@ impl Replicas {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if stand_in.is_some_and(|it| it.is_spare_beside(&holders)) && !is_at_risk_here && finds_no_room() {
+            } else if stand_in.is_some_and(|it| it.is_spare_beside(&holders))
+                && (!is_last_copy || !is_at_risk_here && finds_no_room())
+            {
                 Copies::Enough
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)

@@ -1,7 +1,7 @@
 //! The draining node's part of a drain. The node finds out whether the other regions need any of its copies, so that
 //! its drain does not have to wait for a region that is full or silent.
 //!
-//! It gives up a second copy only if that is a spare one for a region that awaits a node, and no neighbour takes it.
+//! It gives up a second copy only if that is a spare one for a region that has lost a node, and no neighbour takes it.
 //! That region's other blobs may have one copy for the same lack of room, and its trouble must stop no drain here.
 
 use flotilla_base::ByteLen;
@@ -117,8 +117,12 @@ impl Replicas {
         }
         let is_spare = {
             let view = self.view.load();
-            let stand_in = view.tables().blob(digest)?.and_then(|record| self.stand_in(&view, digest, &record));
-            stand_in.is_some_and(|it| it.is_temporary) && view.cluster.lacks_spare_copies(Some(region))
+            let record = view.tables().blob(digest)?;
+            let is_short = |record: &BlobRecord| {
+                stands_in(&view.cluster.map, view.bucket(), region, record)
+                    && view.cluster.missing().any(|lost| record.homes.contains(&lost.record.region))
+            };
+            record.as_ref().is_some_and(is_short) && view.cluster.lacks_spare_copies(Some(region))
         };
         let may_give_up = is_spare && !staying.intact.is_empty();
         if !may_give_up || given_up.smallest.is_none_or(|smallest| len < smallest) {

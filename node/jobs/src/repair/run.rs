@@ -193,6 +193,14 @@ impl Replicas {
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
+                        let may_be_left_out = if missing.is_durable {
+                            self.is_optional(&missing) && self.lacks_room_for(&missing)
+                        } else {
+                            !self.transfer.has_room_for_copy(missing.len).await?
+                        };
+                        if may_be_left_out {
+                            continue;
+                        }
                         *has_left_out |= self.lacks_room_for(&missing);
                         counts_for(&mut progress, &missing).add(missing.len.0);
                     }
@@ -234,7 +242,11 @@ impl Replicas {
             while running.len() < self.config.concurrent.max(1) {
                 let Some(copy) = copies.next() else { break };
                 let Some(admission) = self.admit_copy(&copy).await else {
-                    *has_left_out = true;
+                    if self.is_optional(&copy) {
+                        self.record_no_room(&copy);
+                    } else {
+                        *has_left_out = true;
+                    }
                     continue;
                 };
                 let (transfer, throttle) = (self.transfer.clone(), self.throttle.clone());
@@ -284,12 +296,16 @@ impl Replicas {
                     tracing::debug!(digest = %copy.digest, %error, "failed to copy a blob");
                     self.update_progress(|progress| progress.failed_blobs += 1);
                 }
-                Err(_) => self.update_progress(|progress| {
-                    progress.no_room_blobs += 1;
-                    counts_for(progress, &copy).exclude(copy.len.0);
-                }),
+                Err(_) => self.record_no_room(&copy),
             }
         }
+    }
+
+    fn record_no_room(&self, copy: &MissingBlob) {
+        self.update_progress(|progress| {
+            progress.no_room_blobs += 1;
+            counts_for(progress, copy).exclude(copy.len.0);
+        });
     }
 
     fn record_copy(&self, copy: &MissingBlob) {

@@ -126,6 +126,11 @@ impl Replicas {
         self.spare_room.lock().fits(len, is_second_copy)
     }
 
+    /// Returns whether the blob has two other copies that stay, so that leaving out this spare one is no fault.
+    pub(super) fn is_optional(&self, copy: &MissingBlob) -> bool {
+        copy.holders.len() >= MIN_COPIES && !self.counts_for_report(copy)
+    }
+
     pub(super) fn lacks_room_for(&self, copy: &MissingBlob) -> bool {
         copy.is_spare() && !self.has_spare_room(copy.len, self.is_second_copy(copy))
     }

@@ -152,3 +152,16 @@ async fn a_bandwidth_limit_does_not_hide_that_a_recovery_node_is_full() {
     tokio::time::sleep(Duration::from_secs(200)).await;
     fleet.node(late).progress_until(|progress| progress.phase == RepairPhase::DiskFull).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_node_with_a_bandwidth_limit_does_not_report_cached_blobs_that_do_not_fit() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.add_cached_blobs(N1, 20).await;
+    fleet.set_bandwidth(ByteLen(LEN));
+    fleet.set_capacity(N3, ByteLen(10 * LEN));
+    fleet.admit_as(Member { dr: true, ..member(N3) }, "dr").await;
+    fleet.set_state(N3, NodeState::Active);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    let (stored, progress) = (fleet.node(N3).blobs.usage().blobs, fleet.node(N3).job.progress().load());
+    assert_eq!((stored, progress.repair.blobs_left(), progress.rebalance.blobs_left()), (8, 0, 0));
+}

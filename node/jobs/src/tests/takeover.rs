@@ -97,14 +97,15 @@ async fn a_lost_node_of_a_larger_region_holds_up_no_drain_elsewhere_and_second_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_that_waits_for_room_holds_up_no_drain_in_the_region_that_lacks_it() {
+async fn two_drains_without_room_give_up_no_second_copy_and_let_the_ring_settle() {
     let (mut fleet, blobs, small) = beside_small_region(&[10; 4]).await;
     assert!(!is_drained_in_time(&fleet, N2).await);
-    assert!(is_drained_in_time(&fleet, small[3]).await);
+    assert!(!is_drained_in_time(&fleet, small[3]).await, "no node has failed, so the copies must find room");
+    assert!(fleet.view().cluster.map.is_region_settled("far"));
     assert!(!is_drained_in_time(&fleet, N2).await, "its blobs still lack their second copies");
     fleet.set_capacity(NodeId(20), ByteLen(100 * LEN));
     fleet.join(NodeId(20)).await;
-    assert!(is_drained_in_time(&fleet, N2).await);
+    assert!(is_drained_in_time(&fleet, N2).await && is_drained_in_time(&fleet, small[3]).await);
     for digest in &blobs {
         assert!(fleet.holders(digest).await.contains(&NodeId(20)));
     }
@@ -263,6 +264,8 @@ async fn a_third_region_is_not_filled_with_blobs_that_have_two_copies() {
     fleet.set_state(N2, NodeState::Removed);
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(stored(&fleet, &[third]), [8]);
+    let progress = fleet.node(third).job.progress().load();
+    assert_eq!((progress.phase, progress.rebalance.blobs_left()), (RepairPhase::Idle, 0), "nothing is wrong");
 }
 
 #[tokio::test(start_paused = true)]

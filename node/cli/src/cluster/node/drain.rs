@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use flotilla_aws::flotilla::{DrainNode, DrainNodeInput, GetStatusOutput, MoveProgress, NodeState};
+use flotilla_aws::flotilla::{ClusterNode, DrainNode, DrainNodeInput, GetStatusOutput, MoveProgress, NodeState};
 use flotilla_base::{ByteLen, count};
 
 use crate::{
@@ -40,7 +40,7 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
     let name = plain(&done.node.node_name);
     if options.wait {
         let mut progress = Progress::new();
-        let wait = wait(&done.node.node_id, Duration::from_millis(options.every_ms), session, &mut progress);
+        let wait = wait(&done.node, Duration::from_millis(options.every_ms), session, &mut progress);
         let outcome = match timeout {
             Some(timeout) => tokio::time::timeout(timeout, wait).await.unwrap_or_else(|_| {
                 Err(CliError::Outcome(format!("{name} is not drained yet; it continues to drain, so wait again")))
@@ -48,7 +48,7 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
             None => wait.await,
         };
         progress.end();
-        outcome?;
+        done.warnings.extend(outcome?);
         done.node.drained = true;
     }
     let mut report = session.report(&done, || match options.wait {
@@ -59,13 +59,22 @@ pub(super) async fn run(options: &DrainOptions, session: &Session) -> Result<Rep
     Ok(report)
 }
 
-/// Waits until the node is drained. Fails if the node leaves the cluster or the status cannot be fetched.
-async fn wait(id: &str, every: Duration, session: &Session, progress: &mut Progress) -> Result<(), CliError> {
-    let mut watcher = StatusPoller::new(session, every);
-    while let Some(step) = step(&watcher.next().await?, id)? {
-        progress.show(&step);
+/// Waits until the node is drained, and returns the cluster's warnings that name it then. Fails if the node leaves the
+/// cluster or the status cannot be fetched.
+async fn wait(
+    node: &ClusterNode,
+    every: Duration,
+    session: &Session,
+    progress: &mut Progress,
+) -> Result<Vec<String>, CliError> {
+    let (mut watcher, name) = (StatusPoller::new(session, every), format!("node '{}'", node.node_name));
+    loop {
+        let status = watcher.next().await?;
+        match step(&status, &node.node_id)? {
+            Some(step) => progress.show(&step),
+            None => return Ok(status.warnings.into_iter().filter(|warning| warning.contains(&name)).collect()),
+        }
     }
-    Ok(())
 }
 
 /// Returns the progress of the drain, or `None` if the node is drained.
@@ -149,6 +158,14 @@ mod tests {
         let report = execute_line(&node, &[&line[..], &["--json"]].concat()).await.unwrap();
         let output: DrainNodeOutput = serde_json::from_str(&report.text).unwrap();
         assert!(output.node.drained);
+    }
+
+    #[tokio::test]
+    async fn waiting_ends_with_the_warnings_about_the_node() {
+        let status = r#"{"nodes": [{"nodeId": "02", "drained": true}], "warnings": ["node 'n2' a", "node 'n21' b"]}"#;
+        let node = FakeNode::start(&[(200, DRAINING), (200, status)]).await;
+        let notes = execute_line(&node, &["node", "drain", "n2", "--wait"]).await.unwrap().notes.join("; ");
+        assert!(notes.contains("node 'n2' a") && !notes.contains("n21"), "{notes}");
     }
 
     #[tokio::test]
