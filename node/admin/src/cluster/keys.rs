@@ -188,7 +188,7 @@ impl Rotation {
                     drop(view);
                     self.catch_up(&mut job, fetched).await;
                 }
-                None => job.run(self.sync_keys_from_peers()).await.unwrap_or(()),
+                None => job.run(self.sync_keys_from_peers(true)).await.unwrap_or(()),
             }
             if lacks_key(&self.view.load(), keyring) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -196,15 +196,15 @@ impl Rotation {
         }
     }
 
-    /// Follows a rotation that this node has missed. A key that it has `fetched` is used at once, because the others may
-    /// refuse tokens of the old one. Only they know whether that must be dropped.
+    /// Follows a rotation that this node has missed. A key that it has `fetched` is used at once, because the others
+    /// may refuse tokens of the old one. Only they know whether that must be dropped.
     async fn catch_up(&self, job: &mut Periodic, fetched: Option<u32>) {
-        let Some(id) = fetched else { return job.run(self.sync_keys_from_peers()).await.unwrap_or(()) };
+        let Some(id) = fetched else { return job.run(self.sync_keys_from_peers(false)).await.unwrap_or(()) };
         if let Err(error) = self.change_own_keys(KeyChange::EncryptWith { id }).await {
             tracing::warn!(error = causes(&error), "failed to switch to the new cluster key");
         }
         for _ in 0..CATCH_UP_ATTEMPTS {
-            if job.run(self.sync_keys_from_peers()).await.is_ok() {
+            if job.run(self.sync_keys_from_peers(false)).await.is_ok() {
                 return;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -232,9 +232,8 @@ impl Rotation {
     }
 
     /// Fails if no other node could be asked, if one did not answer, or if this node still lacks a key.
-    async fn sync_keys_from_peers(&self) -> Result<(), ()> {
+    async fn sync_keys_from_peers(&self, is_routine: bool) -> Result<(), ()> {
         let (mut has_asked, mut has_failed) = (self.nodes.others().is_empty(), false);
-        let is_routine = !lacks_key(&self.view.load(), &self.authorities.keyring);
         for node in self.nodes.others() {
             // A routine comparison covers only the nodes that this node pings, which include the voters. Otherwise it
             // would connect every pair of nodes in a large cluster.
