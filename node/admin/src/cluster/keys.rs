@@ -259,13 +259,17 @@ impl Rotation {
 
     /// Updates this node's keyring with `keys`, which another node sent. Ignores them if they are outdated. In that
     /// case it is the sender that is behind, and it will get the current keys later.
-    async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
+    async fn adopt_keys(&self, mut keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
-        if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
+        let Some(known) = newest(&view).map(|it| &it.key).filter(|key| keys.can_decrypt(PURPOSE, key)) else {
             return Ok(());
-        }
+        };
         let keyring = self.authorities.keyring.clone();
         let before = keyring.active_key_id();
+        // A key that the state does not show yet may follow a removal that this node has not applied.
+        if keys.sealing > known.key_id.max(before) && self.proposer.barrier().await.is_err() {
+            keys.sealing = known.key_id;
+        }
         // A keyring that is newer than the state's key, and lacks it, comes from a void rotation. An old state looks
         // the same, so catch up first.
         let is_void = |view: &View| lacks_key(view, &keyring) && newest(view).is_some_and(|it| it.key.key_id <= before);
