@@ -4,9 +4,9 @@ use cluster_tests::{Cluster, Image, cluster::Builder, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{cluster_with_hub, holders, start_with_image, wait_until_all_recorded},
+    cluster::{cluster_with_hub, start_with_image, wait_until_all_recorded},
     common::{APP, MIB, WAIT_TIMEOUT, pull},
-    damage::{blob_file, start_accepting_pushes, wait_for_copies},
+    damage::{blob_file, intact_copies, start_accepting_pushes, wait_for_copies},
     push,
     runbook::run_on_node,
 };
@@ -22,7 +22,7 @@ fn start_with_last_copy() -> Cluster {
         cluster.adopt(too_small);
     }
     cluster.wait_until_healthy();
-    wait_for("a copy of the config", WAIT_TIMEOUT, || holders(&cluster, &image.blobs[0]).len() > 1);
+    wait_for("a copy of the config", WAIT_TIMEOUT, || intact_copies(&cluster, &image.blobs[0]).len() > 1);
     cluster
 }
 
