@@ -297,7 +297,6 @@ impl MembershipManager {
                 // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
                 is_lost: !in_maintenance && !is_kept && is_overdue && group.contains(&id),
-                in_maintenance,
                 lag: if id == own { Some(0) } else { lag(id).filter(|_| !leader_state.catching_up.contains(id)) },
             }
         });

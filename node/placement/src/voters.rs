@@ -158,13 +158,16 @@ fn best(newcomers: &BTreeMap<NodeId, &VoterCandidate>, chosen: &BTreeMap<NodeId,
     newcomers.values().min_by_key(|node| (with(node), node.node)).map(|node| node.node)
 }
 
-/// Swaps one voter for one new node, if that spreads the voters better across regions and zones.
+/// Swaps one voter for one new node, if that spreads the voters better across regions and zones. While voters are down,
+/// only they give up a vote, because the majority rests on the others.
 fn improve_spread<'a>(
     chosen: &mut BTreeMap<NodeId, &'a VoterCandidate>,
     newcomers: &BTreeMap<NodeId, &'a VoterCandidate>,
 ) {
     let now = spread_penalty(chosen.values());
-    let pairs = chosen.keys().flat_map(|out| newcomers.values().map(move |new| (*out, *new)));
+    let are_all_alive = chosen.values().all(|node| node.alive);
+    let outgoing = chosen.values().filter(|node| are_all_alive || !node.alive);
+    let pairs = outgoing.flat_map(|out| newcomers.values().map(move |new| (out.node, *new)));
     let after = |out: NodeId, new: &VoterCandidate| {
         spread_penalty(chosen.values().filter(move |node| node.node != out).chain([&new]))
     };

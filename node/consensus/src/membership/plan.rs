@@ -44,8 +44,6 @@ pub(crate) struct NodeInfo {
     pub is_alive: bool,
     /// Whether the node has been silent for long enough to be declared lost.
     pub is_lost: bool,
-    /// Whether the node is in maintenance, and so is allowed to be down.
-    pub in_maintenance: bool,
     /// Number of log entries that the node lacks, or `None` if unknown or if it has many left to apply.
     pub lag: Option<u64>,
 }
@@ -97,7 +95,7 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own && !is_last(node)) {
         return Some(MembershipStep::MarkLost(node.node));
     }
-    let candidates = candidates(snapshot, voters);
+    let candidates = candidates(snapshot);
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
         let is_away = |id: &NodeId| {
@@ -148,7 +146,7 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     (!successors.is_empty()).then_some(MembershipStep::HandOverTo(successors))
 }
 
-fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<VoterCandidate> {
+fn candidates(snapshot: &MembershipSnapshot) -> Vec<VoterCandidate> {
     // A lost or joining node gets no vote, but keeps one that it has.
     let takes_part = |node: &&NodeInfo| node.state != NodeState::Removed;
     let candidate = |node: &NodeInfo| VoterCandidate {
@@ -157,9 +155,7 @@ fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<V
         zone: node.zone.clone(),
         home: node.is_home,
         dr: node.dr,
-        // A voter that is down for maintenance counts as alive, so that it stays a voter. Other nodes get no such
-        // exception, because a node that is down must not become a voter.
-        alive: node.is_alive || (node.in_maintenance && voters.contains(&node.node)),
+        alive: node.is_alive,
         lag: node.lag,
         disposition: match node.state {
             NodeState::Draining => NodeDisposition::Leaving,
@@ -192,7 +188,6 @@ mod tests {
             must_wait: false,
             is_alive: true,
             is_lost: false,
-            in_maintenance: false,
             lag: Some(0),
         }
     }

@@ -48,6 +48,17 @@ fn voters_are_an_odd_number_spread_over_zones() {
 }
 
 #[test]
+fn a_better_spread_takes_no_vote_from_a_running_node_while_a_voter_is_down() {
+    let down = |id, zone| VoterCandidate { alive: false, ..node(id, zone) };
+    for (nodes, expected) in [
+        ([node(1, "a"), node(2, "a"), down(3, "a"), node(4, "b")], [1, 2, 4]),
+        ([node(1, "a"), node(2, "a"), down(3, "c"), node(4, "b")], [1, 2, 3]),
+    ] {
+        assert_eq!(choose_voters(&nodes, &set(&[1, 2, 3]), 3), set(&expected));
+    }
+}
+
+#[test]
 fn a_new_voter_must_be_alive_and_caught_up() {
     let far = VoterCandidate { lag: Some(100), ..node(2, "b") };
     let unknown = VoterCandidate { lag: None, ..node(2, "b") };
