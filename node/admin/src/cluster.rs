@@ -12,6 +12,7 @@ mod fence;
 mod integrity;
 mod key_access;
 mod keys;
+mod keys_ahead;
 mod levels;
 mod local;
 mod metrics;

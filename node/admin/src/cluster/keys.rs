@@ -10,18 +10,16 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, Secret, causes};
-use flotilla_consensus::ClusterKeys;
-use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerError, Peers, Protocol, Serve};
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Period, Periodic};
 use flotilla_service::ServiceError;
 use flotilla_state::{Authority, View};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
-use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::Rotation;
-use crate::{Authorities, authorities::PURPOSE};
+use crate::authorities::PURPOSE;
 
 /// Timeout of a keyring request, which has to write and sync a file.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -80,42 +78,6 @@ impl Serve<GetKeys> for Rotation {
         let keys = self.authorities.keys_for(from.node).await.map_err(|refusal| Fault::failed(&refusal))?;
         tracing::info!(from = %from.node, "sending the cluster keys to another node");
         Ok(Answer::head(keys))
-    }
-}
-
-impl ClusterKeys for Rotation {
-    fn has(&self, id: u32) -> bool {
-        self.authorities.keyring.has(id)
-    }
-
-    fn fetch_from(&self, node: NodeId) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.authorities.fetch_newer_keys(&self.peers, node).await.is_ok() })
-    }
-}
-
-impl Authorities {
-    /// Adds the keys of `node` that are newer than this node's active one, for decryption alone.
-    ///
-    /// # Errors
-    /// Fails if the node does not answer. Other failures are logged, because waiting would not mend them.
-    pub async fn fetch_newer_keys(&self, peers: &Peers, node: NodeId) -> Result<(), PeerError> {
-        let added = match peers.call::<GetKeys>(node, &()).await {
-            Ok(Answer { head: theirs, .. }) => {
-                let keyring = self.keyring.clone();
-                let add = move || {
-                    let mut newer =
-                        theirs.keys.iter().filter(|(id, _)| *id > keyring.active_key_id() && !keyring.has(*id));
-                    newer.try_for_each(|(id, key)| keyring.add(*id, &Secret::new(*key)))
-                };
-                self.host.blocking.run(add).await.map_err(|error| causes(&error))
-            }
-            Err(error) if error.fault().is_some() => Err(causes(&error)),
-            Err(error) => return Err(error),
-        };
-        if let Err(error) = added {
-            tracing::warn!(from = %node, error, "failed to get the newer cluster keys of another node");
-        }
-        Ok(())
     }
 }
 
@@ -232,7 +194,7 @@ impl Rotation {
     }
 
     /// Fails if no other node could be asked, if one did not answer, or if this node still lacks a key.
-    async fn sync_keys_from_peers(&self, is_routine: bool) -> Result<(), ()> {
+    pub(super) async fn sync_keys_from_peers(&self, is_routine: bool) -> Result<(), ()> {
         let (mut has_asked, mut has_failed) = (self.nodes.others().is_empty(), false);
         for node in self.nodes.others() {
             // A routine comparison covers only the nodes that this node pings, which include the voters. Otherwise it

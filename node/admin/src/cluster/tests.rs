@@ -299,6 +299,24 @@ async fn a_removed_node_gets_no_key_and_a_lagging_node_accepts_none() {
     assert!(one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.is_err());
 }
 
+/// Such a node may have missed the removal for which the key was replaced.
+#[tokio::test]
+async fn a_node_that_cannot_catch_up_neither_uses_nor_hands_out_a_key_that_its_state_does_not_show() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    one.admin.authorities.create_first().await.unwrap();
+    let first = one.consensus.view().load().cluster.authorities[0].clone();
+    two.propose(Op::PutAuthority(Box::new(first))).await;
+    two.consensus.stop().await;
+    let (id, key) = one.keyring.generate_key();
+    one.keyring.add(id, &key).unwrap();
+    one.keyring.activate(id).unwrap();
+    two.admin.rotation.sync_keys_from_peers(false).await.unwrap();
+    assert!(two.keyring.has(id) && two.keyring.active_key_id() != id);
+    let handed_out = one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.unwrap().head;
+    assert!(handed_out.keys.iter().all(|(other, _)| *other != id));
+}
+
 #[tokio::test]
 async fn removing_a_compromised_node_survives_cancellation_revokes_join_tokens_and_is_repeatable() {
     let hub = MemoryNetwork::default();

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::{Consensus, types::Entry};
 
-/// How long the leader may keep offering entries without answering the request for keys. The log then goes on without
-/// them, because the leader may reach this node without being reachable.
+/// How long this node refuses entries while the leader does not answer its request for keys. The log then goes on
+/// without them, because the leader may reach this node without being reachable.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 /// This node's cluster keys.
@@ -33,8 +33,21 @@ pub trait ClusterKeys: Send + Sync {
 #[derive(Default)]
 pub(crate) struct KeyCheck {
     keys: OnceLock<Weak<dyn ClusterKeys>>,
-    /// The first and the latest of the offers since the leader last answered.
-    offers: Mutex<Option<(Instant, Instant)>>,
+    wait: Mutex<Option<Wait>>,
+}
+
+/// The times at which the leader has sent entries whose key this node has not got yet.
+#[derive(Clone, Copy)]
+struct Wait {
+    first: Instant,
+    latest: Instant,
+}
+
+impl Wait {
+    /// A pause ends the wait, because the link was down and the leader could not be asked.
+    fn is_running(self) -> bool {
+        self.latest.elapsed() < PATIENCE
+    }
 }
 
 impl Consensus {
@@ -45,7 +58,7 @@ impl Consensus {
 
     /// Returns whether this node refuses entries because it cannot ask the leader for their key.
     pub fn is_waiting_for_keys(&self) -> bool {
-        self.key_check.offers.lock().is_some_and(|(first, latest)| first < latest && latest.elapsed() < PATIENCE)
+        self.key_check.wait.lock().is_some_and(|wait| wait.is_running() && wait.first < wait.latest)
     }
 }
 
@@ -61,21 +74,21 @@ impl KeyCheck {
 
     async fn fetch_if(&self, leader: NodeId, is_due: impl FnOnce(&dyn ClusterKeys) -> bool) -> Result<(), Fault> {
         let Some(keys) = self.keys.get().and_then(Weak::upgrade).filter(|keys| is_due(&**keys)) else { return Ok(()) };
-        if self.note_offer().elapsed() >= PATIENCE {
+        if self.continue_wait().elapsed() >= PATIENCE {
             return Ok(());
         }
         if !keys.fetch_from(leader).await {
             return Err(Fault::new(FaultKind::Busy, "this node first needs the leader's cluster keys"));
         }
-        *self.offers.lock() = None;
+        *self.wait.lock() = None;
         Ok(())
     }
 
-    /// Returns when the present series of offers began. A pause ends a series, because the link was down.
-    fn note_offer(&self) -> Instant {
-        let (mut offers, now) = (self.offers.lock(), Instant::now());
-        let first = offers.filter(|(_, latest)| latest.elapsed() < PATIENCE).map_or(now, |(first, _)| first);
-        *offers = Some((first, now));
+    /// Continues the running wait or begins one, and returns when it began.
+    fn continue_wait(&self) -> Instant {
+        let (mut wait, latest) = (self.wait.lock(), Instant::now());
+        let first = wait.filter(|wait| wait.is_running()).map_or(latest, |wait| wait.first);
+        *wait = Some(Wait { first, latest });
         first
     }
 }
@@ -114,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_goes_on_without_keys_only_after_a_long_series_of_offers() {
+    async fn the_log_goes_on_without_keys_only_after_a_long_wait_without_pauses() {
         let (check, keys) = (KeyCheck::default(), Arc::new(Unreachable));
         assert!(check.keys.set(Arc::<Unreachable>::downgrade(&keys)).is_ok());
         let (quick, slow) = (Duration::from_millis(1), PATIENCE / 2);
