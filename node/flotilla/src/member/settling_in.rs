@@ -5,12 +5,14 @@
 //! node serves all requests meanwhile. A node that returns with its own blobs waits only for the second copies
 //! that it has missed.
 
+mod mark;
+mod voters;
+
 use std::{
     collections::BTreeSet,
     convert::Infallible,
     future::pending,
-    io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,20 +21,18 @@ use std::{
 };
 
 use flotilla_admin::{LocalNode, Reports};
-use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
+use flotilla_base::{LogIndex, NodeId};
 use flotilla_consensus::Consensus;
 use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::{Health, PeerRefusal};
-use flotilla_placement::voters_for;
-use flotilla_runtime::{Host, Published, Publisher, write_file};
+use flotilla_runtime::{Host, Published, Publisher};
 use flotilla_state::{Cluster, ClusterNode, View};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::mark::mark_if_empty;
 use crate::assemble::peer_port::Refusals;
 
-/// The file in the data folder that makes the wait outlast a restart.
-const MARK: &str = "settling-in";
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting node looks at its neighbours: whether they serve, and whether they have room for copies.
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,35 +44,6 @@ const COPYING: &str = "this node serves, but waits until the pushed blobs of its
 const SECOND_COPIES: &str = "this node serves, but waits for pushed blobs that only one other node has";
 const ISOLATED: &str = "this node serves, but is isolated and lacks pushed blobs that a silent node may have";
 const ROLLED_BACK: &str = "this node serves, but its disk was rolled back and it must join again";
-
-/// Marks the data folder if its blob store has yet to be created, or has lost all its blobs. Returns whether the folder
-/// has the mark.
-///
-/// # Errors
-/// Fails if the folder cannot be read or written.
-pub(crate) async fn mark_if_empty(host: &Host, folder: &Path) -> io::Result<bool> {
-    let (disk, store, mark) = (host.disk.clone(), folder.join("blobs/sealed"), folder.join(MARK));
-    let write = move || {
-        // The store reports its own errors.
-        if matches!(store.try_exists(), Ok(false)) || was_emptied(&store).unwrap_or(false) {
-            write_file(&*disk, &mark, b"")?;
-        }
-        mark.try_exists()
-    };
-    host.blocking.run(write).await
-}
-
-/// Returns whether the store has subfolders, which it creates for blobs, and all of them are empty.
-fn was_emptied(store: &Path) -> io::Result<bool> {
-    let mut has_subfolders = false;
-    for subfolder in store.read_dir()? {
-        if subfolder?.path().read_dir()?.next().is_some() {
-            return Ok(false);
-        }
-        has_subfolders = true;
-    }
-    Ok(has_subfolders)
-}
 
 pub(crate) struct SettlingIn {
     pub folder: PathBuf,
@@ -106,7 +77,7 @@ impl SettlingIn {
             let has_neighbours = self.neighbours(&self.cluster()).next().is_some();
             self.local.set_settling_in(has_neighbours.then_some(ROLLED_BACK));
             self.local.set_checking_missed_blobs(false);
-            self.write_mark(&host).await;
+            mark::write(&host, &self.folder).await;
             if has_neighbours {
                 drain.unless_begun(self.take_over_from_unready_neighbours()).await;
             }
@@ -142,9 +113,7 @@ impl SettlingIn {
             self.wait(self.is_marked).await;
         }
         if self.is_marked {
-            let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
-            // A mark that stays only makes the next start count the copies again.
-            let _may_fail = host.blocking.run(move || disk.remove(&mark)).await;
+            mark::remove(host, &self.folder).await;
         }
         self.local.set_settling_in(None);
         if self.local.is_checking_missed_blobs() {
@@ -211,13 +180,6 @@ impl SettlingIn {
         }
         if view.wait_until(is_placed).await.is_some() {
             self.replicas.watch_second_copies(started_at, &self.health, report).await;
-        }
-    }
-
-    async fn write_mark(&self, host: &Host) {
-        let (disk, mark) = (host.disk.clone(), self.folder.join(MARK));
-        if let Err(error) = host.blocking.run(move || write_file(&*disk, &mark, b"")).await {
-            tracing::warn!(error = causes(&error), "failed to save that this node's disk may lack blobs");
         }
     }
 
@@ -294,43 +256,6 @@ impl SettlingIn {
         others.filter(|node| node.placed() > 0 && cluster.admits(node.id()))
     }
 
-    /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
-    /// silent voter counts only if the majority would survive the loss of another, or if no node could take its
-    /// vote.
-    fn has_its_place(&self) -> bool {
-        let (cluster, health) = (self.cluster(), self.health.load());
-        let Some(voters) = self.consensus.settled_voters() else { return false };
-        // Recovery nodes get votes while they have some, as after a promotion.
-        let all_may_vote = cluster.for_recovery().any(|node| voters.contains(&node.id()));
-        let can_vote =
-            |node: &&ClusterNode| (all_may_vote || !node.is_marked_for_recovery()) && !health.is_suspect(node.id());
-        let candidates = cluster.active(None).filter(can_vote).count();
-        let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
-        cluster.get(self.node).is_some_and(ClusterNode::takes_part)
-            && (working >= voters_for(candidates) || voters.contains(&self.node))
-            && (!self.needs_every_answering_voter(&voters) || self.answering(&voters) >= candidates)
-    }
-
-    /// Returns whether the majority would survive the replacement of this region's next machine. Without a ready
-    /// neighbour that votes, waiting would protect no vote, and could leave the region without a ready node.
-    async fn can_spare_a_neighbour(&self) -> bool {
-        let Some(voters) = self.consensus.settled_voters().filter(|_| self.has_its_place()) else { return false };
-        !self.needs_every_answering_voter(&voters) || !self.has_ready_neighbour(|node| voters.contains(&node)).await
-    }
-
-    /// Returns whether some voters are silent, and the loss of another would end the majority.
-    fn needs_every_answering_voter(&self, voters: &BTreeSet<NodeId>) -> bool {
-        let answering = self.answering(voters);
-        answering < voters.len() && answering.saturating_sub(1) * 2 <= voters.len()
-    }
-
-    fn answering(&self, nodes: &BTreeSet<NodeId>) -> usize {
-        let health = self.health.load();
-        // A node that has just started suspects nobody yet.
-        let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
-        nodes.iter().filter(|node| **node == self.node || has_answered(**node)).count()
-    }
-
     fn cluster(&self) -> Arc<Cluster> {
         self.consensus.view().load().cluster.clone()
     }
@@ -345,24 +270,4 @@ fn has_rejoined(cluster: &Cluster, node: NodeId) -> bool {
     let key_of = |node: &ClusterNode| node.member.as_ref().map(|member| member.spki);
     let own_key = cluster.get(node).and_then(key_of);
     own_key.is_some() && cluster.nodes.values().any(|other| other.id() != node && key_of(other) == own_key)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_store_that_has_lost_all_its_files_counts_as_new() {
-        let (host, folder) = (Host::system(), tempfile::tempdir().unwrap());
-        let store = folder.path().join("blobs/sealed");
-        fs::create_dir_all(&store).unwrap();
-        assert!(!mark_if_empty(&host, folder.path()).await.unwrap(), "a store that never had a blob has lost none");
-        ["00", "01"].into_iter().for_each(|name| fs::create_dir(store.join(name)).unwrap());
-        fs::write(store.join("01/blob"), "").unwrap();
-        assert!(!mark_if_empty(&host, folder.path()).await.unwrap());
-        fs::remove_file(store.join("01/blob")).unwrap();
-        assert!(mark_if_empty(&host, folder.path()).await.unwrap());
-    }
 }

@@ -1,0 +1,48 @@
+//! Judges whether the cluster's majority would survive the replacement of the next machine.
+
+use std::collections::BTreeSet;
+
+use flotilla_base::{NodeId, Timestamp};
+use flotilla_placement::voters_for;
+use flotilla_state::ClusterNode;
+
+use super::SettlingIn;
+
+impl SettlingIn {
+    /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
+    /// silent voter counts only if the majority would survive the loss of another, or if no node could take its
+    /// vote.
+    pub(super) fn has_its_place(&self) -> bool {
+        let (cluster, health) = (self.cluster(), self.health.load());
+        let Some(voters) = self.consensus.settled_voters() else { return false };
+        // Recovery nodes get votes while they have some, as after a promotion.
+        let all_may_vote = cluster.for_recovery().any(|node| voters.contains(&node.id()));
+        let can_vote =
+            |node: &&ClusterNode| (all_may_vote || !node.is_marked_for_recovery()) && !health.is_suspect(node.id());
+        let candidates = cluster.active(None).filter(can_vote).count();
+        let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
+        cluster.get(self.node).is_some_and(ClusterNode::takes_part)
+            && (working >= voters_for(candidates) || voters.contains(&self.node))
+            && (!self.needs_every_answering_voter(&voters) || self.answering(&voters) >= candidates)
+    }
+
+    /// Returns whether the majority would survive the replacement of this region's next machine. Without a ready
+    /// neighbour that votes, waiting would protect no vote, and could leave the region without a ready node.
+    pub(super) async fn can_spare_a_neighbour(&self) -> bool {
+        let Some(voters) = self.consensus.settled_voters().filter(|_| self.has_its_place()) else { return false };
+        !self.needs_every_answering_voter(&voters) || !self.has_ready_neighbour(|node| voters.contains(&node)).await
+    }
+
+    /// Returns whether some voters are silent, and the loss of another would end the majority.
+    fn needs_every_answering_voter(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let answering = self.answering(voters);
+        answering < voters.len() && answering.saturating_sub(1) * 2 <= voters.len()
+    }
+
+    fn answering(&self, nodes: &BTreeSet<NodeId>) -> usize {
+        let health = self.health.load();
+        // A node that has just started suspects nobody yet.
+        let has_answered = |node| health.get(node).is_some_and(|peer| !peer.suspect && peer.last_heard > Timestamp(0));
+        nodes.iter().filter(|node| **node == self.node || has_answered(**node)).count()
+    }
+}
