@@ -5,8 +5,12 @@ use std::collections::BTreeSet;
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_placement::voters_for;
 use flotilla_state::ClusterNode;
+use tokio::time::sleep;
 
-use super::SettlingIn;
+use super::{NEIGHBOUR_CHECK_INTERVAL, SettlingIn};
+
+/// How many times in a row a new node must find no ready neighbour that votes.
+const ROUNDS_WITHOUT_NEIGHBOUR: usize = 8;
 
 impl SettlingIn {
     /// Returns whether this node is on the ring, and the cluster has as many voters as its reachable nodes allow. A
@@ -27,10 +31,21 @@ impl SettlingIn {
     }
 
     /// Returns whether the majority would survive the replacement of this region's next machine. Without a ready
-    /// neighbour that votes, waiting would protect no vote, and could leave the region without a ready node.
+    /// neighbour that votes, waiting would protect no vote, and could leave the region without a ready node. That is
+    /// final, so one late answer or a quick restart must not decide it.
     pub(super) async fn can_spare_a_neighbour(&self) -> bool {
-        let Some(voters) = self.consensus.settled_voters().filter(|_| self.has_its_place()) else { return false };
-        !self.needs_every_answering_voter(&voters) || !self.has_ready_neighbour(|node| voters.contains(&node)).await
+        for _ in 0..ROUNDS_WITHOUT_NEIGHBOUR {
+            let Some(voters) = self.consensus.settled_voters().filter(|_| self.has_its_place()) else { return false };
+            let has_voting_neighbour = self.neighbours(&self.cluster()).any(|node| voters.contains(&node.id()));
+            if !has_voting_neighbour || !self.needs_every_answering_voter(&voters) {
+                return true;
+            }
+            if self.has_ready_neighbour(|node| voters.contains(&node)).await {
+                return false;
+            }
+            sleep(NEIGHBOUR_CHECK_INTERVAL).await;
+        }
+        true
     }
 
     /// Returns whether some voters are silent, and the loss of another would end the majority.
