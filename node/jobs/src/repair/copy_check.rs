@@ -138,7 +138,7 @@ impl Replicas {
         let is_established = |node: &NodeId| cluster.get(*node).is_some_and(|known| known.placed() > 0);
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
         let is_full = self.progress().load().phase.lacks_room();
-        let (full, mut judged) = (others.full.load(), Vec::new());
+        let (full, mut judged, mut has_room_left) = (others.full.load(), Vec::new(), true);
         for (Kept { digest, len, keepers, place, stand_in }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
@@ -160,6 +160,7 @@ impl Replicas {
                 let mut lacking = keepers.iter().filter(|node| is_near(**node) && !holders.contains(node)).peekable();
                 lacking.peek().is_some() && lacking.all(|node| is_out_of_room(*node))
             };
+            let is_uninvolved = !keepers.contains(&self.node) && !holders.contains(&self.node);
             let copies = if in_bucket.contains(&digest) || is_not_cached_here {
                 Copies::Enough
             } else if holders.is_empty() {
@@ -168,6 +169,10 @@ impl Replicas {
                 && (!is_last_copy || !is_at_risk_here && finds_no_room())
             {
                 Copies::Enough
+            } else if is_last_copy && has_room_left && is_uninvolved && finds_no_room() {
+                // The full keepers would never end the wait. After one failure, this count tries no further blob.
+                has_room_left = self.take_second_copy_if_room(&digest, len, &holders).await;
+                if has_room_left { Copies::Enough } else { Copies::Lacking }
             } else if keepers.iter().any(|keeper| is_near(*keeper)) {
                 judge(near, anywhere)
             } else if self.keep_second_copy(&digest, len, &holders).await {

@@ -143,7 +143,7 @@ impl Replicas {
             self.find_holders(&mut page, false).await;
             // Ignore blobs that no node has. Waiting for them would keep the change of the hash ring from ever
             // completing.
-            page.retain(|missing| missing.action() != RepairAction::Lost && self.counts_for_report(missing));
+            page.retain(|missing| missing.action() != RepairAction::Lost && self.is_required_by_drains(missing));
             let copies =
                 page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
             if let Some(stop) = self.execute(copies, epoch, &mut has_left_out).await? {
@@ -194,7 +194,7 @@ impl Replicas {
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
                         let may_be_left_out = if missing.is_durable {
-                            self.is_optional(&missing) && self.lacks_room_for(&missing)
+                            self.is_third_copy(&missing) && self.lacks_room_for(&missing)
                         } else {
                             !self.transfer.has_room_for_copy(missing.len).await?
                         };
@@ -242,7 +242,7 @@ impl Replicas {
             while running.len() < self.config.concurrent.max(1) {
                 let Some(copy) = copies.next() else { break };
                 let Some(admission) = self.admit_copy(&copy).await else {
-                    if self.is_optional(&copy) {
+                    if self.is_third_copy(&copy) {
                         self.record_no_room(&copy);
                     } else {
                         *has_left_out = true;

@@ -23,6 +23,15 @@ impl Replicas {
         Ok(())
     }
 
+    /// Copies a blob with one holder to this node, if it fits below the high watermark. Returns whether it has two now.
+    pub(super) async fn take_second_copy_if_room(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> bool {
+        if !self.transfer.make_room_below_high_watermark(len).await.unwrap_or(false) {
+            return false;
+        }
+        self.throttle.acquire(len.0).await;
+        self.keep_second_copy(digest, len, holders).await
+    }
+
     /// Copies the blob to this node if `holders` are too few. Returns whether nothing is left to do.
     pub(super) async fn keep_second_copy(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> bool {
         if holders.len() >= MIN_COPIES || holders.contains(&self.node) {

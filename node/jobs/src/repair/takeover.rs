@@ -127,8 +127,8 @@ impl Replicas {
     }
 
     /// Returns whether the blob has two other copies that stay, so that leaving out this spare one is no fault.
-    pub(super) fn is_optional(&self, copy: &MissingBlob) -> bool {
-        copy.holders.len() >= MIN_COPIES && !self.counts_for_report(copy)
+    pub(super) fn is_third_copy(&self, copy: &MissingBlob) -> bool {
+        copy.holders.len() >= MIN_COPIES && !self.is_required_by_drains(copy)
     }
 
     pub(super) fn lacks_room_for(&self, copy: &MissingBlob) -> bool {
@@ -142,8 +142,8 @@ impl Replicas {
         copy.holders.len() < MIN_COPIES || moves_here && self.may_lose_second_copy(copy)
     }
 
-    /// Returns whether this node's report of its share of the ring must not pass over the blob.
-    pub(super) fn counts_for_report(&self, copy: &MissingBlob) -> bool {
+    /// Returns whether a leaving node may rely on this copy. If this node lacks it, its report must say so.
+    pub(super) fn is_required_by_drains(&self, copy: &MissingBlob) -> bool {
         !copy.is_spare() || self.may_lose_second_copy(copy)
     }
 

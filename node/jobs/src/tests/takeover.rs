@@ -278,3 +278,26 @@ async fn a_new_node_waits_while_its_neighbour_has_the_last_copies_of_a_lost_regi
     assert!(fleet.node(FAR[1]).waits_for_copies().await);
     assert_eq!(stored(&fleet, &[small[0], FAR[1]]), [60, 18]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_node_takes_the_second_copies_for_which_their_keepers_have_no_room() {
+    let (mut fleet, blobs, small) = lose_node_beside_small_region(&[100, 5]).await;
+    let new = NodeId(19);
+    fleet.kill(N1);
+    fleet.set_state(N1, NodeState::Lost);
+    fleet.set_capacity(new, ByteLen(40 * LEN));
+    fleet.join_in("far", new).await;
+    fleet.report_full(&small[1..]);
+    assert!(fleet.node(new).waits_for_copies().await, "the copies must stay below the high watermark");
+    assert_below_high_watermark(&fleet, &[new], 40);
+
+    let larger = NodeId(20);
+    fleet.set_capacity(larger, ByteLen(100 * LEN));
+    fleet.join_in("far", larger).await;
+    fleet.report_full(&[small[1], new]);
+    assert!(!fleet.node(larger).waits_for_copies().await);
+    for digest in &blobs {
+        let holders = fleet.holders(digest).await;
+        assert!(holders.iter().filter(|node| ![N1, N2].contains(node)).count() >= 2, "{digest}: {holders:?}");
+    }
+}
