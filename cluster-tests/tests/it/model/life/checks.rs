@@ -47,6 +47,12 @@ impl World<'_> {
         // A node that does not serve breaks another promise.
         let serving = self.clients.ledger.lock().serving.clone();
         let asked: Nodes = self.established.intersection(&serving).copied().collect();
+        for node in asked.iter().copied() {
+            self.expect(Promise::NodeChecksLogins, PROMPTLY, |world| {
+                let token = world.clients.nodes[node].pusher(PUSHED[0], None);
+                token.map(drop).map_err(|error| format!("{}: {error}", world.name(node)))
+            });
+        }
         for node in [(); 2].map(|()| pick(&mut self.rng, &asked)).into_iter().flatten() {
             self.expect(Promise::AbsenceIsReported, PROMPTLY, |world| world.reports_absences(node));
         }

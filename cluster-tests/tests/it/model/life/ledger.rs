@@ -23,6 +23,8 @@ pub enum Promise {
     AnyCopyServes,
     /// A node that has served neither exits nor refuses connections.
     NodeStaysUp,
+    /// It also accepts an access key, whatever it has heard of a rotation of the cluster key.
+    NodeChecksLogins,
     /// An intact majority accepts pushes.
     MajorityTakesPushes,
     /// `status` names each missing node, and `dr status` lists a missing region as not safe.

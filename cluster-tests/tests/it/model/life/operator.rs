@@ -208,6 +208,13 @@ impl World<'_> {
         self.clients.ledger.lock().counts.add("steps of rotations", has_rotated.into());
     }
 
+    /// Asks any running node. One without a majority gets half of the way.
+    pub fn rotate_key(&mut self) {
+        let running = self.running();
+        let has_rotated = pick(&mut self.rng, &running).is_some_and(|it| self.ask(it, "key rotate --cluster").is_ok());
+        self.clients.count(if has_rotated { "rotations of the key" } else { "rotations of the key that failed" });
+    }
+
     /// Returns the node's `status`, and finishes a rotation of the authority if that asks for it.
     pub fn heed_status(&self, asked: usize) -> Attempt<Value> {
         let status = self.ask(asked, "status")?;

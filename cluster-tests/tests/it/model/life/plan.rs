@@ -152,6 +152,8 @@ pub enum Step {
     Remove(usize),
     /// Takes the next step of a rotation of the nodes' authority, if a node can.
     RotateAuthority,
+    /// Replaces the cluster key, if a node can.
+    RotateKey,
     /// Destroys the node's disk as soon as `status` finds nothing wrong.
     LoseDisk(usize),
     /// Asks whether the survivors' region is safe, and then takes all other nodes away with `fault`. With `destroys`,
@@ -228,7 +230,7 @@ impl Plan {
         let founders = regions.len();
         regions.extend(sized().filter(|(_, nodes)| *nodes > 0).map(|(region, _)| region));
         let (rng, members) = (Rng::new(seed), (0..founders).collect());
-        let mut chooser = Chooser { rng, regions, members, steps: Vec::new() };
+        let mut chooser = Chooser { rng, key_rng: Rng::new(!seed), regions, members, steps: Vec::new() };
         let replicates = chooser.rng.chance(0.4) && chooser.regions.contains(&Region::Far);
         let guard = (seed >= GUARDED_SEEDS).then(|| chooser.guard());
         (0..episodes)
@@ -239,6 +241,8 @@ impl Plan {
 
 struct Chooser {
     rng: Rng,
+    /// Decides on rotations of the cluster key, without changing a seed's other steps.
+    key_rng: Rng,
     regions: Vec<Region>,
     members: Nodes,
     steps: Vec<Step>,
@@ -282,6 +286,7 @@ impl Chooser {
             faults.push(self.fault());
             self.steps.extend(faults.last().cloned().map(Step::Begin));
             self.hold();
+            self.steps.extend(self.key_rng.chance(0.4).then_some(Step::RotateKey));
         }
         if self.rng.chance(0.3) {
             faults.reverse();

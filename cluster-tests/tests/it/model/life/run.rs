@@ -156,6 +156,7 @@ fn perform(world: &mut World<'_>, step: &Step, lines_before: &[usize], is_last: 
         }
         Step::Remove(node) => world.remove(*node)?,
         Step::RotateAuthority => world.rotate_authority(),
+        Step::RotateKey => world.rotate_key(),
         Step::LoseDisk(node) => world.lose_disk(*node)?,
         Step::Disaster { survivors, fault, destroys } => world.disaster(survivors, fault, *destroys),
         Step::PushSurplus => (0..3).try_for_each(|_| world.push_anew(world.running()[0], EXPIRING, 100, true))?,
