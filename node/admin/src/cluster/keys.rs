@@ -16,7 +16,7 @@ use flotilla_service::ServiceError;
 use flotilla_state::{Authority, View};
 use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 
 use super::Rotation;
 use crate::authorities::PURPOSE;
@@ -26,6 +26,9 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The pause between attempts to get a missing key from the other nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a node may encrypt with a key that the state does not show, before it gives that key to all others.
+const ROTATION_TIME: Duration = Duration::from_secs(7);
 
 /// The comparisons that follow a missed rotation at that interval. The job's own retries are further apart.
 const CATCH_UP_ATTEMPTS: usize = 3;
@@ -116,19 +119,18 @@ impl Rotation {
     pub(super) fn spawn_key_sync(self: &Arc<Self>) {
         self.authorities.consensus.keep_keys_ahead(Arc::<Self>::downgrade(self));
         self.host.tasks.spawn_job("keys", self.clone(), |rotation| async move {
-            rotation.host.tasks.drain().unless_begun(rotation.run_key_sync()).await;
+            let work = async { tokio::join!(rotation.run_key_sync(), rotation.run_key_sharing()) };
+            rotation.host.tasks.drain().unless_begun(work).await;
         });
     }
 
     async fn run_key_sync(&self) {
         let mut view = self.view.clone();
         let keyring = &self.authorities.keyring;
-        let (mut unshared, mut recipients) = (Some(keyring.active_key_id()), BTreeSet::new());
         let mut job = Periodic::begin(&self.host, "key_sync", Period::of(SYNC_INTERVAL));
         loop {
-            let is_ahead = move |view: &View| unshared.is_some_and(|id| is_ahead(view, keyring, id));
             let changed = tokio::select! {
-                changed = view.wait_until(|view| lacks_key(view, keyring) || is_ahead(view)) => match changed {
+                changed = view.wait_until(|view| lacks_key(view, keyring)) => match changed {
                     // No further state updates will come, because the node is stopping.
                     None => return,
                     changed => changed,
@@ -136,14 +138,6 @@ impl Rotation {
                 () = job.due() => None,
             };
             match changed {
-                Some(view) if !lacks_key(&view, keyring) => {
-                    drop(view);
-                    if self.share_active_key(&mut recipients).await {
-                        unshared = None;
-                    } else {
-                        tokio::time::sleep(RETRY_INTERVAL).await;
-                    }
-                }
                 Some(view) => {
                     let fetched = newest(&view).map(|it| &it.key).filter(|key| keyring.decrypt(PURPOSE, key).is_ok());
                     let fetched = fetched.map(|key| key.key_id);
@@ -154,6 +148,31 @@ impl Rotation {
             }
             if lacks_key(&self.view.load(), keyring) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Shares this node's active key whenever the state does not get to know it. An interrupted rotation or a promotion
+    /// can cause that at any time. A rotation that goes well ends within [`ROTATION_TIME`].
+    async fn run_key_sharing(&self) {
+        let (keyring, mut views) = (&self.authorities.keyring, self.view.clone());
+        let (mut shared, mut recipients) = (None, BTreeSet::new());
+        let (mut active, mut due_at) = (keyring.active_key_id(), Instant::now());
+        loop {
+            if keyring.active_key_id() != active {
+                (active, due_at) = (keyring.active_key_id(), Instant::now() + ROTATION_TIME);
+                recipients.clear();
+            }
+            let is_due = move |view: &View| {
+                let is_unshared = shared != Some(active) && due_at <= Instant::now();
+                is_unshared && is_ahead(view, keyring, active) && !lacks_key(view, keyring)
+            };
+            // A new active key changes no view, so the wait must end now and then.
+            match tokio::time::timeout(RETRY_INTERVAL, views.wait_until(is_due)).await.map(|view| view.is_some()) {
+                Ok(false) => return,
+                Ok(true) if self.share_active_key(&mut recipients).await => shared = Some(active),
+                Ok(true) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(_) => {}
             }
         }
     }

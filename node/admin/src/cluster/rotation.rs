@@ -215,6 +215,8 @@ impl Rotation {
     async fn replace_key(&self, permit: Permit<'_>, is_compromised: bool) -> Result<KeyRotation, ServiceError> {
         // The result needs no check, because `acquire` fails only on a closed semaphore and this one is never closed.
         let _guard = self.rotating.acquire().await;
+        // Without a majority, the nodes on this side of a cut would encrypt with a key that the others lack.
+        self.proposer.barrier().await?;
         let (id, key) = self.authorities.keyring.generate_key();
         let key_bytes: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
         self.change_own_keys(KeyChange::Add { id, key: key_bytes }).await?;

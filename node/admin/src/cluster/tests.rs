@@ -299,6 +299,32 @@ async fn a_removed_node_gets_no_key_and_a_lagging_node_accepts_none() {
     assert!(one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.is_err());
 }
 
+#[tokio::test]
+async fn a_rotation_without_a_majority_changes_no_key() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    one.consensus.stop().await;
+    assert!(one.admin.rotation.rotate_key(permit(&operator())).await.is_err());
+    assert_eq!([&one, &two].map(|node| node.keyring.export().keys.len()), [1, 1]);
+}
+
+#[tokio::test]
+async fn the_key_of_an_interrupted_rotation_reaches_the_other_nodes() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    one.admin.authorities.create_first().await.unwrap();
+    two.advance_past(&one).await;
+    let (id, key) = one.keyring.generate_key();
+    one.keyring.add(id, &key).unwrap();
+    one.keyring.activate(id).unwrap();
+    let shared = async {
+        while !two.keyring.has(id) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, shared).await.expect("the second node must get the key");
+}
+
 /// Such a node may have missed the removal for which the key was replaced.
 #[tokio::test]
 async fn a_node_that_cannot_catch_up_neither_uses_nor_hands_out_a_key_that_its_state_does_not_show() {
