@@ -93,3 +93,22 @@ fn roll_back(cluster: &mut Cluster, nodes: [usize; 2]) {
     }
     cluster.thaw(0);
 }
+
+#[test]
+fn a_node_returns_although_all_others_were_replaced_in_its_absence() {
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "home"]);
+    let mut cluster = builder.config("[raft]\nlost_after_seconds = 3").start();
+    cluster.kill(1);
+    let token = cluster.token(&json!({}));
+    let successor = cluster.newcomer(&token).1.start();
+    cluster.adopt(successor);
+    wait_for("the drain to begin", WAIT_TIMEOUT, || {
+        cluster.aws(2).try_flotilla("DrainNode", &json!({"node": "n1"})).is_ok()
+    });
+    wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(2).try_flotilla("RemoveNode", &json!({"node": "n1"})).is_ok());
+    cluster.kill(0);
+    cluster.restart(1);
+    wait_for("a change through the returned node", WAIT_TIMEOUT, || {
+        cluster.aws(1).try_ecr("CreateRepository", &json!({"repositoryName": "own/late"})).is_ok()
+    });
+}

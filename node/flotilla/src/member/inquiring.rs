@@ -1,6 +1,9 @@
 //! Asks silent nodes whether a promotion has left this node behind (see `docs/protocols.md#losing-the-majority`).
 //!
 //! The promoted node notifies the nodes that it knows. It does not know those that joined or moved while it was away.
+//!
+//! A silent node that answers may know none of the present members, and so has nobody to ask for its return. This node
+//! therefore introduces itself to it.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use flotilla_peer::enrol;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::{MemberError, SeedPeer, upkeep::CredentialRenewer};
+use super::{MemberError, SeedPeer, introducing, upkeep::CredentialRenewer};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two rounds. A node answers ten requests a minute from one sender.
@@ -59,10 +62,15 @@ async fn inquire(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(),
     let sent = enrol::renew_or_introduce(&receiver.addresses, &pins, &identity, [request.clone(), request]);
     let Ok(answer) = timeout(RESPONSE_TIMEOUT, sent).await else { return Ok(()) };
     let answer = EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map_err(MemberError::Answer)?;
-    if let EnrolAnswer::Promotion(Some(promotion)) = answer
-        && renewer.authorities.obey_promotion(&receiver.spki, &promotion).await
-    {
-        tracing::warn!(by = %receiver.node, "another node was promoted; this node was left behind");
+    match answer {
+        EnrolAnswer::Promotion(Some(promotion))
+            if renewer.authorities.obey_promotion(&receiver.spki, &promotion).await =>
+        {
+            tracing::warn!(by = %receiver.node, "another node was promoted; this node was left behind");
+        }
+        // An isolated node introduces itself anyway.
+        _ if !renewer.client.consensus.is_isolated() => drop(introducing::send(renewer, receiver).await?),
+        _ => {}
     }
     Ok(())
 }

@@ -65,16 +65,22 @@ fn receivers(renewer: &CredentialRenewer, introduced: &IntroducedNodes) -> Vec<S
     receivers
 }
 
-async fn introduce(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(), MemberError> {
+/// Sends this node's introduction, and returns the answer if one comes in time.
+pub(super) async fn send(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<Option<EnrolAnswer>, MemberError> {
     let (identity, addresses) = (renewer.client.quic.identity(), renewer.client.addresses.peer.clone());
     let own =
         renewer.authorities.introduction(renewer.node, identity.key(), addresses).map_err(MemberError::Certify)?;
     let request = EnrolRequest::Introduce(Box::new(own)).encode().map_err(MemberError::Answer)?;
     let sent = enrol::introduce(&receiver.addresses, receiver.spki, identity.key(), request);
-    let Ok(answer) = timeout(ROUND_TIMEOUT, sent).await else { return Ok(()) };
-    match EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map_err(MemberError::Answer)? {
-        EnrolAnswer::Introduced(None) => Ok(()),
-        EnrolAnswer::Introduced(Some(issued)) => {
+    let Ok(answer) = timeout(ROUND_TIMEOUT, sent).await else { return Ok(None) };
+    EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map(Some).map_err(MemberError::Answer)
+}
+
+async fn introduce(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(), MemberError> {
+    match send(renewer, receiver).await? {
+        None | Some(EnrolAnswer::Introduced(None)) => Ok(()),
+        Some(EnrolAnswer::Introduced(Some(issued))) => {
+            let identity = renewer.client.quic.identity();
             let renewed = identity.renewed(&issued.certificate, &issued.authorities)?;
             if renewed.cluster != identity.cluster {
                 return Err(MemberError::OtherCluster);
