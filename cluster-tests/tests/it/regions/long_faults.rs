@@ -313,6 +313,8 @@ fn a_drained_recovery_node_stays_drained_after_it_was_lost_and_sync_warns() {
     let drained = listed(&cluster, "n2")["state"].take();
     cluster.kill(1);
     wait_until_lost(&cluster, 0, 1);
+    let refusal = format!("{:?}", cluster.aws(0).try_flotilla("PutRecoverySettings", &json!({"sync": true})));
+    assert!(refusal.contains("'n2' is lost"), "the other region alone must not make the setting look safe: {refusal}");
     cluster.restart(1);
     wait_for("the node to be drained again", WAIT_TIMEOUT, || listed(&cluster, "n2")["state"] == drained);
 }

@@ -10,7 +10,7 @@ use flotilla_registry::{
     document::{DocumentId, Recovery},
 };
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{Op, Outcome, View};
+use flotilla_state::{Cluster, ClusterNode, Op, Outcome, View};
 
 use super::{DisasterRecovery, NodeView};
 
@@ -78,6 +78,13 @@ impl DisasterRecovery {
         if wanted == current {
             return Ok(current);
         }
+        let is_stricter = wanted.sync && !current.sync || lease.is_some() && lease != current.lease;
+        if let Some(name) = lost_node_that_counts(&view.cluster).filter(|_| is_stricter && !update.by_force) {
+            return Err(ServiceError::NotNow(format!(
+                "the disaster recovery node '{name}' is lost, and changes would not wait for it: bring it back, \
+                 remove it with `flotilla node delete`, or use --force"
+            )));
+        }
         let record = view.documents.record(&DocumentId::of::<Recovery>(""));
         let mut revision = record.map_or(0, |record| record.revision);
         let extends_lease = current.lease.is_some_and(|current| lease.is_none_or(|lease| lease > current));
@@ -122,6 +129,17 @@ impl DisasterRecovery {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns the name of a lost recovery node whose region has too few others for a majority and for [`SYNC_COPIES`].
+fn lost_node_that_counts(cluster: &Cluster) -> Option<&str> {
+    let lost = || cluster.unreplaced().filter(|node| node.is_marked_for_recovery());
+    let counts = |node: &&ClusterNode| {
+        let is_near = |other: &&ClusterNode| other.record.region == node.record.region;
+        let left = cluster.for_recovery().filter(is_near).count();
+        left < SYNC_COPIES || left <= lost().filter(is_near).count()
+    };
+    lost().find(counts).map(|node| node.record.name.as_str())
 }
 
 /// Describes the danger of removing a recovery node that the silent ones do not hear of. They could agree on a
