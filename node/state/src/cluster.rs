@@ -7,7 +7,7 @@ use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::{Member, NodeRecord, NodeState};
 use serde::{Deserialize, Serialize};
 
-use crate::Authority;
+use crate::{Authority, Meta};
 
 /// The part of the replicated state that describes the cluster: its nodes, hash rings, desired Raft voters and
 /// certificate authorities. This value is rebuilt only when one of them changes.
@@ -74,28 +74,15 @@ impl Cluster {
     /// Returns the lost nodes that the operator still counts on, because no later node has taken their names in
     /// their regions.
     pub fn missing(&self) -> impl Iterator<Item = &ClusterNode> {
-        self.lost_without_successor(|_, _| true)
+        lost_without_successor(&self.nodes, |_, _| true)
     }
 
     /// Like [`Cluster::missing`], but includes a recovery node whose name an ordinary node has taken. Its disk is not
     /// expected back, but only its removal shows that the operator has given up the recovery copies.
     pub fn unreplaced(&self) -> impl Iterator<Item = &ClusterNode> {
-        self.lost_without_successor(|lost, namesake| {
+        lost_without_successor(&self.nodes, |lost, namesake| {
             namesake.is_marked_for_recovery() || !lost.is_marked_for_recovery()
         })
-    }
-
-    fn lost_without_successor(
-        &self,
-        can_replace: impl Fn(&ClusterNode, &ClusterNode) -> bool,
-    ) -> impl Iterator<Item = &ClusterNode> {
-        let is_replaced = move |lost: &ClusterNode| {
-            let NodeRecord { name, region, joined_at, .. } = &lost.record;
-            let mut namesakes = self.nodes.values().filter(|it| it.record.name == *name && it.record.region == *region);
-            namesakes
-                .any(|it| (!it.record.state.is_gone() || it.record.joined_at > *joined_at) && can_replace(lost, it))
-        };
-        self.nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(node))
     }
 
     /// Returns whether every node with a share in `region`, or in all regions, has reported that it has its blobs for
@@ -159,6 +146,30 @@ impl Cluster {
     pub fn trusted(&self) -> impl Iterator<Item = &Authority> {
         self.authorities.iter().filter(|authority| !authority.retired)
     }
+}
+
+fn lost_without_successor(
+    nodes: &BTreeMap<NodeId, ClusterNode>,
+    can_replace: impl Fn(&ClusterNode, &ClusterNode) -> bool,
+) -> impl Iterator<Item = &ClusterNode> {
+    let is_replaced = move |lost: &ClusterNode| {
+        let NodeRecord { name, region, joined_at, .. } = &lost.record;
+        let mut namesakes = nodes.values().filter(|it| it.record.name == *name && it.record.region == *region);
+        namesakes.any(|it| (!it.record.state.is_gone() || it.record.joined_at > *joined_at) && can_replace(lost, it))
+    };
+    nodes.values().filter(move |node| node.record.state == NodeState::Lost && !is_replaced(node))
+}
+
+/// Returns the nodes by which a region counts as a recovery region for replication: the present ones, and the missing
+/// ones of a region that has no others. Its backlog would otherwise vanish just when the outage gets long.
+pub(crate) fn nodes_for_replication<'a>(
+    nodes: &'a BTreeMap<NodeId, ClusterNode>,
+    meta: &Meta,
+) -> impl Iterator<Item = &'a ClusterNode> + use<'a> {
+    let present = || nodes.values().filter(|node| !node.record.state.is_gone());
+    let counts_lost = meta.queues_for_lost_regions();
+    let is_alone = move |lost: &&ClusterNode| counts_lost && present().all(|it| it.record.region != lost.record.region);
+    present().chain(lost_without_successor(nodes, |_, _| true).filter(is_alone))
 }
 
 impl ClusterNode {

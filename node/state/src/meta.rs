@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 35;
+pub const MAX_LEVEL: u16 = 36;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -289,6 +289,11 @@ impl Meta {
     /// Whether a node may report its share of the ring while it lacks spare copies.
     pub fn settles_without_spare_copies(&self) -> bool {
         self.level >= 35
+    }
+
+    /// Whether images are queued for a recovery region whose nodes are all lost.
+    pub(crate) fn queues_for_lost_regions(&self) -> bool {
+        self.level >= 36
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

@@ -14,8 +14,8 @@ use flotilla_registry::{
 };
 
 use crate::{
-    Changes, Cluster, ClusterNode, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, format::SUPPLIERS,
-    payloads::replication::wanted_regions, refetch::note_supplier,
+    Changes, Cluster, ClusterNode, EventRange, Meta, RecentBlobs, RepositoryNames, Tables,
+    cluster::nodes_for_replication, format::SUPPLIERS, payloads::replication::wanted_regions, refetch::note_supplier,
 };
 
 /// This node's view of the replicated state. A new view is published each time log entries have been applied.
@@ -191,7 +191,8 @@ impl View {
     /// which any images must be replicated.
     pub fn wanted_regions(&self, repository: Option<&Name>) -> BTreeSet<String> {
         let replication = self.documents.only::<Replication>();
-        wanted_regions(repository, &self.settings.account_id, replication, self.cluster.present())
+        let nodes = nodes_for_replication(&self.cluster.nodes, &self.meta);
+        wanted_regions(repository, &self.settings.account_id, replication, nodes)
     }
 
     /// Returns the remotes to which a rule sends `repository`. For `None`, returns the remotes that any rule names.

@@ -26,6 +26,7 @@ use flotilla_registry::{
 use super::{Applier, OpError, collection::check_batch_size};
 use crate::{
     ClusterNode, ListedImages, MAX_REPLICATIONS, Outcome, ReplicationRecord, ReplicationState, WaitingImage,
+    cluster::nodes_for_replication,
     format::{FORMER_REPLICATIONS, REPLICATION_QUEUE, REPLICATIONS, UNSENT_TAGS, replication_key, waiting_key},
     payloads::replication::wanted_regions,
 };
@@ -161,8 +162,8 @@ impl Applier<'_, '_> {
         let tables = self.tables();
         let replication = tables.replication_rules()?;
         let (account_id, nodes) = (tables.settings()?.account_id, tables.cluster_nodes()?);
-        let present = nodes.values().filter(|node| !node.record.state.is_gone());
-        let wanted = wanted_regions(Some(name), &account_id, Some(&replication), present);
+        let counted = nodes_for_replication(&nodes, &self.meta);
+        let wanted = wanted_regions(Some(name), &account_id, Some(&replication), counted);
         Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
