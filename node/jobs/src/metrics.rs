@@ -33,7 +33,7 @@ impl Metrics {
         let metrics = Self::default();
         registry.register(
             "flotilla_blobs_under_replicated",
-            "Blobs that this node owns and lacks, and of which one copy is left, or none in its recovery region",
+            "Blobs that this node owns and lacks, and of which one copy is left, or none in its region",
             metrics.under_replicated.clone(),
         );
         registry.register(

@@ -525,8 +525,8 @@ pub enum Op {
     },
 
     // The following operation needs level 35.
-    /// Like [`Op::Placed`], for a node that lacks copies which a leaving node may have, and which its region keeps
-    /// only in place of another one.
+    /// Like [`Op::Placed`], for a node that lacks copies which a leaving node may have. Its region keeps them only in
+    /// place of another one, or cannot get them from there.
     PlacedWithoutSpareCopies {
         node: NodeId,
         epoch: u64,

@@ -53,8 +53,7 @@ pub use cluster::{
     COPIES, SurveyResult, blob_key,
     remove::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus, SurplusPage},
     replica_requirement::{
-        DURABLE_COPIES, ReplicaRequirement, is_recovery_region, keepers, keepers_in, replica_requirement, stands_in,
-        uses_bucket,
+        DURABLE_COPIES, ReplicaRequirement, keepers, keepers_in, replica_requirement, stands_in, uses_bucket,
     },
 };
 pub use error::TransferError;

@@ -69,6 +69,7 @@ impl Replicas {
         self.measure_spare_room().await?;
         let (mut walk, mut is_complete, mut lacks_room) = (Walk::new(), true, false);
         while let Some(mut page) = self.next_missing(&mut walk).await? {
+            is_complete &= !page.iter().any(|it| it.is_durable && it.action() == RepairAction::HoldersUnreachable);
             page.retain(|missing| {
                 missing.action() == RepairAction::CopyThrottled && self.transfer.is_region_head(&missing.digest)
             });

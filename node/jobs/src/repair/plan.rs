@@ -27,7 +27,7 @@ pub(crate) struct MissingBlob {
     pub has_object: bool,
     /// Set if this region keeps the blob in place of its homes.
     pub stand_in: Option<StandIn>,
-    /// Whether this is a recovery region without any copy, as after its absence. A disaster could then lose the blob.
+    /// Whether this region must keep the blob and has no copy, as after its absence or the loss of its disks.
     pub is_missed_by_region: bool,
 }
 

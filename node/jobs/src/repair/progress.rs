@@ -17,7 +17,7 @@ pub struct RepairProgress {
     /// When copying began.
     pub copying_since: Timestamp,
     /// The progress of the urgent copies: blobs that only one node had when the run began. For a cached blob, only the
-    /// nodes of this region count. A recovery region also counts the pushed blobs that it has missed.
+    /// nodes of this region count. It includes the pushed blobs that the region must keep and has missed.
     pub repair: CopyCounts,
     /// The progress in copying blobs that have enough copies, but belong on this node after a change of the hash ring.
     pub rebalance: CopyCounts,

@@ -9,8 +9,9 @@
 //!
 //! Finished copies are kept, so an interrupted run only has to repeat the scans.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
+use flotilla_oci::Digest;
 use flotilla_runtime::panics;
 use flotilla_state::{ClusterNode, Op};
 use flotilla_transfer::TransferError;
@@ -19,6 +20,7 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{
     CopyCounts, RepairPhase, RepairProgress,
     repair::{
+        copy_check::are_neighbours,
         plan::{MissingBlob, RepairAction, Tier, plan},
         replicas::Replicas,
         walk::Walk,
@@ -132,7 +134,8 @@ impl Replicas {
 
     /// Ends a repair run in two steps:
     /// 1. Copies the permanently kept blobs that were pushed during the run.
-    /// 2. Reports that this node has all of its blobs under version `epoch` of the hash ring, or all but spare copies.
+    /// 2. Reports that this node has all of its blobs under version `epoch` of the hash ring, or all but spare copies
+    ///    and blobs that it cannot get from other regions.
     ///
     /// Step 1 is not repeated for even later pushes, or a steady stream of pushes would keep the run from ending. Those
     /// pushes need no repair, because they are already stored on two nodes of the new ring.
@@ -149,11 +152,12 @@ impl Replicas {
             if let Some(stop) = self.execute(copies, epoch, &mut has_left_out).await? {
                 return Ok(Some(stop));
             }
+            let out_of_reach = self.behind_other_regions(&page).await;
             for missing in &page {
                 if self.transfer.holds(&missing.digest).await? {
                     continue;
                 }
-                if !(missing.is_spare() && may_lack_spare_copies) {
+                if !((missing.is_spare() || out_of_reach.contains(&missing.digest)) && may_lack_spare_copies) {
                     return Ok(has_left_out.then_some(StopReason::NoSpareRoom));
                 }
                 lacks_spare_copies = true;
@@ -170,6 +174,21 @@ impl Replicas {
             self.update_progress(|progress| progress.placed = epoch);
         }
         Ok(has_left_out.then_some(StopReason::NoSpareRoom))
+    }
+
+    /// Returns the blobs that only silent nodes of other regions may have. No leaving neighbour takes them along, so they
+    /// need not hold up this region's drains.
+    async fn behind_other_regions(&self, lacked: &[MissingBlob]) -> BTreeSet<Digest> {
+        let unreachable = lacked.iter().filter(|missing| missing.action() == RepairAction::HoldersUnreachable);
+        let unreachable = Vec::from_iter(unreachable.map(|missing| (missing.digest, Some(missing.len))));
+        let cluster = self.view.load().cluster.clone();
+        let near = cluster.present().map(ClusterNode::id).filter(|node| are_neighbours(&cluster, self.node, *node));
+        let near = BTreeSet::from_iter(near);
+        let mut answering = near.clone();
+        let holders = self.transfer.census(&mut answering, &unreachable).await;
+        let absent =
+            unreachable.into_iter().zip(holders).filter(|(_, holders)| answering == near && holders.is_empty());
+        absent.map(|((digest, _), _)| digest).collect()
     }
 
     fn suspect_lost(&self, missing: &MissingBlob) {

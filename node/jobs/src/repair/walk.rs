@@ -10,8 +10,7 @@ use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
 use flotilla_state::{BlobRecord, Op, Placement, View};
 use flotilla_transfer::{
-    COPIES, DURABLE_COPIES, ReplicaRequirement, SurveyResult, TransferError, blob_key, is_recovery_region, keepers,
-    replica_requirement,
+    COPIES, DURABLE_COPIES, ReplicaRequirement, SurveyResult, TransferError, blob_key, keepers, replica_requirement,
 };
 
 use crate::{
@@ -165,9 +164,10 @@ impl Replicas {
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
         let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
         let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
-        // Once this node has had its share of the ring, the replication queue accounts for all that it lacks.
-        let is_filling = view.cluster.get(self.node).is_some_and(|own| own.placed() < map.epoch());
-        let is_missed_by_region = is_durable && is_filling && is_recovery_region(map, region);
+        // Once this node has had its share of the ring, the replication queue accounts for all that its region lacks.
+        let is_filling = view.cluster.get(self.node).is_some_and(|own| own.placed() < map.epoch())
+            || view.cluster.lacking_spare_copies.contains(&self.node);
+        let is_missed_by_region = is_durable && is_filling && stand_in.is_none();
         Some((
             MissingBlob {
                 digest,

@@ -301,3 +301,24 @@ async fn a_new_node_takes_the_second_copies_for_which_their_keepers_have_no_room
         assert!(holders.iter().filter(|node| ![N1, N2].contains(node)).count() >= 2, "{digest}: {holders:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn blobs_that_only_a_silent_region_has_hold_up_no_drain_and_count_as_missed_afterwards() {
+    let mut fleet = Fleet::with_nodes(&[("r", N2), ("r", N3), ("far", FAR[0]), ("far", FAR[1])]).await;
+    let blobs = fleet.add_cached_blobs(FAR[0], 6).await;
+    blobs.iter().for_each(|digest| fleet.run(fleet.push_in("far", *digest, FAR[0])));
+    fleet.wait_for_placement(&blobs, &Placement::Placed).await;
+    FAR[..2].iter().for_each(|node| fleet.disconnect(*node));
+    fleet.suspect(&FAR[..2]);
+    blobs.iter().for_each(|digest| fleet.run(fleet.push_in("r", *digest, FAR[0])));
+    assert!(is_drained_in_time(&fleet, N3).await);
+
+    let mut progress = fleet.node(N1).job.progress();
+    fleet.heal();
+    fleet.suspect(&[]);
+    fleet.node(N1).job.run_now();
+    let has_all = progress.wait_until(|it| it.phase == RepairPhase::Idle && it.placed == it.epoch);
+    tokio::time::timeout(Duration::from_secs(60), has_all).await.unwrap();
+    let repaired: u64 = [N1, N2].iter().map(|node| fleet.node(*node).job.progress().load().repair.blobs).sum();
+    assert!(repaired > 0, "a region without a copy is not merely rebalancing");
+}

@@ -73,7 +73,7 @@ fn has_lost_user(map: &ClusterMap, bucket: Option<&BucketUse>) -> bool {
 
 /// Returns whether `region` is a disaster recovery region. One marked node that stores blobs suffices, so that a node
 /// whose mark was forgotten cannot end the region's copies.
-pub fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
+pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
     map.ring_members(region).iter().any(|node| node.dr)
 }
 
