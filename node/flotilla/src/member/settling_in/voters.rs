@@ -25,9 +25,11 @@ impl SettlingIn {
             |node: &&ClusterNode| (all_may_vote || !node.is_marked_for_recovery()) && !health.is_suspect(node.id());
         let candidates = cluster.active(None).filter(can_vote).count();
         let working = cluster.present().filter(|node| voters.contains(&node.id())).count();
-        cluster.get(self.node).is_some_and(ClusterNode::takes_part)
-            && (working >= voters_for(candidates) || voters.contains(&self.node))
-            && (!self.needs_every_answering_voter(&voters) || self.answering(&voters) >= candidates)
+        let Some(own) = cluster.get(self.node).filter(|own| own.takes_part()) else { return false };
+        // A recovery node that cannot vote has replaced no voter, and cannot make up for one.
+        !can_vote(&own)
+            || (working >= voters_for(candidates) || voters.contains(&self.node))
+                && (!self.needs_every_answering_voter(&voters) || self.answering(&voters) >= candidates)
     }
 
     /// Returns whether the majority would survive the replacement of this region's next machine. Without a ready
