@@ -70,6 +70,9 @@ fn a_push_relies_only_on_blobs_that_can_be_read_and_brings_them_to_its_region() 
         push::image(&remote, APP, tag, image);
     }
     push::image(&home, APP, "home", &at_home);
+    push::image(&remote, APP, "archived", &Image::oci(5908, &[900]));
+    let move_to = |class| in_app(json!({"imageId": {"imageTag": "archived"}, "targetStorageClass": class}));
+    change_and_wait(&cluster, 0, |aws| aws.ecr("UpdateImageStorageClass", &move_to("ARCHIVE")));
     // A rule makes deleted images restorable. This one copies nothing to the home region.
     replicate_all(&cluster);
     let delete = in_app(json!({"imageIds": [{"imageTag": "deleted"}]}));
@@ -91,6 +94,8 @@ fn a_push_relies_only_on_blobs_that_can_be_read_and_brings_them_to_its_region() 
     assert_nothing_vouches_for(&cluster, &base);
     let restore = in_app(json!({"imageDigest": deleted.digest()}));
     assert_eq!(cluster.aws(0).try_flotilla("RestoreImage", &restore).unwrap_err().code(), "LayersNotFoundException");
+    let unarchived = cluster.aws(0).try_ecr("UpdateImageStorageClass", &move_to("STANDARD"));
+    assert_eq!(unarchived.unwrap_err().code(), "LayersNotFoundException");
     for path in [blob_path(APP, &at_home.layers()[0]), manifest_path(APP, "home")] {
         assert_eq!(remote.head(&path).status, 200, "an isolated node must answer a possible puller as before");
     }

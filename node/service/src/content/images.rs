@@ -256,7 +256,7 @@ impl Images {
         self.servable.check_manifest(repository, tag.as_ref(), Some(digest)).await?;
         // Another node may have just deleted the image.
         self.proposer.barrier().await?;
-        Box::pin(self.servable.secure_deleted(repository, digest)).await?;
+        Box::pin(self.servable.secure_returning(repository, digest)).await?;
         let early = self.restore_excess(permit, repository, digest).await?;
         let op = Op::RestoreImage { repository: repository.clone(), digest: *digest, tag };
         match self.proposer.propose(permit, op).await? {
@@ -301,7 +301,7 @@ impl Images {
     ///
     /// # Errors
     /// `Refused` if the repository or the image does not exist. Archiving fails with `NotNow` if the image is part of
-    /// an index that is still active.
+    /// an index that is still active. Unarchiving fails like [`Self::restore`] if a layer cannot be read.
     pub async fn set_archived(
         &self,
         permit: Permit<'_>,
@@ -314,6 +314,9 @@ impl Images {
         let digest = image.record.digest;
         if archived && let Some(index) = self.view.load().tables().active_index_of(repository, &digest)? {
             return Err(ServiceError::NotNow(format!("{digest} is a part of {index}: archive that first")));
+        }
+        if !archived {
+            Box::pin(self.servable.secure_returning(repository, &digest)).await?;
         }
         let op = Op::ArchiveImage { repository: repository.clone(), digest, archived };
         self.proposer.propose(permit, op).await?;

@@ -62,13 +62,17 @@ impl Servable {
         Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
     }
 
-    /// Makes sure that the blobs of a deleted image can be read and have their copies. They stay in their regions.
+    /// Makes sure that the blobs of a deleted or archived image can be read and have their copies. They stay in their regions.
     ///
     /// # Errors
     /// `Refused(Unlinked)` if a blob cannot be read. [`PushError::OneCopy`] if no node can take a second copy,
     /// and [`PushError::Apart`] as [`wait_for_dr_sync`].
-    pub(crate) async fn secure_deleted(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
-        if self.view.load().tables().deleted_image(repository, image)?.is_none() {
+    pub(crate) async fn secure_returning(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
+        let is_hidden = |view: &View| {
+            let is_archived = view.tables().archive(repository, image)?.is_some_and(|record| record.archived);
+            Ok::<_, StoreError>(is_archived || view.tables().deleted_image(repository, image)?.is_some())
+        };
+        if !is_hidden(&self.view.load())? {
             return Ok(());
         }
         let digests = Vec::from_iter(self.blobs_below(repository, Walk::new([*image])).await?);
