@@ -17,6 +17,7 @@ mod levels;
 mod local;
 mod metrics;
 mod nodes;
+mod overdue_jobs;
 mod overview;
 mod recovery;
 mod report;
@@ -48,6 +49,7 @@ pub use levels::{ClusterLevels, SupportedLevel};
 pub use local::LocalNode;
 pub(crate) use metrics::register_gauges;
 pub use nodes::{NodeRole, NodeView, Nodes};
+use overdue_jobs::GetOverdueJobs;
 pub use overview::Overview;
 pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};
 pub use report::{Counts, GetNodeReport, NodeReport, NodeStatus, Reports};
@@ -71,6 +73,7 @@ impl Admin {
             .mount::<GetNodeReport>(&self.reports)
             .mount::<GetDiskHealth>(&self.reports)
             .mount::<GetHalt>(&self.reports)
+            .mount::<GetOverdueJobs>(&self.reports)
             .mount::<GetSilentPeers>(&self.reports)
             .mount::<GetConfigWarnings>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)

@@ -210,11 +210,11 @@ impl Collector for JobMetrics {
             "flotilla_job_period_seconds",
             "A job's period, or 0 while this node does not run it. The leader runs `lifecycle`, `retention` \
              (of cached images), `expiry` (of deleted ones), `key_rotation` (of KMS keys), `record_collection`, \
-             `scan_schedule`, `warming`, `prefetch_sweep`, `backfill` and `remote_comparison`, which succeeds \
-             whenever no remote is due. One node runs `bucket_sweep`, and one `backup`. Every node runs \
-             `disk_collection`, `repair`, `scrub`, `eviction` and `budgets` (of cache rules), and if it needs them \
-             `cross_region_repair`, `blob_conversion`, `key_sync`, `seed_check`, `peer_certificate` \
-             and `http_certificate`",
+             `scan_schedule`, `warming`, `prefetch_sweep`, `backfill`, `migration` (of the repeating ones) and \
+             `remote_comparison`, which succeeds whenever no remote is due. One node runs `bucket_sweep`, and one \
+             `backup`. Every node runs `disk_collection`, `repair`, `scrub`, `eviction` and `budgets` (of cache \
+             rules), and if it needs them `cross_region_repair`, `blob_conversion`, `key_sync`, `seed_check`, \
+             `peer_certificate` and `http_certificate`",
             |job| job.period.map_or(0, |period| period.as_secs()),
         )?;
         family(

@@ -192,6 +192,11 @@ impl Migrations {
         Ok(all.filter(Migration::is_failing).collect())
     }
 
+    /// Returns whether every repeating migration is known to copy all of its source.
+    pub fn are_all_well(&self) -> bool {
+        StoredMigration::all(&self.view.load()).is_ok_and(|all| !all.iter().any(|it| it.migration.is_failing()))
+    }
+
     /// Returns the migration with this id.
     ///
     /// # Errors

@@ -5,13 +5,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{NodeId, RequestId};
+use flotilla_base::{NodeId, RequestId, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_peer::{MemoryNetwork, Router};
 use flotilla_registry::{
     NodeState,
     access::{Action, PrincipalArn},
 };
+use flotilla_runtime::{Period, Periodic};
 use flotilla_service::{
     ACCESS_KEY_PURPOSE, Caller, Permit, ServiceError,
     test_machine::{ACCOUNT, NetworkedMachine, record, unchecked_permit},
@@ -126,6 +127,20 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
     one.admin.nodes.set_maintenance(permit(&caller), "n2", Some(Duration::from_secs(60))).await.unwrap();
     let overview = one.admin.reports.overview(permit(&caller)).await;
     assert!(!overview.warnings.contains(&"node 'n2' is unreachable".to_owned()), "{:?}", overview.warnings);
+}
+
+#[tokio::test]
+async fn another_nodes_overdue_job_is_reported_until_it_succeeds() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    let (caller, host) = (operator(), &two.machine.parts.host);
+    let period = Period { patience: Duration::ZERO, ..Period::of(Duration::from_secs(60)) };
+    let mut job = Periodic::begin(host, "sweeping", period);
+    job.succeeded_at(Timestamp(1));
+    let warnings = one.admin.reports.overdue_job_warnings(permit(&caller)).await;
+    assert_eq!(warnings, ["node 'n2' has jobs that have not succeeded in time: sweeping"]);
+    job.succeeded();
+    assert!(one.admin.reports.overdue_job_warnings(permit(&caller)).await.is_empty());
 }
 
 #[tokio::test]

@@ -34,6 +34,7 @@ pub(super) async fn concerns(
     let regions = describe_replication(call, DescribeReplicationInput {}).await?.regions;
     let findings = if status.cluster.level >= FINDINGS_LEVEL { critical_findings(call).await? } else { None };
     let mut concerns = of_status(status, now);
+    concerns.extend(about(ConcernTopic::Cluster, call.admin().reports.overdue_job_warnings(call.permit).await));
     concerns.extend(about(ConcernTopic::Backups, call.admin().backups.missing(call.permit, is_fresh).await));
     let reachable =
         Vec::from_iter(status.nodes.iter().filter(|it| it.report.is_some()).map(|it| it.node_name.as_str()));
