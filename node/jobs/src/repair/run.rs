@@ -176,8 +176,8 @@ impl Replicas {
         Ok(has_left_out.then_some(StopReason::NoSpareRoom))
     }
 
-    /// Returns the blobs that only silent nodes of other regions may have. No leaving neighbour takes them along, so they
-    /// need not hold up this region's drains.
+    /// Returns the blobs that only silent nodes of other regions may have. No leaving neighbour takes them along, so
+    /// they need not hold up this region's drains.
     async fn behind_other_regions(&self, lacked: &[MissingBlob]) -> BTreeSet<Digest> {
         let unreachable = lacked.iter().filter(|missing| missing.action() == RepairAction::HoldersUnreachable);
         let unreachable = Vec::from_iter(unreachable.map(|missing| (missing.digest, Some(missing.len))));

@@ -62,7 +62,8 @@ impl Servable {
         Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
     }
 
-    /// Makes sure that the blobs of a deleted or archived image can be read and have their copies. They stay in their regions.
+    /// Makes sure that the blobs of a deleted or archived image can be read and have their copies. They stay in their
+    /// regions.
     ///
     /// # Errors
     /// `Refused(Unlinked)` if a blob cannot be read. [`PushError::OneCopy`] if no node can take a second copy,

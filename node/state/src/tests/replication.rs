@@ -20,11 +20,10 @@ const FAR: &str = "far";
 
 /// Returns a state with the repository `own/app` and one node in each of two regions.
 fn with_two_regions(dr: bool) -> World {
-    with_two_regions_at(crate::MAX_LEVEL, dr)
+    add_far_region(World::with_join_token(), dr)
 }
 
-fn with_two_regions_at(level: u16, dr: bool) -> World {
-    let mut world = World::with_join_token_at(level);
+fn add_far_region(mut world: World, dr: bool) -> World {
     let (record, member) = (NodeRecord { region: FAR.into(), ..node(2) }, Member { dr, ..member(2) });
     world.ok(Op::Join(Box::new(Join { record, member, ..join(2, 1) })));
     world.set_node_state(2, NodeState::Active).unwrap();
@@ -121,7 +120,7 @@ fn a_lost_recovery_region_gets_images_queued_until_it_is_removed() {
     for (level, state, is_queued) in
         [(36, NodeState::Lost, true), (36, NodeState::Removed, false), (35, NodeState::Lost, false)]
     {
-        let (mut world, app) = (with_two_regions_at(level, true), image(&[1], None));
+        let (mut world, app) = (add_far_region(World::with_join_token_at(level), true), image(&[1], None));
         world.set_node_state(2, state).unwrap();
         push(&mut world, None, &app);
         assert_eq!(record(&world, &app).is_some(), is_queued, "{state:?} at level {level}");
