@@ -108,14 +108,15 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 /// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
 /// two cases:
 /// - No other nodes are left.
-/// - DR nodes are already voting, and too few other nodes are ready to replace them. Lost nodes raise that number.
+/// - DR nodes have votes, even if they are leaving or lost, and too few other nodes are ready to replace them. Lost
+///   nodes raise that number.
 ///
 /// Without the second case, the first ordinary node to come back would replace three DR voters. With only one voter,
 /// the cluster could not survive another failure.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);
-    let does_vote = staying().any(|node| node.dr && current.contains(&node.node));
+    let does_vote = nodes.values().any(|node| node.dr && current.contains(&node.node));
     let replacements = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
     let expected = nodes.values().filter(|node| !node.dr && node.disposition != NodeDisposition::Leaving).count();
     let enough = round_down_to_odd(current.len().max(expected)).min(MIN_FAULT_TOLERANT_VOTERS);

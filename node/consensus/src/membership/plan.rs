@@ -147,8 +147,9 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
 }
 
 fn candidates(snapshot: &MembershipSnapshot) -> Vec<VoterCandidate> {
-    // A lost or joining node gets no vote, but keeps one that it has.
-    let takes_part = |node: &&NodeInfo| node.state != NodeState::Removed;
+    // A lost or joining node gets no vote, but keeps one that it has. A removed voter tells who may succeed it.
+    let has_vote = |node: &NodeInfo| snapshot.voters.iter().any(|voters| voters.contains(&node.node));
+    let takes_part = |node: &&NodeInfo| node.state != NodeState::Removed || node.dr && has_vote(node);
     let candidate = |node: &NodeInfo| VoterCandidate {
         node: node.node,
         region: node.region.clone(),
@@ -158,7 +159,7 @@ fn candidates(snapshot: &MembershipSnapshot) -> Vec<VoterCandidate> {
         alive: node.is_alive,
         lag: node.lag,
         disposition: match node.state {
-            NodeState::Draining => NodeDisposition::Leaving,
+            NodeState::Draining | NodeState::Removed => NodeDisposition::Leaving,
             NodeState::Lost | NodeState::Joining => NodeDisposition::Lost,
             _ => NodeDisposition::Staying,
         },

@@ -142,6 +142,16 @@ fn a_lone_recovery_node_votes_until_three_lost_nodes_are_back() {
     assert_eq!(converged_voters(&[promoted, node(1, "a")], set(&[4])), set(&[1]), "no other node is expected");
 }
 
+#[test]
+fn a_recovery_node_passes_its_vote_to_another_while_too_few_others_are_back() {
+    let dr = |id| VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(id, "x") };
+    for disposition in [NodeDisposition::Leaving, NodeDisposition::Lost] {
+        let absent = with_disposition(node(3, "c"), NodeDisposition::Lost);
+        let nodes = [node(1, "a"), node(2, "b"), absent, with_disposition(dr(4), disposition), dr(5)];
+        assert_eq!(converged_voters(&nodes, set(&[1, 2, 4])), set(&[1, 2, 5]), "{disposition:?}");
+    }
+}
+
 /// Applies `choose_voters` repeatedly, and returns the set that it converges to.
 fn converged_voters(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     for _ in 0..20 {
