@@ -294,6 +294,19 @@ fn a_recovery_node_that_is_replaced_by_an_ordinary_one_is_missed_until_it_is_rem
 }
 
 #[test]
+fn the_backlog_of_a_lost_recovery_region_ends_with_its_removal() {
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).config(SOON_LOST);
+    let mut cluster = start_accepting_pushes(builder);
+    cluster.kill(1);
+    wait_until_lost(&cluster, 0, 1);
+    push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(916, &[1000]));
+    let backlogs = || cluster.aws(0).flotilla("DescribeReplication", &json!({}))["regions"].take();
+    assert_eq!(backlogs()[0]["region"], "dr");
+    cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n2"}));
+    wait_for("the backlog to end", WAIT_TIMEOUT, || backlogs() == json!([]));
+}
+
+#[test]
 fn a_region_whose_nodes_were_all_stopped_cleanly_is_missed() {
     let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
     assert!(cluster.node_mut(1).terminate().success());

@@ -4,7 +4,7 @@
 //! - It cleans up the queue of a remote, or of a region that has no nodes, by removing images that are no longer needed
 //!   there. A region with nodes cleans up its own queue.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
@@ -28,6 +28,8 @@ const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
 /// How far a scan for existing images has got: a repository, and optionally an image in it. See [`Backfill::position`].
 type Position = (Name, Option<Digest>);
+/// The revisions of the remotes and the rules, and the wanted regions, which also change when a recovery region goes.
+type Destinations = (Vec<u64>, BTreeSet<String>);
 /// A list of images, as in [`BackfillPage::images`].
 type Images = Vec<(Name, Digest)>;
 
@@ -53,10 +55,8 @@ impl Replication {
     /// Does one round of the leader's replication work:
     /// 1. It queues more images for each unfinished backfill. A backfill is a job that replicates existing images.
     /// 2. It removes images that are no longer wanted from the queues of remotes and of regions without nodes. This is
-    ///    needed only if a backfill is stopping, or the replication rules or the remotes have changed.
-    ///
-    /// `swept` holds the revisions that the rules and the remotes had when step 2 last ran.
-    async fn leader_step(&self, view: &View, swept: &mut Option<Vec<u64>>) -> Result<(), RunError> {
+    ///    needed only if a backfill is stopping, or the destinations have changed since it last ran with `swept`.
+    async fn leader_step(&self, view: &View, swept: &mut Option<Destinations>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
             match backfill.status {
@@ -66,11 +66,11 @@ impl Replication {
             }
         }
         let rules = view.documents.record(&DocumentId::of::<Rules>("")).map_or(0, |record| record.revision);
-        let revisions =
-            Some(view.documents.all::<Remote>().map(|(record, _)| record.revision).chain([rules]).collect());
-        if is_stopping || *swept != revisions {
+        let revisions = view.documents.all::<Remote>().map(|(record, _)| record.revision).chain([rules]).collect();
+        let destinations = Some((revisions, view.wanted_regions(None)));
+        if is_stopping || *swept != destinations {
             self.sweep(view).await?;
-            *swept = revisions;
+            *swept = destinations;
         }
         Ok(())
     }

@@ -39,6 +39,9 @@ struct TargetRegion {
     name: String,
     /// Whether the region has an active node that can keep blobs permanently.
     has_nodes: bool,
+    /// Whether it is wanted only as a recovery region whose nodes are all lost. Cached images do not wait for it,
+    /// because they may be evicted meanwhile.
+    is_lost: bool,
 }
 
 fn has_storage_nodes(region: &str, nodes: &BTreeMap<NodeId, ClusterNode>) -> bool {
@@ -120,7 +123,7 @@ impl Applier<'_, '_> {
         manifest: &Manifest,
     ) -> Result<(), StoreError> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
-        for region in regions {
+        for region in regions.into_iter().filter(|it| !it.is_lost || image.provenance != Provenance::Cached) {
             self.enqueue(&region, name, &image, manifest, None)?;
             self.enqueue_children(&region, name, manifest)?;
         }
@@ -151,7 +154,7 @@ impl Applier<'_, '_> {
             return Ok(Outcome::Done);
         }
         let has_nodes = has_storage_nodes(&region, &self.tables().cluster_nodes()?);
-        let region = TargetRegion { name: region, has_nodes };
+        let region = TargetRegion { name: region, has_nodes, is_lost: false };
         for digest in images {
             self.enqueue_if_new(&region, &list.repository, &digest, None)?;
         }
@@ -164,7 +167,14 @@ impl Applier<'_, '_> {
         let (account_id, nodes) = (tables.settings()?.account_id, tables.cluster_nodes()?);
         let counted = nodes_for_replication(&nodes, &self.meta);
         let wanted = wanted_regions(Some(name), &account_id, Some(&replication), counted);
-        Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
+        let present = nodes.values().filter(|node| !node.record.state.is_gone());
+        let without_lost = wanted_regions(Some(name), &account_id, Some(&replication), present);
+        let describe = |name: String| TargetRegion {
+            has_nodes: has_storage_nodes(&name, &nodes),
+            is_lost: !without_lost.contains(&name),
+            name,
+        };
+        Ok(wanted.into_iter().map(describe).collect())
     }
 
     /// Queues an image for replication to a region. Returns its manifest, so that the caller can queue the image's

@@ -72,7 +72,7 @@ impl Applier<'_, '_> {
             return Ok(Outcome::Done);
         };
         let has_nodes = has_storage_nodes(&backfill.region, &self.tables().cluster_nodes()?);
-        let region = TargetRegion { name: backfill.region.clone(), has_nodes };
+        let region = TargetRegion { name: backfill.region.clone(), has_nodes, is_lost: false };
         let remote = Destination::from_queue_name(&backfill.region);
         for (name, digest) in page.images {
             let is_queued = match &remote {

@@ -197,5 +197,5 @@ impl Applier<'_, '_> {
 }
 
 fn queue_of(route: &Route) -> TargetRegion {
-    TargetRegion { name: route.queue.clone(), has_nodes: false }
+    TargetRegion { name: route.queue.clone(), has_nodes: false, is_lost: false }
 }
