@@ -71,19 +71,20 @@ impl DisasterRecovery {
             }
         };
         let wanted = Recovery { lease, is_ending: false, sync: update.sync.unwrap_or(current.sync) };
+        let is_stricter =
+            wanted.sync && !current.sync || lease.is_some_and(|lease| current.lease.is_none_or(|was| lease < was));
+        if let Some(name) = lost_node_that_counts(&view.cluster).filter(|_| is_stricter && !update.by_force) {
+            return Err(ServiceError::NotNow(format!(
+                "the disaster recovery node '{name}' is lost, and changes would not wait for it: bring it back, \
+                 remove it with `flotilla node delete`, or use --force"
+            )));
+        }
         if wanted.requires_dr_regions() && view.cluster.for_recovery().next().is_none() {
             let text = "there is no disaster recovery region: set `node.dr` on all nodes of a region before they join";
             return Err(ServiceError::NotNow(text.to_owned()));
         }
         if wanted == current {
             return Ok(current);
-        }
-        let is_stricter = wanted.sync && !current.sync || lease.is_some() && lease != current.lease;
-        if let Some(name) = lost_node_that_counts(&view.cluster).filter(|_| is_stricter && !update.by_force) {
-            return Err(ServiceError::NotNow(format!(
-                "the disaster recovery node '{name}' is lost, and changes would not wait for it: bring it back, \
-                 remove it with `flotilla node delete`, or use --force"
-            )));
         }
         let record = view.documents.record(&DocumentId::of::<Recovery>(""));
         let mut revision = record.map_or(0, |record| record.revision);
