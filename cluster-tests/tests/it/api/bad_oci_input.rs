@@ -125,10 +125,13 @@ fn malformed_http_is_rejected_and_the_server_keeps_running() {
         }
         assert_eq!(flotilla.client().get("/healthz").status, 200, "the node must stay healthy after {shown:?}");
     }
+    assert_eq!(hub.requests().len(), 0);
     let mut invalid = format!("GET /v2/{APP}/manifests/latest HTTP/1.1\r\nHost: {host}\r\nAccept: ").into_bytes();
     invalid.extend([0xff, 0xfe, b'\r', b'\n', b'\r', b'\n']);
     let _ = raw(&flotilla, &invalid);
-    assert_eq!(hub.requests().iter().filter(|request| !request.path.starts_with("/v2/library/app")).count(), 0);
+    // The node serves that request. Its search for signatures then gets a 404, and may check the upstream's root.
+    let paths = Vec::from_iter(hub.requests().into_iter().map(|request| request.path));
+    assert!(paths.iter().all(|path| path == "/v2/" || path.starts_with("/v2/library/app")), "{paths:?}");
     pull(&client(&flotilla), APP, "latest", &image);
 }
 
