@@ -191,7 +191,8 @@ pub(super) async fn store_membership(
 /// Imports the cluster's encryption keys into the keyring in `dir`.
 ///
 /// A failed start may have left a keyring with conflicting keys. That keyring is moved aside. No data depends on it,
-/// because this node has not joined a cluster yet.
+/// because this node has not joined a cluster yet. Keys that the cluster does not have are set aside too. They were
+/// dropped or became void, and a removed node may know them.
 fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedKeys) -> Result<(), MemberError> {
     match Keyring::open_or_import(host, dir, passphrase, keys) {
         Err(KeyringError::ConflictingKey { .. }) => {
@@ -199,6 +200,15 @@ fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedK
             host.disk.rename(dir, &aside).map_err(|source| MemberError::Io {
                 operation: "rename",
                 path: dir.to_owned(),
+                source,
+            })?;
+            Keyring::open_or_import(host, dir, passphrase, keys)?;
+        }
+        Ok(keyring) if keyring.export() != *keys => {
+            let (file, aside) = (dir.join("keys"), dir.join(format!("keys.unused-{}", host.clock.now().0)));
+            host.disk.rename(&file, &aside).map_err(|source| MemberError::Io {
+                operation: "rename",
+                path: file,
                 source,
             })?;
             Keyring::open_or_import(host, dir, passphrase, keys)?;
@@ -225,4 +235,24 @@ pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &N
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_joining_node_brings_no_key_of_its_earlier_membership() {
+        let (host, folder) = (Host::system(), tempfile::tempdir().unwrap());
+        let dir = folder.path().join("keyring");
+        let keys = |sealing, ids: &[u8]| ExportedKeys {
+            sealing,
+            keys: ids.iter().map(|id| (u32::from(*id), [*id; 32])).collect(),
+        };
+        for wanted in [keys(9, &[1, 9]), keys(5, &[5]), keys(5, &[5])] {
+            import(&host, &dir, None, &wanted).unwrap();
+            assert!(Keyring::open_or_create(&host, &dir).unwrap().export() == wanted, "{}", wanted.sealing);
+        }
+        assert_eq!(dir.read_dir().unwrap().count(), 2, "the earlier keys must be kept aside, once");
+    }
 }
