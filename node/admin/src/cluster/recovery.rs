@@ -269,7 +269,8 @@ impl DisasterRecovery {
         let second = copies.checked_sub(1).and_then(|at| applied.get(at));
         let entries_behind = second.map(|second| view.applied.0.saturating_sub(*second));
         let (blobs_behind, bytes_behind) = survey.under_replicated.get(name).copied().unwrap_or_default();
-        let oldest = view.tables().waiting_page(name, None, 1)?.pop();
+        let mut waiting = view.tables().waiting_page(name, None, PAGE_SIZE)?.into_iter();
+        let oldest = waiting.find(|(image, _)| !view.tables().is_left_out(name, image).unwrap_or(false));
         let has_this = region_nodes.iter().any(|node| node.record.id == self.node.node);
         let contacts = region_nodes.iter().filter_map(|node| node.health_seen.as_ref()).map(|peer| peer.last_heard);
         let is_in_region =

@@ -86,6 +86,9 @@ impl Replication {
             let Some((last, _)) = page.last() else { break };
             after = Some(last.clone());
             for (image, size) in page.iter().filter(|(image, _)| counts(&image.digest)) {
+                if view.tables().is_left_out(queue, image)? {
+                    continue;
+                }
                 backlog.images += 1;
                 backlog.bytes = backlog.bytes.saturating_add(size.0);
                 backlog.oldest = backlog.oldest.or(Some(image.wanted_at));

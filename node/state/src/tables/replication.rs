@@ -3,11 +3,11 @@ use flotilla_base::{
     store::{Row, StoreError},
 };
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::{ReplicationFailure, document::Destination};
+use flotilla_registry::{ReplicationFailure, document::Destination, image::Provenance};
 
 use super::Tables;
 use crate::{
-    Backfill, ReplicationRecord, WaitingImage,
+    Backfill, ReplicationRecord, ReplicationState, WaitingImage,
     format::{
         BACKFILL_RESULTS, BACKFILLS, REPLICATION_QUEUE, REPLICATIONS, corrupt, decode_row, digest_key, digest_prefix,
         number_key, read_digest_key, region_prefix, replication_key, waiting_key,
@@ -51,6 +51,25 @@ impl Tables<'_> {
             let Some((key, _)) = next else { return Ok(regions) };
             regions.push(read_region(key.split(|byte| *byte == 0).next().unwrap_or_default())?);
         }
+    }
+
+    /// Returns whether a queued image is a cached one that a recovery region lacks the layers or the room for. No rule
+    /// has asked for it, so it is no backlog, although it is still tried.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn is_left_out(&self, region: &str, image: &WaitingImage) -> Result<bool, StoreError> {
+        use ReplicationFailure::{LayersMissing, StorageFull};
+        let WaitingImage { repository, digest, .. } = image;
+        let state = self.replication(repository, digest, region)?.map(|record| record.state);
+        if !matches!(state, Some(ReplicationState::Failed(LayersMissing | StorageFull)))
+            || Destination::from_queue_name(region).is_some()
+        {
+            return Ok(false);
+        }
+        let is_cached = self.image(repository, digest)?.is_some_and(|image| image.provenance == Provenance::Cached);
+        let rules = self.replication_rules()?;
+        Ok(is_cached && rules.destinations_of(repository).iter().all(|destination| destination.region != region))
     }
 
     /// Returns a page of a region's replication queue, oldest first, starting after the entry `after`. Each image comes

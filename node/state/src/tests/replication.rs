@@ -128,6 +128,35 @@ fn a_lost_recovery_region_gets_images_queued_until_it_is_removed() {
 }
 
 #[test]
+fn a_cached_image_does_not_wait_for_a_lost_recovery_region() {
+    let (mut world, cached) = (with_two_regions(true), image(&[1], None));
+    world.set_node_state(2, NodeState::Lost).unwrap();
+    world.pull("hub/app", Some("v1"), &cached);
+    assert_eq!(waiting(&world), []);
+}
+
+#[test]
+fn only_a_cached_image_that_no_rule_asks_for_is_left_out_of_a_recovery_regions_backlog() {
+    let (mut world, app) = (with_two_regions(true), image(&[1], None));
+    push(&mut world, None, &app);
+    world.pull("hub/app", Some("v1"), &app);
+    let left_out = |world: &World| {
+        let queued = world.tables().waiting_page(FAR, None, 10).unwrap().into_iter().map(|(image, _)| image);
+        let left_out = queued.filter(|image| world.tables().is_left_out(FAR, image).unwrap());
+        Vec::from_iter(left_out.map(|image| image.repository))
+    };
+    assert_eq!(left_out(&world), []);
+    for (image, _) in world.tables().waiting_page(FAR, None, 10).unwrap() {
+        let incarnation = world.tables().repository(&image.repository).unwrap().unwrap().incarnation;
+        let outcome = ReplicationOutcome::Failed(ReplicationFailure::LayersMissing);
+        world.ok(Op::RecordReplication(vec![ReplicationReport { region: FAR.into(), image, incarnation, outcome }]));
+    }
+    assert_eq!(left_out(&world), [name("hub/app")]);
+    world.ok(replicate(0, "hub/", &[FAR]));
+    assert_eq!(left_out(&world), []);
+}
+
+#[test]
 fn an_index_queues_its_children_even_if_they_predate_the_rule() {
     let mut world = with_two_regions(false);
     let (one, other) = (image(&[1], None), image(&[2], None));

@@ -61,6 +61,9 @@ pub(super) fn backlog(
         let is_deserted = Destination::from_queue_name(&region).is_none() && !has_nodes(&view, &region);
         let page = tables.waiting_page(&region, after.as_ref(), PAGE_SIZE)?;
         for (image, size) in page.iter().filter(|(image, _)| visibility.shows(&image.repository)) {
+            if tables.is_left_out(&region, image)? {
+                continue;
+            }
             backlog.images += 1;
             backlog.bytes = backlog.bytes.saturating_add(size.0);
             backlog.oldest = backlog.oldest.or(Some(image.wanted_at));
