@@ -112,3 +112,15 @@ fn a_node_returns_although_all_others_were_replaced_in_its_absence() {
         cluster.aws(1).try_ecr("CreateRepository", &json!({"repositoryName": "own/late"})).is_ok()
     });
 }
+
+#[test]
+fn a_new_recovery_node_is_ready_while_a_voter_at_home_is_away() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "home", "dr"]).start();
+    let (leader, token) = (cluster.leader(0), cluster.token(&json!({})));
+    let nodes = cluster.nodes_seen_by(leader).unwrap();
+    let is_voter = |at: &usize| nodes.iter().any(|it| it["nodeName"] == cluster.name(*at) && it["role"] == "VOTER");
+    let away = (1..4).find(is_voter).expect("a follower besides the first node");
+    cluster.kill(away);
+    let recovery = cluster.newcomer(&token).1.start();
+    wait_for("the recovery node to be ready", WAIT_TIMEOUT, || readiness(&recovery.client()).0 == 200);
+}
