@@ -60,8 +60,12 @@ pub fn voters_for(nodes: usize) -> usize {
 ///   enough other nodes can replace them.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
-    let disposition = |node: &NodeId| nodes.get(node).map_or(NodeDisposition::Leaving, |node| node.disposition);
     let is_recovery_needed = is_recovery_needed(&nodes, current);
+    // A recovery node that is no longer needed leaves the voters, even if it is lost.
+    let disposition = |node: &NodeId| {
+        let node = nodes.get(node).filter(|node| !node.dr || is_recovery_needed);
+        node.map_or(NodeDisposition::Leaving, |node| node.disposition)
+    };
     let may_vote =
         |node: &VoterCandidate| node.disposition == NodeDisposition::Staying && (!node.dr || is_recovery_needed);
 
@@ -117,7 +121,7 @@ fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTree
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);
     let does_vote = nodes.values().any(|node| node.dr && current.contains(&node.node));
-    let replacements = others().filter(|node| current.contains(&node.node) || node.is_ready()).count();
+    let replacements = others().filter(|node| node.alive && current.contains(&node.node) || node.is_ready()).count();
     let expected = nodes.values().filter(|node| !node.dr && node.disposition != NodeDisposition::Leaving).count();
     let enough = round_down_to_odd(current.len().max(expected)).min(MIN_FAULT_TOLERANT_VOTERS);
     others().next().is_none() || does_vote && replacements < enough
@@ -145,11 +149,11 @@ fn spread_penalty<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usi
     (squares(&mut regions.values()), squares(&mut zones.values()), outside_home)
 }
 
-/// Returns the voter to remove, so that the others are spread best over regions and zones. Ties go to a node that is
-/// down, then to the highest id.
+/// Returns the voter to remove: one that is down if there is any, and otherwise the one without which the others are
+/// spread best over regions and zones. Ties go to the highest id.
 fn worst(chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
     let without = |gone: NodeId| spread_penalty(chosen.values().filter(move |node| node.node != gone));
-    let rank = |node: &VoterCandidate| (without(node.node), node.alive, std::cmp::Reverse(node.node));
+    let rank = |node: &VoterCandidate| (node.alive, without(node.node), std::cmp::Reverse(node.node));
     chosen.values().min_by_key(|node| rank(node)).map(|node| node.node)
 }
 

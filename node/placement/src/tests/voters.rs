@@ -152,6 +152,23 @@ fn a_recovery_node_passes_its_vote_to_another_while_too_few_others_are_back() {
     }
 }
 
+#[test]
+fn no_absent_node_keeps_a_vote_that_a_running_one_gives_up() {
+    let dr = |id| VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(id, &format!("z{id}")) };
+    let down = |node| VoterCandidate { alive: false, ..node };
+    let lost = with_disposition(dr(6), NodeDisposition::Lost);
+    let nodes = [node(1, "a"), node(2, "b"), node(3, "c"), dr(4), dr(5), lost];
+    assert_eq!(converged_voters(&nodes, set(&[1, 2, 4, 5, 6])), set(&[1, 2, 3]));
+
+    let nodes = [node(1, "a"), down(node(2, "b")), node(3, "c"), dr(4), dr(5), dr(6)];
+    let voters = converged_voters(&nodes, set(&[1, 2, 4, 5, 6]));
+    assert!(voters.iter().filter(|id| id.0 != 2).count() >= 4, "the home region cannot take over yet: {voters:?}");
+
+    let leaving = with_disposition(node(5, "a"), NodeDisposition::Leaving);
+    let nodes = [node(1, "a"), node(2, "a"), node(3, "b"), down(node(4, "c")), leaving];
+    assert_eq!(converged_voters(&nodes, set(&[1, 2, 3, 4, 5])), set(&[1, 2, 3]));
+}
+
 /// Applies `choose_voters` repeatedly, and returns the set that it converges to.
 fn converged_voters(nodes: &[VoterCandidate], mut voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     for _ in 0..20 {
