@@ -164,7 +164,9 @@ impl Replication {
             // can later copy it from within the region.
             result = worse(result, copied);
         }
-        result
+        // A further node of the region makes up for an owner that is down.
+        let has_copies = holders.iter().filter(|holder| is_in_region(holder)).count() >= COPIES;
+        if has_copies && result == Err(CopyFailure::Unreachable) { Ok(()) } else { result }
     }
 
     /// Returns the blob's length from the replicated state, or zero if it is unknown.
