@@ -280,7 +280,8 @@ impl Consensus {
         })
     }
 
-    fn count_unacknowledged(&self, error: DisasterRecoveryError) -> DisasterRecoveryError {
+    /// Counts a change that `error` keeps from being acknowledged.
+    pub fn count_unacknowledged(&self, error: DisasterRecoveryError) -> DisasterRecoveryError {
         self.metrics.unacknowledged.inc();
         error
     }

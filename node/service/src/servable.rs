@@ -7,6 +7,7 @@ mod lost;
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_peer::Health;
 use flotilla_registry::cache_rule::Target;
@@ -33,6 +34,7 @@ pub(crate) struct Servable {
     clock: Clock,
     view: Published<View>,
     health: Published<Health>,
+    consensus: Arc<Consensus>,
     pub(crate) transfer: Arc<Transfer>,
     keys: Arc<DataKeys>,
     /// The blobs that a repository's images refer to. Without this cache, [`Servable::link`] would read all of the
@@ -48,6 +50,7 @@ impl Servable {
             clock: parts.host.clock.clone(),
             view: parts.view.clone(),
             health: parts.health.clone(),
+            consensus: parts.consensus.clone(),
             transfer: parts.transfer.clone(),
             keys: parts.keys.clone(),
             named_links: TtlCache::new(NAMED_LINKS_CAPACITY),

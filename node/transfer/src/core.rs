@@ -55,6 +55,8 @@ pub(crate) struct Core {
     /// The blobs that this node has stored for a push, and whose link it has not seen yet.
     pub awaiting_link: TtlCache<Digest, ()>,
     pub verifier: Verifier,
+    /// Signals that this recovery node has had no room for a copy that another node asked for.
+    pub refused_recovery_copy: tokio::sync::Notify,
     pub orphans: Arc<OrphanedFills>,
     pub fill_quotas: Arc<FillQuotas>,
     pub pass_through_limiter: PassThroughLimiter,

@@ -180,6 +180,7 @@ impl Transfer {
             stored_deliveries: TtlCache::new(MAX_DELIVERED),
             awaiting_link: TtlCache::new(MAX_AWAITING_LINK),
             verifier: Verifier::default(),
+            refused_recovery_copy: Default::default(),
             orphans,
             fill_quotas,
             pass_through_limiter,

@@ -98,7 +98,8 @@ impl Servable {
         for digest in digests {
             blobs.extend(self.view.load().tables().link(repository, digest)?.map(|link| (*digest, link.size)));
         }
-        Ok(Box::pin(wait_for_dr_sync(&self.view, &self.transfer, &blobs)).await?)
+        let synced = Box::pin(wait_for_dr_sync(&self.view, &self.transfer, &blobs)).await;
+        Ok(synced.map_err(|_| PushError::Apart(self.consensus.count_unacknowledged(DisasterRecoveryError::Behind)))?)
     }
 
     /// Returns the blobs that a pull of `manifest` needs: its own, and those of the pushed images that it lists.

@@ -80,6 +80,19 @@ impl Transfer {
         true
     }
 
+    /// Waits until this node is in a recovery region, and has had no room for a copy. With `dr.sync` that refuses the
+    /// push, so no replication queue shows it. Cancel safe.
+    pub async fn wait_for_refused_recovery_copy(&self) {
+        self.core.refused_recovery_copy.notified().await;
+    }
+
+    pub(crate) fn note_refused_copy(&self) {
+        let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
+        if is_recovery_region(&nodes.map, cluster.region(&nodes.map)) {
+            self.core.refused_recovery_copy.notify_one();
+        }
+    }
+
     /// Like [`Transfer::sync_regions`], but gives up once no bytes have reached those regions for `patience`.
     pub async fn sync_regions_unless_stalled(&self, blobs: &[(Digest, ByteLen)], patience: Duration) -> bool {
         let stalled = async {

@@ -435,6 +435,9 @@ impl Transfer {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {
                 let kind = if error.is_disk_full() { FaultKind::Full } else { FaultKind::Failed };
+                if error.is_disk_full() {
+                    self.note_refused_copy();
+                }
                 Err(Fault::new(kind, error.to_string()))
             }
         }
