@@ -1,9 +1,11 @@
 //! Verifies copies before a node is drained from the cluster. The remaining nodes read their own copies of that node's
 //! blobs. A damaged copy can then still be repaired from the draining node, which may have the last good one.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::collections::BTreeSet;
 
 use flotilla_base::{NodeId, causes};
+use flotilla_oci::Digest;
+use flotilla_placement::RingNode;
 use flotilla_registry::NodeState;
 use flotilla_runtime::Throttle;
 use flotilla_state::{Cluster, ClusterNode};
@@ -15,21 +17,42 @@ use crate::{
     run_error::RunError,
 };
 
+/// How far this node has verified its copies for the `leaving` nodes. That is slow, so it outlasts the changes of the
+/// ring in other regions.
+#[derive(Default)]
+pub(super) struct Verified {
+    leaving: BTreeSet<NodeId>,
+    /// The ring of this node's region.
+    neighbours: Vec<RingNode>,
+    up_to: Option<Digest>,
+    is_done: bool,
+}
+
 impl Replicas {
     /// Finds damaged blobs on this node while a leaving node can still supply a good copy. Reads every blob that both
     /// nodes store. A damaged copy is then treated as missing, so it gets repaired. Returns `false` if some copies were
     /// not checked.
     ///
     /// This can take hours. Call it only after the missing blobs have been copied, so that it does not delay those
-    /// urgent repairs. It stops early when the hash ring changes, because new repairs may be due.
+    /// urgent repairs. It stops early when the hash ring changes, because new repairs may be due, and continues in the
+    /// next run.
     pub(crate) async fn verify_before_drain(&self, epoch: u64) -> Result<bool, RunError> {
         let leaving = self.leaving_nodes();
-        if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {
+        let (after, is_done) = {
+            let map = &self.view.load().cluster.map;
+            let neighbours = map.ring_members(map.region_of(self.node).unwrap_or_default()).to_vec();
+            let mut verified = self.verified.lock();
+            if (&verified.leaving, &verified.neighbours) != (&leaving, &neighbours) {
+                *verified = Verified { leaving: leaving.clone(), neighbours, ..Verified::default() };
+            }
+            (verified.up_to, verified.is_done)
+        };
+        if leaving.is_empty() || is_done {
             return Ok(true);
         }
         self.update_progress(|progress| progress.phase = RepairPhase::Verifying);
         let throttle = Throttle::new(self.config.scrub_bytes_per_second);
-        let (mut walk, mut answering) = (Walk::new(), leaving.clone());
+        let (mut walk, mut answering) = (Walk::after(after), leaving.clone());
         while let Some(stored) = self.next_stored(&mut walk).await? {
             let holders = self.transfer.census(&mut answering, &stored).await;
             for ((digest, _), holders) in stored.iter().zip(holders) {
@@ -46,9 +69,10 @@ impl Replicas {
                     }
                     self.update_progress(|progress| progress.verified_blobs += 1);
                 }
+                self.verified.lock().up_to = Some(*digest);
             }
         }
-        self.verified_epoch.store(epoch, Ordering::Relaxed);
+        self.verified.lock().is_done = true;
         self.update_progress(|progress| progress.phase = RepairPhase::Copying);
         Ok(true)
     }

@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 use crate::{
     CrossRegionLimiter, Propose, RepairConfig, RepairProgress,
     metrics::Metrics,
-    repair::{damage::DamageLog, takeover::SpareRoom},
+    repair::{damage::DamageLog, drain_verification::Verified, takeover::SpareRoom},
 };
 
 /// The delay between a change of the hash ring and the repair run that it triggers, so that several changes in quick
@@ -68,11 +68,10 @@ pub struct Replicas {
     pub(super) lacks_room_for_throttled: AtomicBool,
     pub(crate) damage: DamageLog,
     pub(super) refetch: Refetch,
-    /// The last version (epoch) of the hash ring for which this node re-verified its copies.
-    ///
-    /// When another node leaves, this node verifies the blobs that both of them kept. That is slow, so it is done only
-    /// once per ring version.
-    pub(crate) verified_epoch: AtomicU64,
+    pub(super) verified: Mutex<Verified>,
+    /// The last ring epoch for which a run of this process has left no urgent copy undone. The state cannot tell that,
+    /// because the disk may have lost blobs since.
+    pub(super) filled_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }
 
@@ -101,7 +100,8 @@ impl Replicas {
             lacks_room_for_throttled: AtomicBool::new(false),
             damage: DamageLog::new(metrics.clone()),
             refetch: Refetch::default(),
-            verified_epoch: AtomicU64::new(0),
+            verified: Mutex::default(),
+            filled_epoch: AtomicU64::new(0),
             metrics,
         });
         job.host.tasks.spawn_job("immediate repair", job.clone(), |immediate| async move {
@@ -154,6 +154,11 @@ impl Replicas {
                 () = tokio::time::sleep(wait) => true,
                 () = self.wake.notified() => true,
                 () = self.transfer.wait_for_node_recovery(), if tries > 0 => true,
+                // Only a run reports a lack of room. With work left, the next one comes soon anyway.
+                () = async {
+                    tokio::time::sleep(INITIAL_RETRY).await;
+                    self.transfer.wait_for_refused_recovery_copy().await;
+                }, if tries == 0 => true,
                 moved = view.wait_until(has_changed) => match moved {
                     Some(_) => false,
                     None => return,

@@ -89,7 +89,11 @@ impl Replicas {
         outcome?;
         self.log_summary(began.elapsed());
         let progress = self.progress().load();
-        Ok(phase.lacks_room() || progress.failed_blobs > 0 || progress.unreachable_blobs > 0 || progress.placed < epoch)
+        let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0 || progress.placed < epoch;
+        if !is_incomplete && progress.repair.blobs_left() == 0 {
+            self.filled_epoch.store(epoch, Ordering::Relaxed);
+        }
+        Ok(phase.lacks_room() || is_incomplete)
     }
 
     async fn work(&self, epoch: u64, tries: u32) -> Result<Option<StopReason>, RunError> {

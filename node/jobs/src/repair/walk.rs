@@ -5,6 +5,8 @@
 //! blob is only copied within this region. The exception is a disaster recovery region, which also copies cached blobs
 //! from other regions.
 
+use std::sync::atomic::Ordering;
+
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
@@ -51,6 +53,10 @@ pub(crate) struct Walk {
 impl Walk {
     pub(crate) fn new() -> Self {
         Self { after: None, ended: false, unrecorded: None }
+    }
+
+    pub(super) fn after(digest: Option<Digest>) -> Self {
+        Self { after: digest, ..Self::new() }
     }
 
     pub(super) fn rewind(&mut self) {
@@ -164,9 +170,8 @@ impl Replicas {
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
         let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
         let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
-        // Once this node has had its share of the ring, the replication queue accounts for all that its region lacks.
-        let is_filling = view.cluster.get(self.node).is_some_and(|own| own.placed() < map.epoch())
-            || view.cluster.lacking_spare_copies.contains(&self.node);
+        // Once this process has had its whole share, the replication queue accounts for all that its region lacks.
+        let is_filling = self.filled_epoch.load(Ordering::Relaxed) != map.epoch();
         let is_missed_by_region = is_durable && is_filling && stand_in.is_none();
         Some((
             MissingBlob {

@@ -165,3 +165,35 @@ async fn a_recovery_node_with_a_bandwidth_limit_does_not_report_cached_blobs_tha
     let (stored, progress) = (fleet.node(N3).blobs.usage().blobs, fleet.node(N3).job.progress().load());
     assert_eq!((stored, progress.repair.blobs_left(), progress.rebalance.blobs_left()), (8, 0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_node_that_restarts_without_its_blobs_counts_them_as_lacking_copies() {
+    let (mut fleet, late) = with_late_recovery_node(100).await;
+    tokio::time::sleep(Duration::from_secs(200)).await;
+    fleet.wait_until_settled().await;
+    fleet.kill(late);
+    for (digest, _) in fleet.view().tables().blobs_page(None, 100).unwrap() {
+        fleet.node(late).blobs.remove(&digest).await.unwrap();
+    }
+    fleet.restart(late).await;
+    fleet.suspect(&[]);
+    fleet.node(late).progress_until(|progress| progress.repair.blobs_left() > 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_ends_although_another_region_changes_more_often_than_its_verification_takes() {
+    let mut fleet =
+        Fleet::founded(RepairConfig { scrub_bytes_per_second: ByteLen(LEN), ..RepairConfig::default() }).await;
+    for (region, node) in [("r", N2), ("r", N3), ("far", N4)] {
+        fleet.join_in(region, node).await;
+        fleet.wait_until_settled().await;
+    }
+    fleet.add_placed_blobs(&["r"]).await;
+    fleet.set_state(N3, NodeState::Draining);
+    for weight in 2..12 {
+        fleet.run(Op::SetWeight { node: N4, weight });
+        tokio::time::sleep(Duration::from_secs(20)).await;
+    }
+    let cluster = fleet.view().cluster.clone();
+    assert!(cluster.has_handed_over(cluster.get(N3).unwrap()));
+}
