@@ -68,9 +68,13 @@ fn image_of(tag: &str) -> Value {
 }
 
 fn wait_until_replicated(root: &Aws, tag: &str) {
-    wait_for("the image to be replicated", 2 * WAIT_TIMEOUT, || {
+    wait_for_status(root, tag, "COMPLETE");
+}
+
+fn wait_for_status(root: &Aws, tag: &str, status: &str) {
+    wait_for(&format!("the replication to be {status}"), 2 * WAIT_TIMEOUT, || {
         let replication = root.try_ecr("DescribeImageReplicationStatus", &image_of(tag)).unwrap_or_default();
-        replication["replicationStatuses"][0]["status"] == "COMPLETE"
+        replication["replicationStatuses"][0]["status"] == status
     });
 }
 
@@ -222,6 +226,26 @@ fn replication_resumes_after_its_nodes_are_killed() {
         "a COMPLETE replication must be on the remote nodes' disks"
     );
     remote_side.into_iter().for_each(|node| assert_served(&cluster.client(node), OWN, "v1", &image));
+}
+
+#[test]
+fn an_image_is_complete_only_while_its_destination_has_it() {
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&[HOME, REMOTE]);
+    let mut cluster = builder.config("[raft]\nlost_after_seconds = 10").start();
+    enable_create_on_push(&cluster);
+    replicate_all(&cluster);
+    push::image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(870, &[1000]));
+    wait_until_replicated(&cluster.aws(1), "v1");
+
+    (0..2).for_each(|node| cluster.kill(node));
+    std::fs::remove_dir_all(cluster.node(1).folder().join("blobs")).unwrap();
+    cluster.restart(1);
+    wait_for_status(&cluster.aws(1), "v1", "IN_PROGRESS");
+    cluster.restart(0);
+    wait_until_replicated(&cluster.aws(0), "v1");
+
+    cluster.kill(1);
+    wait_for_status(&cluster.aws(0), "v1", "FAILED");
 }
 
 /// With three regions, any two have a majority, so losing one needs no promotion.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Name, Walk};
 use flotilla_registry::{
     Refusal, ReplicationFailure,
     document::{Destination, Remote, Replication, ReplicationAuthor, ReplicationRule},
@@ -19,7 +19,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Backfill, Comparison, ComparisonStep, Comparisons, Op, Outcome, ReplicationState, View};
 
-use crate::{Configuration, Parts, Permit, PolicyEngine, Proposer, ServiceError, Visibility};
+use crate::{Configuration, Parts, Permit, PolicyEngine, Proposer, ServiceError, Visibility, servable::Servable};
 
 /// Number of rows read at a time when counting the images that wait to be replicated to a region. Counting stops after
 /// `MAX_PAGES` pages, so that it takes at most about a second.
@@ -30,6 +30,7 @@ pub struct Replications {
     host: Host,
     view: Published<View>,
     policy: Arc<PolicyEngine>,
+    servable: Arc<Servable>,
     proposer: Proposer,
     configuration: Configuration,
 }
@@ -70,9 +71,9 @@ pub struct BackfillResult {
 }
 
 impl Replications {
-    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, proposer: Proposer) -> Self {
+    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, servable: Arc<Servable>, proposer: Proposer) -> Self {
         let configuration = Configuration::new(parts, proposer.clone());
-        Self { host: parts.host.clone(), view: parts.view.clone(), policy, proposer, configuration }
+        Self { host: parts.host.clone(), view: parts.view.clone(), policy, servable, proposer, configuration }
     }
 
     /// Replaces the replication rules. Images are sent to remotes with the permissions of this caller.
@@ -129,7 +130,6 @@ impl Replications {
         let rules = view.documents.only::<Replication>();
         let destinations = rules.map(|rules| rules.destinations_of(repository)).unwrap_or_default();
         let foreign = destinations.into_iter().filter(|destination| destination.account_id != *account_id);
-        let failed = ReplicationState::Failed;
         let mut found: BTreeMap<Destination, ReplicationState> = BTreeMap::new();
         for destination in foreign {
             let (of, name, digest, to) = (view.clone(), repository.clone(), *digest, destination.clone());
@@ -137,15 +137,34 @@ impl Replications {
             found.extend(state.map(|state| (destination.clone(), state)));
         }
         for region in view.wanted_regions(Some(repository)) {
-            // An image may have thousands of attachments.
-            let (of, name, digest, to) = (view.clone(), repository.clone(), *digest, region.clone());
-            let state = self.host.blocking.run(move || of.tables().replication_state(&name, &digest, &to)).await?;
-            let Some(state) = state else { continue };
-            let is_lost = state != ReplicationState::Complete && !has_nodes(&view, &region);
-            let state = if is_lost { failed(ReplicationFailure::NoNodes) } else { state };
+            let Some(state) = self.state_in_region(repository, *digest, &region).await? else { continue };
             found.insert(Destination { region, account_id: account_id.clone() }, state);
         }
         Ok(found.into_iter().map(|(destination, state)| ImageReplication { destination, state }).collect())
+    }
+
+    /// The state records that an image was copied once. The region may have lost its nodes or their disks since, so
+    /// they are asked.
+    async fn state_in_region(
+        &self,
+        repository: &Name,
+        image: Digest,
+        region: &str,
+    ) -> Result<Option<ReplicationState>, StoreError> {
+        // An image may have thousands of attachments.
+        let (view, name, to) = (self.view.load(), repository.clone(), region.to_owned());
+        let read = move || -> Result<_, StoreError> {
+            Ok((view.tables().replication_state(&name, &image, &to)?, view.tables().dependents(&name, &image)?))
+        };
+        let (Some(recorded), dependents) = self.host.blocking.run(read).await? else { return Ok(None) };
+        if !has_nodes(&self.view.load(), region) {
+            return Ok(Some(ReplicationState::Failed(ReplicationFailure::NoNodes)));
+        }
+        let images = Walk::new(dependents.into_iter().map(|(digest, _)| digest).chain([image]));
+        if recorded == ReplicationState::Complete && !self.servable.is_stored_in(region, repository, images).await? {
+            return Ok(Some(ReplicationState::Waiting));
+        }
+        Ok(Some(recorded))
     }
 
     /// Returns the backlog of every region that is a replication destination or has waiting images, and then of every

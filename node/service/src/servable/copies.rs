@@ -9,7 +9,7 @@ use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_registry::{Refusal, image::Provenance};
 use flotilla_runtime::Published;
 use flotilla_state::View;
-use flotilla_transfer::{Availability, Transfer};
+use flotilla_transfer::{Availability, ReplicaRequirement, Transfer, replica_requirement};
 
 use super::Servable;
 use crate::{PushError, ServiceError, settings::rules::content::allows_push};
@@ -60,6 +60,22 @@ impl Servable {
     pub(crate) async fn is_readable(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
         let blobs = self.blobs_below(repository, Walk::new([*image])).await?;
         Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
+    }
+
+    /// Returns whether the reachable nodes of `region` have those blobs of the `images` that the region must keep.
+    pub(crate) async fn is_stored_in(&self, region: &str, repository: &Name, images: Walk) -> Result<bool, StoreError> {
+        let mut required = Vec::new();
+        for digest in self.blobs_below(repository, images).await? {
+            let view = self.view.load();
+            let Some(record) = view.tables().blob(&digest)? else { continue };
+            if replica_requirement(&view.cluster.map, view.bucket(), region, &record) == ReplicaRequirement::Durable {
+                required.push((digest, record.size));
+            }
+        }
+        let mut nodes = BTreeSet::from_iter(self.view.load().cluster.map.ring_members(region).iter().map(|it| it.id));
+        nodes.retain(|node| !self.health.load().is_suspect(*node));
+        let holders = Box::pin(self.transfer.census(&mut nodes, &required)).await;
+        Ok(holders.iter().all(|holders| !holders.is_empty()))
     }
 
     /// Makes sure that the blobs of a deleted or archived image can be read and have their copies. They stay in their
