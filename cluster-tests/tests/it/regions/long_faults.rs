@@ -497,17 +497,17 @@ fn a_new_node_is_ready_beside_one_that_has_reached_its_storage_limit() {
 
 #[test]
 fn with_sync_a_recovery_region_that_refuses_a_push_for_lack_of_room_is_reported() {
-    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr"]));
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "home", "dr"]));
     let token = cluster.token(&json!({}));
     let small = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "2 MiB").start();
     cluster.adopt(small);
     wait_for("a safe recovery region", WAIT_TIMEOUT, || {
-        listed(&cluster, "n2")["placedEpoch"].as_u64() > Some(0) && is_recovery_safe(&cluster, 0) == Some(true)
+        listed(&cluster, "n3")["placedEpoch"].as_u64() > Some(0) && is_recovery_safe(&cluster, 0) == Some(true)
     });
     cluster.node(0).run(&["dr", "update", "--sync"]);
     assert!(!push::try_image(&push::root(&cluster, 0), OWN, "v1", &Image::oci(917, &[3 * MIB])));
     assert!(cluster.sum("flotilla_dr_unacknowledged_total", &[]) > 0.0);
-    wait_for("the warning", WAIT_TIMEOUT, || warnings(&cluster).contains("node 'n2' has no room"));
+    wait_for("the warning", WAIT_TIMEOUT, || warnings(&cluster).contains("node 'n3' has no room"));
 }
 
 #[test]
