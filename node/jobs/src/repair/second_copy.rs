@@ -25,9 +25,7 @@ impl Replicas {
 
     /// Copies a blob with one holder to this node, if it fits below the high watermark. Returns whether it has two now.
     pub(super) async fn take_second_copy_if_room(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> bool {
-        if !self.transfer.make_room_below_high_watermark(len).await.unwrap_or(false) {
-            return false;
-        }
+        let Some(_admission) = self.admit_unplanned_copy(len).await else { return false };
         self.throttle.acquire(len.0).await;
         self.keep_second_copy(digest, len, holders).await
     }

@@ -122,6 +122,16 @@ impl Replicas {
         None
     }
 
+    /// Admits a copy that no repair run has planned, if it fits below the high watermark beside those on their way.
+    pub(super) async fn admit_unplanned_copy(&self, len: ByteLen) -> Option<Admission> {
+        let (admission, on_their_way) = {
+            let mut room = self.spare_room.lock();
+            room.begun += len.0;
+            (Admission(self.spare_room.clone(), len.0), room.on_their_way())
+        };
+        self.transfer.make_room_below_high_watermark(on_their_way).await.unwrap_or(false).then_some(admission)
+    }
+
     pub(super) fn has_spare_room(&self, len: ByteLen, is_second_copy: bool) -> bool {
         self.spare_room.lock().fits(len, is_second_copy)
     }
