@@ -26,7 +26,7 @@ use profile_check::ProfileCheck;
 use recovery_quorum::RecoveryQuorum;
 use tokio::{
     sync::{mpsc, watch},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -329,6 +329,7 @@ impl MembershipManager {
     async fn execute(&self, step: MembershipStep) {
         let raft = &self.leader_client.writer.raft;
         let changed = match step {
+            MembershipStep::ChangeVoters(set) if !self.does_majority_answer(&set).await => return,
             MembershipStep::Finish(set) | MembershipStep::ChangeVoters(set) => raft.change_membership(set, true).await,
             MembershipStep::AddLearners(nodes) => {
                 let nodes = nodes.into_iter().map(|node| (node, EmptyNode {})).collect();
@@ -362,6 +363,20 @@ impl MembershipManager {
             // Another change is in progress, or this node is no longer the leader. The next check handles either case.
             tracing::debug!(error = causes(&error), "failed to change the Raft membership");
         }
+    }
+
+    /// Waits for new answers from a majority of `voters`. A node that has just died still counts as alive, and a change
+    /// that needs it would block every write until it is back.
+    async fn does_majority_answer(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let (asked, own) = (Instant::now(), self.leader_client.writer.node);
+        let has_answered = |node: &&NodeId| **node == own || self.contacts.has_answered_since(**node, asked);
+        while voters.iter().filter(has_answered).count() * 2 <= voters.len() {
+            if asked.elapsed() > self.alive_within / 2 {
+                return false;
+            }
+            sleep(self.heartbeat / 2).await;
+        }
+        true
     }
 
     async fn propose(&self, op: Op) {

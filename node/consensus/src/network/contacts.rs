@@ -54,6 +54,10 @@ impl MemberContacts {
         self.0.lock().heard.get(&node).copied().unwrap_or(begin).max(begin).elapsed()
     }
 
+    pub(crate) fn has_answered_since(&self, node: NodeId, since: Instant) -> bool {
+        self.0.lock().heard.get(&node).is_some_and(|heard| *heard > since)
+    }
+
     /// Removes the nodes that are no longer members.
     pub(crate) fn retain(&self, mut is_member: impl FnMut(NodeId) -> bool) {
         let mut contacts = self.0.lock();

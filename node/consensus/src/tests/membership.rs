@@ -200,6 +200,17 @@ async fn a_learner_that_is_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sole_voter_does_not_give_its_vote_to_a_node_that_has_just_died() {
+    let mut group = Group::voting(2).await;
+    let voter = group.nodes[&id(1)].clone();
+    voter.view().wait_until(|view| view.cluster.active(None).count() == 2).await;
+    group.kill(id(2)).await;
+    voter.propose(&root(), None, Op::SetNodeState { node: id(1), state: NodeState::Draining }).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    voter.propose(&root(), None, Op::SetWeight { node: id(2), weight: 2 }).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sole_voter_that_restarts_while_it_gives_up_its_vote_finishes_the_change() {
     let mut group = Group::voting(2).await;
     let mut view = group.nodes[&id(1)].view();
