@@ -1,6 +1,6 @@
 //! Two regions: replication, a slow or broken link between them, and promotion after the loss of one.
 
-pub(crate) mod long_faults;
+mod long_faults;
 mod mistakes;
 mod partial_views;
 pub(crate) mod promotion;
