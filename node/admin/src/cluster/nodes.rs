@@ -300,6 +300,9 @@ impl Nodes {
     fn departure_warnings(&self, node: NodeId) -> Vec<String> {
         let staying: Vec<NodeView> =
             self.all().into_iter().filter(|view| is_staying(view) && view.record.id != node).collect();
+        let may_vote = |view: &&NodeView| {
+            matches!(view.role, NodeRole::Leader | NodeRole::Voter) || !view.member.as_ref().is_some_and(|it| it.dr)
+        };
         match staying.as_slice() {
             [] => vec!["no other node is active: there is nowhere for its data to go".to_owned()],
             [one] => vec![format!(
@@ -308,6 +311,11 @@ impl Nodes {
             )],
             [_, _] => vec![
                 "two nodes are left: one of them has the only vote, and while it is down nothing can be changed"
+                    .to_owned(),
+            ],
+            _ if matches!(staying.iter().filter(may_vote).count(), 1 | 2) => vec![
+                "fewer than three nodes are left outside recovery regions: one of them has the only vote, and while \
+                 it is down nothing can be changed"
                     .to_owned(),
             ],
             _ => Vec::new(),
