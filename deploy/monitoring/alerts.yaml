@@ -309,6 +309,24 @@ groups:
           summary: "A request or a job on {{ $labels.instance }} hit a bug in the last hour."
           runbook_url: docs/troubleshooting.md#flotillapanicked
 
+      - alert: FlotillaNodeCrashed
+        expr: time() - (flotilla_crash_noticed_timestamp_seconds > 0) < 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} started in the last hour without having stopped cleanly."
+          runbook_url: docs/troubleshooting.md#flotillanodecrashed
+
+      # Every node reports the cluster's value.
+      - alert: FlotillaRegionWithoutNodes
+        expr: min without (instance, pod) (flotilla_replication_regions_without_nodes) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replication rule names a region that has no active node."
+          runbook_url: docs/troubleshooting.md#flotillaregionwithoutnodes
+
       - alert: FlotillaReplicationLagging
         expr: flotilla_replication_lag_seconds > 900
         for: 5m

@@ -8,6 +8,7 @@ mod bucket;
 mod cache;
 mod config_warnings;
 mod conversion;
+mod empty_regions;
 mod fence;
 mod integrity;
 mod key_access;

@@ -98,7 +98,7 @@ pub async fn assemble(
     let mut registry = Registry::default();
     let node = folder.record.node;
     host.tasks.timetable().open(host, folder.path()).await;
-    register_job_metrics(host, &mut registry);
+    register_job_metrics(host, folder.has_crashed, &mut registry);
     let StartOptions { credentials, init, membership: Membership { node_credentials, mut founded } } = start_options;
     let joined = node_credentials.as_ref().map(|node_credentials| node_credentials.identity.cluster);
     let reserve = reserve(config, host, folder.path())?;

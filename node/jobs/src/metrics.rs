@@ -185,7 +185,14 @@ struct JobMetrics {
     timetable: Timetable,
 }
 
-pub fn register_job_metrics(host: &Host, registry: &mut Registry) {
+/// `has_crashed` says whether the node's previous process ended without a clean stop. A fatal panic takes its own count
+/// along, and a supervisor restarts the node before Prometheus misses it.
+pub fn register_job_metrics(host: &Host, has_crashed: bool, registry: &mut Registry) {
+    registry.register(
+        "flotilla_crash_noticed_timestamp_seconds",
+        "Unix time of this node's start if it followed a crash, a kill or a power loss, or 0",
+        ConstGauge::new(if has_crashed { host.clock.now().0 / 1000 } else { 0 }),
+    );
     let metrics = JobMetrics { clock: host.clock.clone(), timetable: host.tasks.timetable().clone() };
     registry.register_collector(Box::new(metrics));
 }

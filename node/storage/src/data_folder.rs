@@ -64,6 +64,8 @@ pub struct DataFolder {
     pub record: NodeFile,
     /// The keyring's passphrase, if one is configured.
     pub passphrase: Option<Secret>,
+    /// Whether the last process that locked the folder ended without releasing it.
+    pub has_crashed: bool,
     _lock: File,
 }
 
@@ -142,9 +144,10 @@ impl DataFolder {
         }
         let record = node_record(host, path)?;
         let pid_path = path.join("pid");
+        let has_crashed = pid_path.exists();
         write_file(&*host.disk, &pid_path, format!("{}\n", std::process::id()).as_bytes())
             .map_err(failed("write", &pid_path))?;
-        Ok(Self { path: path.to_owned(), record, passphrase: None, _lock: lock })
+        Ok(Self { path: path.to_owned(), record, passphrase: None, has_crashed, _lock: lock })
     }
 
     /// Durably changes the node's id to one that the cluster assigned.
@@ -179,8 +182,10 @@ impl DataFolder {
 
 impl Drop for DataFolder {
     fn drop(&mut self) {
-        // A stale `pid` file is harmless, because only the lock decides whether the folder is in use.
-        let _ = fs::remove_file(self.path.join("pid"));
+        // A `pid` file that stays reveals a crash to the next start. Only the lock decides whether the folder is in use.
+        if !std::thread::panicking() {
+            let _ = fs::remove_file(self.path.join("pid"));
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 mod readiness;
 mod recovery_regions;
 mod returning;
+mod silence;
 
 use cluster_tests::{Client, Cluster};
 use serde_json::{Value, json};

@@ -10,9 +10,9 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::{BackupStatus, Reports};
+use super::{BackupStatus, Reports, empty_regions};
 
-/// The gauges about lost nodes, the size and backups. They are read from the replicated state at each scrape, so that
+/// The gauges about lost nodes, empty regions, the size and backups. They are read from the replicated state at each scrape, so that
 /// every node reports them.
 struct StateGauges {
     clock: Clock,
@@ -48,6 +48,11 @@ impl Collector for StateGauges {
                 "The cluster's container images, without indexes and artifacts; `flotilla status` warns above \
                  1,000,000 including those, which are counted hourly",
                 images,
+            ),
+            (
+                "flotilla_replication_regions_without_nodes",
+                "Regions that a replication rule names and that have neither an active nor a lost node",
+                empty_regions::named_by_rules(&view).len() as u64,
             ),
         ] {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;

@@ -10,7 +10,7 @@ use flotilla_service::Permit;
 use flotilla_state::{Cluster, ClusterNode};
 
 use super::{
-    BackupStatus, BucketOverview, NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity,
+    BackupStatus, BucketOverview, NodeIntegrity, NodeView, ReplicaBacklog, Reports, empty_regions, fence, integrity,
     nodes::Membership, report::name_of, size,
 };
 
@@ -121,6 +121,7 @@ impl Reports {
         missing.retain(|lost| !cluster.present().any(|node| is_namesake(&node.record, &lost.record)));
         warnings.extend(missing.iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
         warnings.extend(unmarked_warnings(&cluster));
+        warnings.extend(empty_regions::warnings(&self.view.load()));
         warnings.extend(self.stopped_region_warnings(nodes));
         if !membership.is_isolated {
             warnings.extend(nodes.iter().filter_map(leaderless_warning));

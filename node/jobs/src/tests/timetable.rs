@@ -74,7 +74,7 @@ impl Fleet {
     /// Returns a job's last success, period and overdue time, as the first node exports them.
     fn job_gauges(&self, task: &str) -> [u64; 3] {
         let (mut registry, mut text) = (Registry::default(), String::new());
-        register_job_metrics(&self.node(N1).host, &mut registry);
+        register_job_metrics(&self.node(N1).host, false, &mut registry);
         encode(&mut text, &registry).unwrap();
         ["last_success_timestamp", "period", "overdue"].map(|name| {
             let series = format!("flotilla_job_{name}_seconds{{task=\"{task}\"}} ");

@@ -566,3 +566,26 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaPanicked", instance="bad"}', value: 1}
       - {expr: *firing, eval_time: 65m, exp_samples: []}
+
+  - name: a crash is reported for an hour
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_crash_noticed_timestamp_seconds{instance="bad"}', values: '0 60x70'}
+      - {series: 'flotilla_crash_noticed_timestamp_seconds{instance="fine"}', values: '0x70'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="FlotillaNodeCrashed", instance="bad"}', value: 1}
+      - {expr: *firing, eval_time: 65m, exp_samples: []}
+
+  - name: a rule's region may be without nodes while it is set up
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_replication_regions_without_nodes{job="bad", instance="a"}', values: '1x20'}
+      - {series: 'flotilla_replication_regions_without_nodes{job="brief", instance="b"}', values: '1x10 0x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRegionWithoutNodes"}', value: 1}

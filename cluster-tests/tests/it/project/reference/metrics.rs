@@ -21,7 +21,7 @@ const SECTIONS: [(&str, &str); 9] = [
     ("Pulls and clients", "pull repository_ blob_ cached signature prefetch http sign_ins limit certificate"),
     ("Upstreams and fills", "upstream fill lease range passthrough"),
     ("Storage and copies", "storage blobs scrub repair repositories image"),
-    ("Periodic jobs", "job tasks panics"),
+    ("Periodic jobs", "job tasks panics crash"),
     ("Backups and the bucket", "backup bucket"),
     ("Replication, events and audit", "replication migration remote event audit"),
     ("Scanning and signing", "scan gate signing"),
