@@ -1,12 +1,13 @@
 //! Signing on push: permissions, lasting failures, and kills.
 
 use std::{
+    fs,
     io::{Read, Write},
     net::TcpStream,
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use cluster_tests::{Client, Image, aws::Aws, cluster::Builder, wait_for, wait_for_some};
+use cluster_tests::{Client, Image, aws::Aws, cluster::Builder, process::files_below, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -75,6 +76,35 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
     let metrics = cluster.node(survivor).metrics();
     assert_eq!(metrics.sum("flotilla_signings_total", &[r#"result="signed""#]), Some(18.0));
     assert_eq!(metrics.sum("flotilla_signing_waiting_images", &[]), Some(0.0));
+}
+
+#[test]
+fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
+    let cluster = Builder::new(crate::FLOTILLA, 3).regions(&["home", "home", "far"]).start();
+    let (aws, far) = (cluster.aws(2), push::root(&cluster, 2));
+    aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
+    aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
+    let sign = |seed| {
+        let image = Image::oci(seed, &[100]);
+        wait_for("a push", WAIT_TIMEOUT, || push::try_image(&far, APP, image.digest(), &image));
+        settled(&aws, image.digest());
+        let signature = referrers(&far, image.digest()).remove(0);
+        far.get(&manifest_path(APP, signature["digest"].as_str().unwrap())).json()
+    };
+    let files = |node: usize, blob: &Value| {
+        let hex = blob["digest"].as_str().unwrap().trim_start_matches("sha256:").to_owned();
+        let all = files_below(&cluster.node(node).folder().join("blobs")).into_iter();
+        Vec::from_iter(all.filter(|file| file.ends_with(&hex)))
+    };
+    let first = sign(1);
+    wait_for("the signature to reach the image's region", WAIT_TIMEOUT, || {
+        (0..3).all(|node| [&first["config"], &first["layers"][0]].iter().all(|blob| !files(node, blob).is_empty()))
+    });
+
+    (0..3).flat_map(|node| files(node, &first["config"])).for_each(|file| fs::remove_file(file).unwrap());
+    let second = sign(2);
+    assert_eq!(second["config"], first["config"]);
+    assert_eq!(far.get(&format!("/v2/{APP}/blobs/{}", second["config"]["digest"].as_str().unwrap())).status, 200);
 }
 
 #[test]
@@ -160,13 +190,13 @@ fn signing_outlasts_a_leader_that_cannot_store_blobs_a_disabled_key_and_a_laggin
     assert_signed_once(&aws, node, images[0].digest());
 
     let uploads = |index: usize| cluster.node(index).folder().join("blobs/uploads");
-    (0..3).for_each(|index| std::fs::remove_dir_all(uploads(index)).unwrap());
+    (0..3).for_each(|index| fs::remove_dir_all(uploads(index)).unwrap());
     for repository in [APP, CLOSED] {
         assert_eq!(push::manifest(node, repository, "v2", &images[1]).status, 201);
     }
     aws.kms("DisableKey", &json!({"KeyId": key}));
     for index in [other, laggard] {
-        std::fs::create_dir(uploads(index)).unwrap();
+        fs::create_dir(uploads(index)).unwrap();
     }
     assert_signed_once(&aws, node, images[1].digest());
     assert_eq!(cluster.node(other).metrics().sum("flotilla_signing_waiting_images", &[]), Some(1.0));

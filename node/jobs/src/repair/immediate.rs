@@ -155,6 +155,7 @@ impl Replicas {
         if !is_damaged
             && !missing.holders.is_empty()
             && !missing.holders.iter().any(|node| self.is_regional_peer(*node))
+            && self.may_replication_bring(&digest)?
         {
             return Ok(None);
         }
@@ -190,6 +191,15 @@ impl Replicas {
             RepairAction::Lost if failures > 0 => Some(CopyState::Unrecoverable),
             RepairAction::Lost | RepairAction::HoldersUnreachable => None,
         })
+    }
+
+    /// Returns whether the replication job may yet copy the blob to this region. A region can also become a blob's home
+    /// without a queued image, as for a signature that a node elsewhere has made.
+    fn may_replication_bring(&self, digest: &Digest) -> Result<bool, RunError> {
+        let view = self.view.load();
+        let Some(region) = view.cluster.map.region_of(self.node) else { return Ok(true) };
+        let is_home = view.tables().blob(digest)?.is_some_and(|blob| blob.homes.iter().any(|home| home == region));
+        Ok(!is_home || !view.tables().waiting_page(region, None, 1)?.is_empty())
     }
 
     /// Returns the blob's details if this node should copy it immediately. That is so in three cases:

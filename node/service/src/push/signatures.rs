@@ -13,6 +13,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::ByteStream;
 use flotilla_state::{FinishSigning, Op, SigningFailure, SigningRecord, SigningState};
+use flotilla_transfer::Availability;
 use futures_util::future::join_all;
 
 use super::{
@@ -167,13 +168,10 @@ impl ManagedSigning {
         bytes: Vec<u8>,
     ) -> Result<(), ServiceError> {
         // All signatures share their config.
-        let view = self.push.view.load();
-        if view.tables().link(repository, &digest)?.is_some()
-            && view.tables().blob(&digest)?.is_some_and(|blob| !blob.homes.is_empty())
-        {
+        let is_pushed = self.push.view.load().tables().blob(&digest)?.is_some_and(|blob| !blob.homes.is_empty());
+        if is_pushed && self.push.servable.stored_len(repository, &digest, Availability::Redundant).await?.is_some() {
             return Ok(());
         }
-        drop(view);
         let (owner, recipients) = (&self.push.owner, self.push.keys.recipients_for(std::slice::from_ref(repository))?);
         let session = owner.begin(recipients).await?.0;
         let step = UploadStep::Finish { from: None, repository: repository.clone(), incarnation, digest };
