@@ -205,7 +205,11 @@ impl Transfer {
         let rest = || map.nodes().iter().filter(|node| node.id != cluster.node);
         let is_only_owner = rest().all(|node| node.weight == 0);
         let shareless = rest().map(|node| node.id).filter(|node| is_only_owner && !self.is_joining(*node));
-        let near = cluster.other_candidates(digest).into_iter().chain(troubled);
+        // The two copies should outlast a zone, and this node need not be an owner.
+        let zone = |node: NodeId| map.nodes().iter().find(|it| it.id == node).map(|it| &it.zone);
+        let mut near = cluster.other_candidates(digest);
+        near.sort_by_key(|node| zone(*node) == zone(cluster.node));
+        let near = near.into_iter().chain(troubled);
         for node in near.chain(shareless).chain(self.remote_nodes(digest)) {
             if !others.contains(&node) {
                 others.push(node);

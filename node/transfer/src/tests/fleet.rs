@@ -178,6 +178,14 @@ impl Fleet {
         self.nodes.iter().for_each(|node| node.view.publish(view_of(self.map.clone())));
     }
 
+    /// Puts the nodes with odd ids into one zone, and the others into another.
+    pub(super) fn use_two_zones(&mut self) {
+        let nodes =
+            self.map.nodes().iter().map(|node| RingNode { zone: format!("z{}", node.id.0 % 2), ..node.clone() });
+        self.map = ClusterMap::new(vec![(self.map.epoch() + 1, nodes.collect())]);
+        self.nodes.iter().for_each(|node| node.view.publish(view_of(self.map.clone())));
+    }
+
     /// Takes away the node's share of the ring, as a drain does.
     pub(super) fn drain(&mut self, id: NodeId) {
         let nodes = self.map.nodes().iter().map(|node| RingNode { weight: u32::from(node.id != id), ..node.clone() });

@@ -140,3 +140,16 @@ async fn a_draining_node_takes_the_second_copy_only_if_a_single_node_stays() {
         assert_eq!(node.transfer.reach_write_quorum(&digest, ByteLen(100)).await.unwrap(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_second_copy_of_a_push_goes_to_another_zone() {
+    let mut fleet = Fleet::new(6).await;
+    fleet.use_two_zones();
+    let node = fleet.node(NodeId(1));
+    for bytes in (0..12).map(|seed| blob_of(seed, 100)) {
+        store_blob(&node.blobs, &bytes).await;
+        let copies =
+            node.transfer.reach_write_quorum(&wanted(&bytes, "a").digest, ByteLen(100)).await.unwrap().unwrap();
+        assert!(copies.iter().any(|copy| copy.0 % 2 == 0), "{copies:?}");
+    }
+}
