@@ -78,6 +78,12 @@ fn a_push_relies_only_on_blobs_that_can_be_read_and_brings_them_to_its_region() 
     let delete = in_app(json!({"imageIds": [{"imageTag": "deleted"}]}));
     change_and_wait(&cluster, 0, |aws| aws.ecr("BatchDeleteImage", &delete));
 
+    let containerd = |node: &Client| {
+        let accept = format!("{}, */*", shared.media_type);
+        node.request("HEAD", &manifest_path(APP, "shared"), &[("Accept", &accept)], b"").status
+    };
+    assert_eq!([&remote, &home].map(containerd), [200, 404], "containerd would skip its push to the second region");
+
     let [early, late] = [on_top_of(&shared, 5906), on_top_of(&base, 5907)];
     for image in [&early, &late] {
         assert_eq!(upload_missing(&pusher(&home), image), 1, "a client need not upload the layer of a live region");

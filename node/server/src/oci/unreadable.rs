@@ -75,7 +75,8 @@ impl<'a> IfUnreadable<'a> {
         is_push.then_some(Self::Absent(lookup))
     }
 
-    /// Fails with this answer if a blob of the image cannot be read.
+    /// Fails with this answer if a blob of the image cannot be read, or if skipping the push would leave this region
+    /// without the image.
     pub(super) async fn check_image(
         self,
         (app, context): (&AppState, &RequestContext),
@@ -85,11 +86,19 @@ impl<'a> IfUnreadable<'a> {
         head: &request::Parts,
     ) -> Result<(), ReadFailure> {
         let (pull, refused, repository) = (&app.services.pull, &app.refused_pushes, &target.repository);
+        // Only a push asks like this, so no other command can be misled.
+        let is_elsewhere = containerd_role(&head.headers) == Some(Containerd::Pusher)
+            && !app.services.push.is_kept_here(permit, repository, digest).await?;
         let error = match self {
+            Self::Absent(_) if is_elsewhere => {
+                return Err(
+                    ServiceError::NoManifest { repository: repository.clone(), reference: reference.clone() }.into()
+                );
+            }
             Self::Absent(lookup) => {
                 return Ok(pull.check_readable(permit, target, (reference, digest), lookup).await?);
             }
-            _ if pull.is_readable(permit, target, digest).await? => return Ok(()),
+            _ if !is_elsewhere && pull.is_readable(permit, target, digest).await? => return Ok(()),
             // oras and containerd add `push` to the scope when they push. Helm never does.
             Self::SignIn(name) if !is_one_of(&head.headers, &ORAS) && refused.contains(repository, None, head) => {
                 ask_for_token(context, RequiredScope::Push(name))

@@ -141,7 +141,8 @@ impl Pull {
         }
         let len = match linked {
             Some(len) if self.context.servable.is_durable(digest)? => {
-                self.answers_as_pull(lookup).await?.then_some(len)
+                let is_back = lookup != Lookup::Push && self.context.servable.wait_for_holder(digest).await?;
+                (is_back || self.answers_as_pull(lookup).await?).then_some(len)
             }
             _ => {
                 self.context.proposer.barrier().await?;
@@ -170,20 +171,23 @@ impl Pull {
         (reference, digest): (&Reference, &Digest),
         lookup: Lookup,
     ) -> Result<(), ServiceError> {
-        if self.is_readable(permit, target, digest).await? || self.answers_as_pull(lookup).await? {
+        if self.is_readable(permit, target, digest).await?
+            || lookup != Lookup::Push && self.context.servable.wait_for_holders(&target.repository, digest).await?
+            || self.answers_as_pull(lookup).await?
+        {
             return Ok(());
         }
         Err(Failure::Absent.into_manifest_error(&target.repository, reference))
     }
 
     /// Returns whether content with unreachable blobs still counts as present. That is so for a client that may be
-    /// pulling, if its pull would wait for the blobs, or if this node could not accept their upload anyway.
+    /// pulling, if this node could not accept their upload anyway.
     async fn answers_as_pull(&self, lookup: Lookup) -> Result<bool, ServiceError> {
         let proposer = &self.context.proposer;
         if lookup == Lookup::Push {
             return proposer.barrier().await.map(|_| false);
         }
-        Ok(self.context.servable.expects_nodes_back()? || proposer.is_isolated() || proposer.barrier().await.is_err())
+        Ok(proposer.is_isolated() || proposer.barrier().await.is_err())
     }
 }
 

@@ -28,6 +28,14 @@ struct Unsecured {
 }
 
 impl Push {
+    /// Returns whether this region keeps a stored image, as a push to this node would make it do.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn is_kept_here(&self, _: Permit<'_>, repository: &Name, image: &Digest) -> Result<bool, ServiceError> {
+        Ok(self.servable.is_kept_in(&self.owner.home(), repository, image).await?)
+    }
+
     /// Makes sure that each linked blob of the image can be read, is stored twice, and is kept by this region. Blobs
     /// without a link are left to the state, whose refusal lists them all.
     ///

@@ -78,6 +78,17 @@ impl Servable {
         Ok(holders.iter().all(|holders| !holders.is_empty()))
     }
 
+    /// Returns whether `region` is a home of every blob of a pushed image.
+    pub(crate) async fn is_kept_in(&self, region: &str, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        for digest in self.blobs_below(repository, Walk::new([*image])).await? {
+            if self.view.load().tables().blob(&digest)?.is_some_and(|blob| blob.homes.iter().all(|home| home != region))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Makes sure that the blobs of a deleted or archived image can be read and have their copies. They stay in their
     /// regions.
     ///

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::Digest;
+use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     NodeState,
     cache_rule::{Origin, Target},
@@ -43,22 +43,36 @@ impl Servable {
     /// This only makes sense soon after a disaster recovery, while nodes of the surviving region are still rejoining.
     /// At any other time, returns `false` at once.
     pub(crate) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
+        let is_back = || async {
+            let surveyed = self.transfer.survey_all_nodes(&[*digest]).await;
+            let is_elsewhere = surveyed.iter().any(|found| !found.holders.is_empty());
+            Ok(is_elsewhere || self.transfer.holds(digest).await.unwrap_or(false))
+        };
+        self.wait_for_rejoin(is_back).await
+    }
+
+    /// Like [`Self::wait_for_holder`], for all blobs of an image.
+    pub(crate) async fn wait_for_holders(&self, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
+        self.wait_for_rejoin(|| self.is_readable(repository, image)).await
+    }
+
+    async fn wait_for_rejoin<F>(&self, is_back: impl Fn() -> F) -> Result<bool, StoreError>
+    where
+        F: Future<Output = Result<bool, StoreError>>,
+    {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;
         while is_expected && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
             is_expected = self.expects_nodes_back()?;
-            let surveyed = self.transfer.survey_all_nodes(&[*digest]).await;
-            if surveyed.iter().any(|found| !found.holders.is_empty())
-                || self.transfer.holds(digest).await.unwrap_or(false)
-            {
+            if is_back().await? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    pub(crate) fn expects_nodes_back(&self) -> Result<bool, StoreError> {
+    fn expects_nodes_back(&self) -> Result<bool, StoreError> {
         let (view, health) = (self.view.load(), self.health.load());
         let is_recent = |at| self.clock.now().since(at) < REJOIN_WITHIN;
         let promotion = view.tables().promotion()?.filter(|promotion| is_recent(promotion.at));
