@@ -272,6 +272,8 @@ impl MembershipManager {
         let counts = |node: &&ClusterNode| {
             node.record.state != NodeState::Lost || missing.contains(&node.id()) || group.contains(&node.id())
         };
+        let promoted = view.tables().promotion().ok().flatten().and_then(|promotion| view.cluster.get(promotion.node));
+        let has_failed_over = promoted.is_some_and(ClusterNode::is_marked_for_recovery);
         let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
             let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after);
@@ -293,6 +295,7 @@ impl MembershipManager {
                 zone: node.record.zone.clone(),
                 is_home: node.record.region == view.settings.home_region,
                 dr: node.is_marked_for_recovery(),
+                is_left_by_failover: has_failed_over && missing.contains(&id) && !view.cluster.may_resume(id),
                 must_wait: is_frozen && !is_counted,
                 // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),

@@ -42,6 +42,7 @@ mod tests {
             zone: "a".into(),
             home: region == "home",
             dr: false,
+            is_left_by_failover: false,
             alive: true,
             lag: Some(0),
             disposition: NodeDisposition::Staying,

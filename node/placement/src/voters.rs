@@ -30,6 +30,8 @@ pub struct VoterCandidate {
     /// gets the majority, so that it can continue without the other.
     pub home: bool,
     pub dr: bool,
+    /// Whether the promotion of a recovery node has left this node behind.
+    pub is_left_by_failover: bool,
     pub alive: bool,
     /// Number of log entries that the node lacks, or `None` if unknown.
     pub lag: Option<u64>,
@@ -112,8 +114,9 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 /// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
 /// two cases:
 /// - No other nodes are left.
-/// - DR nodes have votes, even if they are leaving or lost, and too few other nodes are ready to replace them. Lost
-///   nodes raise that number.
+/// - Too few other nodes are ready to vote, and a failover is unfinished. That is so while DR nodes have votes, even if
+///   they are leaving or lost, and while voters are lacking beside a node that the failover has left behind. Lost nodes
+///   raise the number that must be ready.
 ///
 /// Without the second case, the first ordinary node to come back would replace three DR voters. With only one voter,
 /// the cluster could not survive another failure.
@@ -124,7 +127,11 @@ fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTree
     let replacements = others().filter(|node| node.alive && current.contains(&node.node) || node.is_ready()).count();
     let expected = nodes.values().filter(|node| !node.dr && node.disposition != NodeDisposition::Leaving).count();
     let enough = round_down_to_odd(current.len().max(expected)).min(MIN_FAULT_TOLERANT_VOTERS);
-    others().next().is_none() || does_vote && replacements < enough
+    // Replacing a machine can take the last DR voter away, so the votes alone cannot tell.
+    let kept =
+        nodes.values().filter(|node| current.contains(&node.node) && node.disposition != NodeDisposition::Leaving);
+    let must_vote_again = kept.count() < enough && nodes.values().any(|node| node.is_left_by_failover && !node.dr);
+    others().next().is_none() || (does_vote || must_vote_again) && replacements < enough
 }
 
 /// Returns the largest odd number up to `n`, or 0 for 0.

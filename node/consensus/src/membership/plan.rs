@@ -36,6 +36,7 @@ pub(crate) struct NodeInfo {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
+    pub is_left_by_failover: bool,
     /// Whether this joining node must wait before it becomes active.
     ///
     /// Only disaster recovery nodes ever wait, because they must be added or removed one at a time. The next such
@@ -156,6 +157,7 @@ fn candidates(snapshot: &MembershipSnapshot) -> Vec<VoterCandidate> {
         zone: node.zone.clone(),
         home: node.is_home,
         dr: node.dr,
+        is_left_by_failover: node.is_left_by_failover,
         alive: node.is_alive,
         lag: node.lag,
         disposition: match node.state {
@@ -186,6 +188,7 @@ mod tests {
             zone: format!("z{id}"),
             is_home: true,
             dr: false,
+            is_left_by_failover: false,
             must_wait: false,
             is_alive: true,
             is_lost: false,

@@ -12,6 +12,7 @@ fn node(id: u64, zone: &str) -> VoterCandidate {
         zone: zone.into(),
         home: true,
         dr: false,
+        is_left_by_failover: false,
         alive: true,
         lag: Some(0),
         disposition: NodeDisposition::Staying,
@@ -150,6 +151,18 @@ fn a_recovery_node_passes_its_vote_to_another_while_too_few_others_are_back() {
         let nodes = [node(1, "a"), node(2, "b"), absent, with_disposition(dr(4), disposition), dr(5)];
         assert_eq!(converged_voters(&nodes, set(&[1, 2, 4])), set(&[1, 2, 5]), "{disposition:?}");
     }
+}
+
+#[test]
+fn recovery_nodes_vote_again_after_a_replacement_while_a_failover_has_left_nodes_behind() {
+    let dr = VoterCandidate { dr: true, home: false, region: "dr".into(), ..node(4, "x") };
+    for (is_left_by_failover, expected) in [(true, &[1, 2, 4][..]), (false, &[1])] {
+        let absent = VoterCandidate { is_left_by_failover, ..with_disposition(node(3, "c"), NodeDisposition::Lost) };
+        assert_eq!(converged_voters(&[node(1, "a"), node(2, "b"), absent, dr.clone()], set(&[1])), set(expected));
+    }
+    let absent = VoterCandidate { is_left_by_failover: true, ..with_disposition(node(5, "c"), NodeDisposition::Lost) };
+    let nodes = [node(1, "a"), node(2, "b"), VoterCandidate { alive: false, ..node(3, "c") }, dr, absent];
+    assert_eq!(converged_voters(&nodes, set(&[1, 2, 3])), set(&[1, 2, 3]), "the other nodes have taken over");
 }
 
 #[test]
