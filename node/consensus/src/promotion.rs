@@ -123,7 +123,7 @@ impl Consensus {
         let lost = Vec::from_iter(among.iter().filter(|node| **node != own && !others.contains(node)).copied());
         others.extend(lost);
         let has_own_promise = || self.promised_to() == Some(own);
-        let answering = match self.check_majority_lost(&others).await {
+        let answering = match self.check_majority_lost(&others, by_force && self.promised_to().is_some()).await {
             Ok(answering) => answering,
             Err(error) => {
                 // The promotion cannot go ahead. In an earlier attempt, other nodes may have promised to support it.
@@ -280,7 +280,13 @@ impl Consensus {
     /// answered.
     ///
     /// Fails if any node still follows a leader that may be working, or if enough voters answer to elect a new one.
-    async fn check_majority_lost(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
+    /// With `breaks_promise`, only a leader counts, because the answering voters may all have left Raft for a node that
+    /// is gone.
+    async fn check_majority_lost(
+        &self,
+        others: &[NodeId],
+        breaks_promise: bool,
+    ) -> Result<BTreeSet<NodeId>, PromotionError> {
         let mut follows = BTreeMap::from([(self.node, self.followed_leader())]);
         for (node, answer) in self.call_all::<FollowedLeader>(others, ()).await {
             match answer {
@@ -301,7 +307,7 @@ impl Consensus {
         let voters = self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
         let elects = |set: &BTreeSet<NodeId>| set.intersection(&answering).count() * 2 > set.len();
         match voters.last() {
-            Some(newest) if voters.iter().all(elects) => {
+            Some(newest) if !breaks_promise && voters.iter().all(elects) => {
                 let answering = newest.intersection(&answering).count();
                 Err(PromotionError::Majority { answering, voters: newest.len() })
             }

@@ -133,7 +133,7 @@ impl DisasterRecovery {
         let (drain, mut waited) = (self.host.tasks.drain(), Duration::ZERO);
         let mut attempt = self.consensus.prepare_promotion(participants, options.by_force).await;
         loop {
-            let consent = attempt.map_err(|error| promotion_error(view, &error))?;
+            let consent = attempt.map_err(|error| self.refusal(view, &error))?;
             if !options.by_lease || consent.fenced_in == Some(Duration::ZERO) {
                 return Ok(consent);
             }
@@ -171,6 +171,24 @@ impl DisasterRecovery {
         let candidate = self.consensus.withdraw_promise().await.map_err(|error| promotion_error(&view, &error))?;
         let no_promotion = || ServiceError::NotNow("there is no promotion to abort on this node".to_owned());
         candidate.map(|node| name_in(&view, node)).ok_or_else(no_promotion)
+    }
+
+    /// Describes why a promotion is refused. A node that stays out of a working majority needs no promotion to return.
+    fn refusal(&self, view: &View, error: &PromotionError) -> ServiceError {
+        let Some(to) = self.consensus.promised_to().filter(|to| *to != self.node.node) else {
+            return promotion_error(view, error);
+        };
+        match error {
+            PromotionError::HasLeader(_) => ServiceError::NotNow(format!(
+                "the other nodes have a leader, but this one waits for '{}': if that node is gone for good, run \
+                 `flotilla dr abort` here",
+                name_in(view, to)
+            )),
+            PromotionError::Majority { .. } => {
+                promotion_error(view, &PromotionError::Promised { node: self.node.node, to })
+            }
+            _ => promotion_error(view, error),
+        }
     }
 
     fn participants(&self, view: &View, options: &PromotionOptions) -> Result<BTreeSet<NodeId>, ServiceError> {
