@@ -146,6 +146,9 @@ impl Enrolment {
             (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
             (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender),
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
+            (EnrolRequest::PromotedAndIntroduce(promotion, sender), _) => {
+                Ok(self.handle_introducing_notice(proven.spki, &sender, &promotion).await)
+            }
             (EnrolRequest::Inquire { cluster, epoch }, _) => self.answer_inquiry(cluster, epoch),
             (EnrolRequest::Reapply(sender), _) => self.reapply(from, proven.spki, *sender).await,
             (EnrolRequest::Probe { nonce }, _) => Ok(self.answer_probe(&proven.spki, &nonce).await),

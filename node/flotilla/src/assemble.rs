@@ -328,7 +328,7 @@ pub async fn assemble(
         upkeep.announce();
         maintenance::end(host, &consensus, node);
         upkeep.maintain_credentials(port, admin.authorities.clone());
-        upkeep.notify_lost_nodes(port);
+        upkeep.notify_lost_nodes(port, admin.authorities.clone());
         upkeep.rejoin(config.peer.transport(), admin.authorities.clone())
     });
     Ok(AssembledNode { consensus, services, admin, blobs, port, rejoin, registry, storage_max, upstreams, founded })

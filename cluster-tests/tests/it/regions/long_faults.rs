@@ -1,5 +1,6 @@
 //! Tests faults that outlast `raft.lost_after_seconds` or overlap, and what the cluster says of itself meanwhile.
 
+mod failback;
 mod readiness;
 mod recovery_regions;
 mod returning;

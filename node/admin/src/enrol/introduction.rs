@@ -34,7 +34,10 @@ impl IntroducedNodes {
         self.0.write().clear();
     }
 
-    fn add(&self, member: EnrolledMember) {
+    /// Adds the sender of an introduction, which holds the key `spki`.
+    pub(super) fn add(&self, spki: [u8; 32], sender: &Introduction) {
+        let peer_addresses = sender.peer_addresses.iter().take(EnrolledMember::MAX_ADDRESSES).cloned().collect();
+        let member = EnrolledMember { node: sender.node, peer_addresses, spki };
         let mut nodes = self.0.write();
         if nodes.len() < EnrolledMember::MAX || nodes.contains_key(&member.node) {
             nodes.insert(member.node, member);
@@ -101,15 +104,14 @@ impl Enrolment {
         if !is_member {
             return Ok(EnrolAnswer::Unproven);
         }
-        let peer_addresses = sender.peer_addresses.iter().take(EnrolledMember::MAX_ADDRESSES).cloned().collect();
-        nodes.add(EnrolledMember { node, peer_addresses, spki });
+        nodes.add(spki, sender);
         let has_missed_rotation = known.is_some() && view.cluster.trusted().any(|it| it.id > sender.authority);
         let certify = || self.authorities.certify_recorded_key(node, &sender.certificate_request);
         Ok(EnrolAnswer::Introduced(has_missed_rotation.then(certify).transpose()?))
     }
 
     /// The proof names the sender's key, so that nobody else can use it.
-    fn has_cluster_key(&self, spki: [u8; 32], sender: &Introduction) -> bool {
+    pub(super) fn has_cluster_key(&self, spki: [u8; 32], sender: &Introduction) -> bool {
         self.authorities.keyring.decrypt(PURPOSE, &sender.proof).is_ok_and(|named| named.expose() == spki)
     }
 }

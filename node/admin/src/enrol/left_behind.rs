@@ -1,8 +1,8 @@
 //! Tells nodes that a promotion has left them behind, and admits those that the promoted node has never heard of (see
 //! `docs/protocols.md#losing-the-majority`).
 //!
-//! Invariant: a node believes a promotion only if an authority has signed it and a known node presents it. So a stolen
-//! authority key alone cannot stop a cluster.
+//! Invariant: a node believes a promotion only if an authority has signed it, and its presenter is a known node or has
+//! the cluster key. So a stolen authority key alone cannot stop a cluster.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,9 @@ use flotilla_registry::{NodeState, Refusal};
 use flotilla_service::ServiceError;
 use flotilla_state::{ClusterNode, Promotion};
 
-use super::{EnrolAnswer, Enrolment, JoinParams, RETRY_AFTER, Reapplication, RejoinParams, node_with_key, pin};
+use super::{
+    EnrolAnswer, Enrolment, Introduction, JoinParams, RETRY_AFTER, Reapplication, RejoinParams, node_with_key, pin,
+};
 use crate::Authorities;
 
 /// The purpose label with which the keyring encrypts the proof.
@@ -26,11 +28,15 @@ impl Authorities {
         let view = self.view.load();
         let is_known =
             view.cluster.nodes.values().any(|node| node.record.state != NodeState::Removed && has_key(node, presenter));
-        let is_valid = promotion.epoch > view.meta.cluster_epoch && is_known && self.has_signed(promotion);
+        let is_valid = is_known && self.has_ended_epoch(promotion);
         if is_valid {
             self.proposer.left_behind(promotion).await;
         }
         is_valid
+    }
+
+    fn has_ended_epoch(&self, promotion: &Promotion) -> bool {
+        promotion.epoch > self.view.load().meta.cluster_epoch && self.has_signed(promotion)
     }
 
     /// Returns the request with which `node`, which has `key`, asks for the place that `params` describes.
@@ -47,7 +53,7 @@ impl Authorities {
         let own = view.cluster.get(node).cloned().ok_or(Refusal::NoNode(node))?;
         let (weight, dr) = own.member.map_or((1, false), |member| (member.weight, member.dr));
         let params = JoinParams {
-            secret: Bytes::copy_from_slice(&self.host.entropy.bytes::<16>()),
+            secret: Bytes::new(),
             node: params.node,
             name: own.record.name,
             region: own.record.region,
@@ -59,7 +65,14 @@ impl Authorities {
             weight,
             dr,
         };
-        Ok(Reapplication { epoch: view.meta.cluster_epoch, proof: self.keyring.encrypt(PURPOSE, &key.pin()), params })
+        Ok(self.reapplication_with(key, params))
+    }
+
+    /// Like [`Self::reapplication`], for a node that has no state to describe it.
+    pub fn reapplication_with(&self, key: &NodeKey, params: JoinParams) -> Reapplication {
+        let params = JoinParams { secret: Bytes::copy_from_slice(&self.host.entropy.bytes::<16>()), ..params };
+        let epoch = self.view.load().meta.cluster_epoch;
+        Reapplication { epoch, proof: self.keyring.encrypt(PURPOSE, &key.pin()), params }
     }
 }
 
@@ -69,6 +82,36 @@ impl Enrolment {
             true => EnrolAnswer::LeftBehind,
             false => EnrolAnswer::Unproven,
         }
+    }
+
+    /// Handles a notice whose sender holds the key `spki`. If all nodes that this one knew have been replaced since the
+    /// promotion, the sender is its only way back.
+    pub(super) async fn handle_introducing_notice(
+        &self,
+        spki: [u8; 32],
+        sender: &Introduction,
+        promotion: &Promotion,
+    ) -> EnrolAnswer {
+        let (authorities, cluster) = (&self.authorities, self.view().cluster.clone());
+        if cluster.nodes.values().any(|node| node.id() == sender.node || has_key(node, &spki)) {
+            return self.handle_promotion_notice(&spki, promotion).await;
+        }
+        // A key that is being replaced proves nothing, because the rotation may be meant to lock a removed node out.
+        let is_proven = sender.proof.key_id == authorities.keyring.active_key_id()
+            && self.has_cluster_key(spki, sender)
+            && authorities.has_ended_epoch(promotion);
+        let Some(introduced) = self.introduced.get().filter(|_| is_proven) else { return EnrolAnswer::Unproven };
+        // A promoted node stops answering the others, so no stranger can stop a cluster whose members all answer.
+        let misses_a_node = match cluster.present().any(|node| node.id() == promotion.node) {
+            true => authorities.consensus.misses(promotion.node).await,
+            false => cluster.missing().next().is_some() || authorities.consensus.is_isolated(),
+        };
+        if !misses_a_node {
+            return EnrolAnswer::Unproven;
+        }
+        introduced.add(spki, sender);
+        authorities.proposer.left_behind(promotion).await;
+        EnrolAnswer::LeftBehind
     }
 
     /// Needs no proof from the sender, who may have another cluster key. A promotion holds no secret.

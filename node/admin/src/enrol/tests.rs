@@ -523,6 +523,29 @@ async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_se
 }
 
 #[tokio::test]
+async fn an_unknown_sender_of_a_promotion_needs_the_cluster_key_and_a_silent_member() {
+    let (world, other_cluster) = (World::new().await, World::new().await);
+    let (key, introduced) = (NodeKey::generate().unwrap(), IntroducedNodes::default());
+    world.enrolment.list_introductions_in(introduced.clone());
+    let notify = async |keys_of: &World, promotion: Promotion| {
+        let sender = keys_of.authorities.introduction(FOUNDER, &key, vec!["n9.example:7000".into()]).unwrap();
+        let sender = Introduction { node: NodeId(9), ..sender };
+        world.enrol(&EnrolRequest::PromotedAndIntroduce(Box::new(promotion), Box::new(sender)), non_member(&key)).await
+    };
+    let signed = |node| world.authorities.sign(promotion_of(node, 2)).unwrap();
+    for promoted in [FOUNDER, NEWCOMER] {
+        assert_eq!(notify(&world, signed(promoted)).await, EnrolAnswer::Unproven, "all members answer");
+    }
+    world.add_token(b"secret", |token| token).await;
+    admitted(world.join(&NodeKey::generate().unwrap(), b"secret").await);
+    assert_eq!(notify(&other_cluster, signed(NEWCOMER)).await, EnrolAnswer::Unproven);
+    assert_eq!(notify(&world, promotion_of(NEWCOMER, 2)).await, EnrolAnswer::Unproven);
+    assert_eq!((world.consensus.restart_reason(), introduced.get(NodeId(9))), (None, None));
+    assert_eq!(notify(&world, signed(NEWCOMER)).await, EnrolAnswer::LeftBehind);
+    assert_eq!(introduced.get(NodeId(9)).map(|sender| sender.spki), Some(key.pin()));
+}
+
+#[tokio::test]
 async fn the_new_authority_issues_certificates_while_the_old_one_stays_trusted() {
     let world = World::new().await;
     let before = world.authorities.credentials(Bytes::new()).authorities;

@@ -48,10 +48,12 @@ pub enum EnrolRequest {
     /// 0.3.0 does not understand it.
     Introduce(Box<Introduction>),
     /// Asks whether a promotion has ended the sender's epoch. The promoted node tells only the nodes that it knows.
-    /// Release 0.3.0 does not understand this request, nor the next.
+    /// Release 0.3.0 does not understand this request, nor the following ones.
     Inquire { cluster: ClusterId, epoch: Epoch },
     /// Like `Return`, for a sender that joined while the promoted node was away, so that the receiver does not know it.
     Reapply(Box<Reapplication>),
+    /// Like `Promoted`, from a sender that may have joined after the promotion, so that the receiver does not know it.
+    PromotedAndIntroduce(Box<Promotion>, Box<Introduction>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -291,6 +291,11 @@ impl Consensus {
         self.leader_client.peers.call::<HasLeaderContact>(node, &()).await.is_ok()
     }
 
+    /// Returns whether `node` is another node, and does not answer.
+    pub async fn misses(&self, node: NodeId) -> bool {
+        node != self.node && !self.is_answering(node).await
+    }
+
     /// Returns whether this node has halted because the rest of the cluster has other committed entries. It must then
     /// not rejoin, because it may have the only copy of acknowledged changes.
     pub fn is_forked(&self) -> bool {

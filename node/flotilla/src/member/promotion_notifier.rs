@@ -5,16 +5,17 @@
 //! connections, even after the network heals. So the notice is sent through the protocol for joining, which is open to
 //! anyone. It is signed by the cluster's certificate authority.
 //!
-//! Both the current leader and the promoted node send the notice. A lost node accepts it only from a node that it
-//! knows, and it may not know the leader. A node that neither of them knows finds out by asking (see `inquiring`).
+//! Both the current leader and the promoted node send the notice. A lost node may not know the leader, and accepts its
+//! introduction only if both still have the same cluster key. A node that neither of them knows finds out by asking
+//! (see `inquiring`).
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_admin::{EnrolAnswer, EnrolRequest};
+use flotilla_admin::{Authorities, EnrolAnswer, EnrolRequest};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
-use flotilla_peer::{Quic, enrol, fingerprint};
+use flotilla_peer::{EnrolError, FaultKind, Quic, enrol, fingerprint};
 use flotilla_registry::{Member, NodeState};
 use flotilla_runtime::Host;
 use flotilla_state::{ClusterNode, View};
@@ -37,9 +38,10 @@ const CONCURRENT_NOTICES: usize = 16;
 impl MembershipUpkeep {
     /// Spawns a task that periodically contacts the nodes that were declared lost. It tells them that a disaster
     /// recovery has continued the cluster without them, so that they stop accepting changes.
-    pub(crate) fn notify_lost_nodes(&self, port: &PeerPort) {
+    pub(crate) fn notify_lost_nodes(&self, port: &PeerPort, authorities: Authorities) {
         let (host, consensus, quic) = (self.host.clone(), self.consensus.clone(), port.quic().clone());
-        let notifier = PromotionNotifier { host, node: self.node, consensus, quic };
+        let addresses = self.client.addresses.peer.clone();
+        let notifier = PromotionNotifier { host, node: self.node, consensus, quic, authorities, addresses };
         let drain = self.host.tasks.drain();
         self.host.tasks.spawn("promotion notifier", async move {
             let notifying = async {
@@ -61,6 +63,8 @@ struct PromotionNotifier {
     node: NodeId,
     consensus: Arc<Consensus>,
     quic: Arc<Quic>,
+    authorities: Authorities,
+    addresses: Vec<String>,
 }
 
 impl PromotionNotifier {
@@ -70,29 +74,43 @@ impl PromotionNotifier {
         if promotion.node != self.node && !self.consensus.status().is_leader {
             return;
         }
-        let Ok(request) = EnrolRequest::Promoted(Box::new(promotion)).encode() else { return };
+        let own = self.authorities.introduction(self.node, self.quic.identity().key(), self.addresses.clone());
+        let (Ok(own), promotion) = (own, Box::new(promotion)) else { return };
+        let notices =
+            [EnrolRequest::PromotedAndIntroduce(promotion.clone(), Box::new(own)), EnrolRequest::Promoted(promotion)];
+        let [Ok(notice), Ok(older_notice)] = notices.map(|notice| notice.encode()) else { return };
         // A node that may resume was a member after the promotion.
         let is_behind =
             |node: &&ClusterNode| node.record.state == NodeState::Lost && !view.cluster.may_resume(node.id());
         let behind: Vec<&ClusterNode> = view.cluster.nodes.values().filter(is_behind).collect();
         for nodes in behind.chunks(CONCURRENT_NOTICES) {
-            join_all(nodes.iter().map(|node| self.notify(&view, node, &request))).await;
+            join_all(nodes.iter().map(|node| self.notify(&view, node, &notice, &older_notice))).await;
         }
     }
 
-    async fn notify(&self, view: &View, node: &ClusterNode, request: &Bytes) {
+    /// Sends `notice`, or `older_notice` to a release that does not understand it.
+    async fn notify(&self, view: &View, node: &ClusterNode, notice: &Bytes, older_notice: &Bytes) {
         let Some((member, authority)) = contact_details(view, node) else { return };
-        let identity = self.quic.identity();
         let notification = async {
-            match enrol::join(&self.host, &member.peer_addresses, authority, identity.key(), request.clone()).await {
-                // A void rotation changes the authority of the node's certificate, but not its key.
-                Err(_) => enrol::renew(&member.peer_addresses, &[member.spki], &identity, request.clone()).await,
+            match self.send(member, authority, notice).await {
+                Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed => {
+                    self.send(member, authority, older_notice).await
+                }
                 answered => answered,
             }
         };
         let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, notification).await else { return };
         if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
             tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
+        }
+    }
+
+    async fn send(&self, to: &Member, authority: [u8; 32], request: &Bytes) -> Result<Bytes, EnrolError> {
+        let identity = self.quic.identity();
+        match enrol::join(&self.host, &to.peer_addresses, authority, identity.key(), request.clone()).await {
+            answered @ (Ok(_) | Err(EnrolError::Fault { .. })) => answered,
+            // A void rotation changes the authority of the node's certificate, but not its key.
+            Err(_) => enrol::renew(&to.peer_addresses, &[to.spki], &identity, request.clone()).await,
         }
     }
 }

@@ -53,7 +53,7 @@ impl Rejoin {
             && by != self.client.quic.identity().node
         {
             self.stay_out_of_raft(by).await;
-            self.save_if_introduced(by).await;
+            self.save_introduced().await;
         }
         let (mut admission, mut download_log) = (None::<NodeCredentials>, ThrottledLog::new());
         loop {
@@ -106,16 +106,16 @@ impl Rejoin {
         }
     }
 
-    /// Adds the promoted node to the `members` file if this one knows it only from an introduction, which a restart loses.
-    async fn save_if_introduced(&self, promoted: NodeId) {
-        if self.client.introduced.get(promoted).is_none() {
+    /// Adds those nodes to the `members` file that this one knows only from an introduction, which a restart loses.
+    async fn save_introduced(&self) {
+        if self.client.introduced.list().is_empty() {
             return;
         }
         let (host, folder, mut members) = (self.host.clone(), self.folder.clone(), self.client.members());
         members.sort_by_key(|member| member.node);
         members.dedup();
         if let Err(error) = self.host.blocking.run(move || seed_peers::write(&host, &folder, &members)).await {
-            tracing::warn!(error = causes(&error), "failed to save the promoted node's address");
+            tracing::warn!(error = causes(&error), "failed to save the addresses of the promoted cluster");
         }
     }
 

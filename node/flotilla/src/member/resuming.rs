@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use flotilla_admin::EnrolRequest;
+use bytes::Bytes;
+use flotilla_admin::{EnrolRequest, JoinParams, RejoinParams};
 use flotilla_base::causes;
 use flotilla_consensus::ConsensusHealth;
 use flotilla_peer::{EnrolError, FaultKind, PeerRefusal};
@@ -75,11 +76,39 @@ fn needs_contact(renewer: &CredentialRenewer, sees_leader: bool) -> bool {
 }
 
 async fn ask_to_resume(renewer: &CredentialRenewer) -> Result<(), MemberError> {
-    match renewer.enrol(&EnrolRequest::Resume(renewer.client.describe(renewer.node)?)).await {
+    let params = renewer.client.describe(renewer.node)?;
+    let answered = match renewer.client.consensus.view().load().is_founded() {
+        true => renewer.enrol(&EnrolRequest::Resume(params)).await,
+        false => resume_without_state(renewer, *params).await,
+    };
+    match answered {
         // In a cluster with an older release, no lost node may resume.
         Err(MemberError::Enrol(EnrolError::Fault { source, .. })) if source.kind == FaultKind::Malformed => {
             renewer.request_certificate().await
         }
         answered => answered,
     }
+}
+
+/// Asks to resume, and applies again to a promoted node that has missed this node's admission. The id can stay, because
+/// this node has applied nothing under it.
+async fn resume_without_state(renewer: &CredentialRenewer, place: RejoinParams) -> Result<(), MemberError> {
+    let (client, settings, request) =
+        (&renewer.client, &renewer.settings, EnrolRequest::Resume(Box::new(place.clone())));
+    let params = JoinParams {
+        secret: Bytes::new(),
+        node: place.node,
+        name: settings.name.clone(),
+        region: settings.region.clone(),
+        zone: settings.zone.clone(),
+        certificate_request: place.certificate_request,
+        peer_addresses: place.peer_addresses,
+        http_addresses: place.http_addresses,
+        max_level: place.max_level,
+        weight: 1,
+        dr: settings.dr,
+    };
+    let reapplication = renewer.authorities.reapplication_with(client.quic.identity().key(), params);
+    let if_unknown = EnrolRequest::Reapply(Box::new(reapplication));
+    renewer.adopt(client.ask_even_if_unknown(&request, &if_unknown, &client.members()).await?).await
 }

@@ -16,9 +16,10 @@ use tokio::{
 };
 
 use super::{
-    Addresses, EnrolmentClient, MemberError, Rejoin, SeedPeer, founding, inquiring, introducing, resuming, seed_peers,
+    Addresses, EnrolmentClient, MemberError, NodeCredentials, Rejoin, SeedPeer, founding, inquiring, introducing,
+    resuming, seed_peers,
 };
-use crate::{Config, PeerPort};
+use crate::{Config, PeerPort, config::NodeConfig};
 
 /// The pauses between attempts of an operation that is retried indefinitely.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -34,7 +35,8 @@ pub(crate) struct MembershipUpkeep {
     pub(super) node: NodeId,
     pub(super) consensus: Arc<Consensus>,
     folder: PathBuf,
-    client: EnrolmentClient,
+    pub(super) client: EnrolmentClient,
+    settings: NodeConfig,
 }
 
 impl MembershipUpkeep {
@@ -56,7 +58,7 @@ impl MembershipUpkeep {
             configured: [config.cluster.join.as_slice(), &config.cluster.seeds].concat(),
         };
         let (node, folder) = (folder.record.node, folder.path().to_owned());
-        Self { host: host.clone(), node, consensus: consensus.clone(), folder, client }
+        Self { host: host.clone(), node, consensus: consensus.clone(), folder, client, settings: config.node.clone() }
     }
 
     /// Returns the means to rejoin, for the time when the cluster no longer accepts this node's id.
@@ -109,7 +111,7 @@ impl MembershipUpkeep {
     ///
     /// It also brings the node back into contact with its cluster after an absence.
     pub(crate) fn maintain_credentials(&self, port: &PeerPort, authorities: Authorities) {
-        let Self { host, node, consensus, folder, client } = self;
+        let Self { host, node, consensus, folder, client, settings } = self;
         let renewer = CredentialRenewer {
             host: host.clone(),
             node: *node,
@@ -117,6 +119,7 @@ impl MembershipUpkeep {
             quic: port.quic().clone(),
             client: client.clone(),
             authorities,
+            settings: settings.clone(),
             folder: folder.clone(),
             installing: Mutex::new(()),
         };
@@ -158,6 +161,7 @@ pub(super) struct CredentialRenewer {
     quic: Arc<Quic>,
     pub(super) client: EnrolmentClient,
     pub(super) authorities: Authorities,
+    pub(super) settings: NodeConfig,
     folder: PathBuf,
     /// Keeps the file and the port's identity alike when two certificates arrive at once.
     installing: Mutex<()>,
@@ -278,7 +282,10 @@ impl CredentialRenewer {
 
     /// Sends `request` to the other members, and installs the certificate and the list of members that it yields.
     pub(super) async fn enrol(&self, request: &EnrolRequest) -> Result<(), MemberError> {
-        let credentials = self.client.ask(request, &self.client.members()).await?;
+        self.adopt(self.client.ask(request, &self.client.members()).await?).await
+    }
+
+    pub(super) async fn adopt(&self, credentials: NodeCredentials) -> Result<(), MemberError> {
         *self.client.known_peers.write() = credentials.seed_peers;
         self.install(credentials.identity).await
     }
