@@ -152,14 +152,20 @@ impl Reports {
         warnings
     }
 
-    /// Returns a warning for each region that is silent as a whole, because maintenance excuses only single nodes.
+    /// Returns a warning for each region in which several nodes or all are silent. Every clean stop begins a
+    /// maintenance, which therefore excuses only a single node.
     fn stopped_region_warnings(&self, nodes: &[NodeView]) -> Vec<String> {
-        let excused =
-            nodes.iter().filter(|node| node.record.state != NodeState::Draining && self.is_in_maintenance(node));
-        let mut regions = BTreeSet::from_iter(excused.map(|node| &node.record.region));
-        regions.retain(|region| nodes.iter().all(|node| node.suspect || node.record.region != **region));
-        let warning = |region| format!("no node in '{region}' is reachable: that region serves and copies nothing");
-        regions.into_iter().map(warning).collect()
+        let staying = || nodes.iter().filter(|node| node.record.state != NodeState::Draining);
+        let excused = staying().filter(|node| node.suspect && self.is_in_maintenance(node));
+        let warning = |region: &String| {
+            let silent = staying().filter(|node| node.suspect && node.record.region == *region).count();
+            if nodes.iter().all(|node| node.suspect || node.record.region != *region) {
+                return Some(format!("no node in '{region}' is reachable: that region serves and copies nothing"));
+            }
+            (silent > 1)
+                .then(|| format!("{silent} nodes in '{region}' are away at once: some blobs may be out of reach"))
+        };
+        BTreeSet::from_iter(excused.map(|node| &node.record.region)).into_iter().filter_map(warning).collect()
     }
 
     fn is_in_maintenance(&self, node: &NodeView) -> bool {

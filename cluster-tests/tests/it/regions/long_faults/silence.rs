@@ -43,3 +43,13 @@ fn a_drain_warns_of_a_single_vote_although_recovery_nodes_remain() {
     let answer = cluster.aws(0).flotilla("DrainNode", &json!({"node": "n3"}));
     assert!(answer["warnings"].to_string().contains("the only vote"), "{answer}");
 }
+
+#[test]
+fn a_clean_stop_excuses_only_one_node_of_a_region() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "dr", "dr", "dr"]).start();
+    for (node, is_reported) in [(1, false), (2, true)] {
+        assert!(cluster.node_mut(node).terminate().success());
+        wait_for("a suspect", WAIT_TIMEOUT, || listed(&cluster, cluster.name(node))["suspect"] == true);
+        assert_eq!(warnings(&cluster).contains("nodes in 'dr' are away"), is_reported, "{}", warnings(&cluster));
+    }
+}
