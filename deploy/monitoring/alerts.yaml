@@ -159,7 +159,9 @@ groups:
   - name: flotilla-storage
     rules:
       - alert: FlotillaDiskFullOrFailing
-        expr: increase(flotilla_passthrough_total{reason=~"disk_.*"}[10m]) > 0
+        expr: |
+          increase(flotilla_passthrough_total{reason=~"disk_.*"}[10m]) > 0
+            or label_replace(min_over_time(flotilla_storage_disk_failed[2m]) == 1, "reason", "disk_failed", "", "")
         labels:
           severity: warning
         annotations:

@@ -257,6 +257,7 @@ fn a_node_that_cannot_use_its_blob_disk_says_so_and_recovers() {
     let warning = format!("node '{}' is not ready, and other nodes avoid it", cluster.name(2));
     wait_for("the status to warn", WAIT_TIMEOUT, || run(&cluster, &["status"]).1.contains(&warning));
     assert!(!run(&cluster, &["status"]).1.contains("is full"));
+    assert_eq!(cluster.sum("flotilla_storage_disk_failed", &[]), 1.0);
     let image = Image::oci(1803, &[5000, 6000, 7000]);
     push::image(&healthy, APP, "v1", &image);
     pull(&push::root(&cluster, 1), APP, "v1", &image);

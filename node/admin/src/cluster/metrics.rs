@@ -3,6 +3,7 @@ use std::{collections::BTreeMap, fmt};
 use flotilla_runtime::{Clock, Published};
 use flotilla_service::Parts;
 use flotilla_state::View;
+use flotilla_storage::BlobStore;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -25,6 +26,7 @@ pub(crate) fn register_gauges(registry: &mut Registry, parts: &Parts, reports: &
         "Warnings of `flotilla status` about this node's configuration, such as a refused reload",
         reports.config_warning_count.clone(),
     );
+    registry.register_collector(Box::new(DiskGauge(parts.blobs.clone())));
     registry.register_collector(Box::new(StateGauges { clock: parts.host.clock.clone(), view: parts.view.clone() }));
 }
 
@@ -82,5 +84,22 @@ impl Collector for StateGauges {
 impl fmt::Debug for StateGauges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateGauges").finish_non_exhaustive()
+    }
+}
+
+/// Reports a failed disk even on a node that gets no pulls, as one does that is not ready.
+struct DiskGauge(BlobStore);
+
+impl Collector for DiskGauge {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "1 while the blob disk hangs, is read-only or returns errors";
+        let gauge = encoder.encode_descriptor("flotilla_storage_disk_failed", help, None, MetricType::Gauge)?;
+        ConstGauge::new(u64::from(self.0.disk_health().fault().is_some())).encode(gauge)
+    }
+}
+
+impl fmt::Debug for DiskGauge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiskGauge").finish_non_exhaustive()
     }
 }

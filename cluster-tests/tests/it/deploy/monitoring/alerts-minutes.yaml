@@ -276,12 +276,15 @@ tests:
       - {series: 'flotilla_passthrough_total{instance="full", reason="disk_full"}', values: '0 1x15'}
       - {series: 'flotilla_passthrough_total{instance="broken", reason="disk_failed"}', values: '0 1x15'}
       - {series: 'flotilla_passthrough_total{instance="fine", reason="unproven"}', values: '0+1x15'}
+      - {series: 'flotilla_storage_disk_failed{instance="idle"}', values: '1x5 0x10'}
+      - {series: 'flotilla_storage_disk_failed{instance="fine"}', values: '0x15'}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples:
           - {labels: '{alertname="FlotillaDiskFullOrFailing", instance="full"}', value: 1}
           - {labels: '{alertname="FlotillaDiskFullOrFailing", instance="broken"}', value: 1}
+          - {labels: '{alertname="FlotillaDiskFullOrFailing", instance="idle"}', value: 1}
       - {expr: *firing, eval_time: 12m, exp_samples: []}
 
   - name: blobs stay above the high watermark
