@@ -213,7 +213,7 @@ impl MembershipManager {
         }
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
-            MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
+            MembershipStep::StepDown(_) => leader_state.last_hand_over = Some(Instant::now()),
             // Prevent an immediate retry if the hand-over of leadership fails. After this reset, a node must again stay
             // healthy for a while before it can be chosen as the new leader.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
@@ -272,8 +272,7 @@ impl MembershipManager {
         let counts = |node: &&ClusterNode| {
             node.record.state != NodeState::Lost || missing.contains(&node.id()) || group.contains(&node.id())
         };
-        let promoted = view.tables().promotion().ok().flatten().and_then(|promotion| view.cluster.get(promotion.node));
-        let has_failed_over = promoted.is_some_and(ClusterNode::is_marked_for_recovery);
+        let left_by_failover = left_by_failover(view);
         let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
             let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after);
@@ -295,7 +294,7 @@ impl MembershipManager {
                 zone: node.record.zone.clone(),
                 is_home: node.record.region == view.settings.home_region,
                 dr: node.is_marked_for_recovery(),
-                is_left_by_failover: has_failed_over && missing.contains(&id) && !view.cluster.may_resume(id),
+                is_left_by_failover: left_by_failover.contains(&id),
                 must_wait: is_frozen && !is_counted,
                 // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
@@ -351,13 +350,9 @@ impl MembershipManager {
             MembershipStep::SetDesiredVoters { set, base_version } => {
                 return self.propose(Op::DesiredVoters { set, base_version }).await;
             }
-            MembershipStep::StepDown => {
+            MembershipStep::StepDown(successors) | MembershipStep::HandOverTo(successors) => {
                 // The next check shows whether the hand-over worked.
-                self.leader_client.hand_over().await;
-                return;
-            }
-            MembershipStep::HandOverTo(leader_candidates) => {
-                self.leader_client.hand_over_to(&leader_candidates).await;
+                self.leader_client.hand_over_to(&successors).await;
                 return;
             }
             MembershipStep::RaiseLevel(to) => return self.propose(Op::RaiseClusterVersion { to }).await,
@@ -392,6 +387,19 @@ impl MembershipManager {
             Ok(Err(error)) => tracing::info!(error = causes(&error), "a membership change was refused"),
         }
     }
+}
+
+/// Returns the ordinary nodes that the promotion of a recovery node has left behind, and whose names are still free.
+fn left_by_failover(view: &View) -> BTreeSet<NodeId> {
+    let (cluster, promotion) = (&view.cluster, view.tables().promotion().ok().flatten());
+    let failover = promotion.filter(|it| cluster.get(it.node).is_some_and(ClusterNode::is_marked_for_recovery));
+    let Some(failover) = failover else { return BTreeSet::new() };
+    let lost = cluster.missing().filter(|node| !cluster.may_resume(node.id()));
+    let removed_since = cluster.departures.iter().filter(|(_, at)| **at >= failover.at);
+    let removed = removed_since.filter_map(|(node, _)| cluster.get(*node)).filter(|node| {
+        node.record.joined_at < failover.at && cluster.present().all(|other| other.record.name != node.record.name)
+    });
+    lost.chain(removed).filter(|node| !node.is_marked_for_recovery()).map(ClusterNode::id).collect()
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub struct VoterCandidate {
     /// gets the majority, so that it can continue without the other.
     pub home: bool,
     pub dr: bool,
-    /// Whether the promotion of a recovery node has left this node behind.
+    /// Whether the promotion of a recovery node has left this node behind, and it has not returned.
     pub is_left_by_failover: bool,
     pub alive: bool,
     /// Number of log entries that the node lacks, or `None` if unknown.
@@ -114,9 +114,8 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 /// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
 /// two cases:
 /// - No other nodes are left.
-/// - Too few other nodes are ready to vote, and a failover is unfinished. That is so while DR nodes have votes, even if
-///   they are leaving or lost, and while voters are lacking beside a node that the failover has left behind. Lost nodes
-///   raise the number that must be ready.
+/// - Too few other nodes are ready to vote, while DR nodes have votes, even if they are leaving or lost, or
+///   [must stand in](must_stand_in). Lost nodes raise the number that must be ready.
 ///
 /// Without the second case, the first ordinary node to come back would replace three DR voters. With only one voter,
 /// the cluster could not survive another failure.
@@ -127,11 +126,22 @@ fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTree
     let replacements = others().filter(|node| node.alive && current.contains(&node.node) || node.is_ready()).count();
     let expected = nodes.values().filter(|node| !node.dr && node.disposition != NodeDisposition::Leaving).count();
     let enough = round_down_to_odd(current.len().max(expected)).min(MIN_FAULT_TOLERANT_VOTERS);
-    // Replacing a machine can take the last DR voter away, so the votes alone cannot tell.
-    let kept =
-        nodes.values().filter(|node| current.contains(&node.node) && node.disposition != NodeDisposition::Leaving);
-    let must_vote_again = kept.count() < enough && nodes.values().any(|node| node.is_left_by_failover && !node.dr);
-    others().next().is_none() || (does_vote || must_vote_again) && replacements < enough
+    others().next().is_none() || does_vote && replacements < enough || must_stand_in(nodes, current, replacements)
+}
+
+/// Returns whether DR nodes must make up for nodes that a failover has left behind, even if those were removed since.
+/// Replacing a machine can take the last DR voter away, so the votes alone cannot tell. `ready` is the number of other
+/// nodes that can vote.
+fn must_stand_in(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>, ready: usize) -> bool {
+    let has_three = |counts: &dyn Fn(&VoterCandidate) -> bool| {
+        nodes.values().filter(|node| counts(node)).count() >= MIN_FAULT_TOLERANT_VOTERS
+    };
+    let is_leaving = |node: &VoterCandidate| node.disposition == NodeDisposition::Leaving;
+    ready < MIN_FAULT_TOLERANT_VOTERS
+        && nodes.values().any(|node| node.is_left_by_failover && !node.dr)
+        && has_three(&|node| !node.dr && (node.is_left_by_failover || !is_leaving(node)))
+        && has_three(&|node| node.disposition == NodeDisposition::Staying)
+        && !has_three(&|node| current.contains(&node.node) && !is_leaving(node))
 }
 
 /// Returns the largest odd number up to `n`, or 0 for 0.

@@ -62,8 +62,9 @@ pub(crate) enum MembershipStep {
     MarkLost(NodeId),
     /// Record the desired voters in the state.
     SetDesiredVoters { set: BTreeSet<NodeId>, base_version: u64 },
-    /// Hand over leadership, because this node is about to lose its vote, or has lost it.
-    StepDown,
+    /// Hand over leadership, because this node is about to lose its vote, or has lost it. The successor must be one of
+    /// these nodes, which keep theirs. Otherwise two leaving voters could hand over to each other for ever.
+    StepDown(BTreeSet<NodeId>),
     /// Hand over leadership to one of these nodes, which are better placed to lead.
     HandOverTo(BTreeSet<NodeId>),
     /// Change the voters to this set.
@@ -112,9 +113,10 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
         }
         if can_change(snapshot, voters, &target) {
             let loses_vote = voters.contains(&snapshot.own) && !target.contains(&snapshot.own);
-            // Only a voter can take over, so a sole voter hands over after the change.
-            return Some(if loses_vote && voters.len() > 1 && snapshot.may_hand_over {
-                MembershipStep::StepDown
+            // Only a voter can take over. If none stays, this node hands over after the change.
+            let successors = voters & &target;
+            return Some(if loses_vote && !successors.is_empty() && snapshot.may_hand_over {
+                MembershipStep::StepDown(successors)
             } else {
                 MembershipStep::ChangeVoters(target)
             });
@@ -128,7 +130,7 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     }
     // Raft lets a leader without a vote go on leading, and its drain would never end.
     if !voters.contains(&snapshot.own) && snapshot.may_hand_over {
-        return Some(MembershipStep::StepDown);
+        return Some(MembershipStep::StepDown(voters.clone()));
     }
     // Activate a joining node only when none of the steps above is needed. Activation may be refused, and trying it
     // first would then block those steps.
@@ -150,7 +152,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
 fn candidates(snapshot: &MembershipSnapshot) -> Vec<VoterCandidate> {
     // A lost or joining node gets no vote, but keeps one that it has. A removed voter tells who may succeed it.
     let has_vote = |node: &NodeInfo| snapshot.voters.iter().any(|voters| voters.contains(&node.node));
-    let takes_part = |node: &&NodeInfo| node.state != NodeState::Removed || node.dr && has_vote(node);
+    let takes_part =
+        |node: &&NodeInfo| node.state != NodeState::Removed || node.dr && has_vote(node) || node.is_left_by_failover;
     let candidate = |node: &NodeInfo| VoterCandidate {
         node: node.node,
         region: node.region.clone(),
@@ -323,9 +326,21 @@ mod tests {
         let mut drains = picture(&[1, 2, 3], (1..=4).map(node).collect());
         drains.nodes[0].state = NodeState::Draining;
         drains.desired.set = ids(&[2, 3, 4]);
-        assert_eq!(plan(&drains), Some(MembershipStep::StepDown));
+        assert_eq!(plan(&drains), Some(MembershipStep::StepDown(ids(&[2, 3]))));
         drains.may_hand_over = false;
         assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[2, 3, 4]))));
+    }
+
+    #[test]
+    fn a_draining_leader_hands_over_only_to_a_voter_that_stays() {
+        let mut drains = picture(&[1, 2, 3, 4, 5], (1..=5).map(node).collect());
+        drains.nodes[..2].iter_mut().for_each(|node| node.state = NodeState::Draining);
+        drains.desired.set = ids(&[3, 4, 5]);
+        assert_eq!(plan(&drains), Some(MembershipStep::StepDown(ids(&[3, 4, 5]))));
+        drains.voters = vec![ids(&[1, 2, 6])];
+        drains.nodes.push(NodeInfo { state: NodeState::Draining, ..node(6) });
+        drains.group.insert(NodeId(6));
+        assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[3, 4, 5]))));
     }
 
     #[test]
@@ -334,7 +349,7 @@ mod tests {
         drains.desired.set = ids(&[2]);
         assert_eq!(plan(&drains), Some(MembershipStep::ChangeVoters(ids(&[2]))));
         drains.voters = vec![ids(&[2])];
-        assert_eq!(plan(&drains), Some(MembershipStep::StepDown));
+        assert_eq!(plan(&drains), Some(MembershipStep::StepDown(ids(&[2]))));
         drains.may_hand_over = false;
         assert_eq!(plan(&drains), None, "a failed hand-over must not be repeated at once");
     }

@@ -160,6 +160,11 @@ fn recovery_nodes_vote_again_after_a_replacement_while_a_failover_has_left_nodes
         let absent = VoterCandidate { is_left_by_failover, ..with_disposition(node(3, "c"), NodeDisposition::Lost) };
         assert_eq!(converged_voters(&[node(1, "a"), node(2, "b"), absent, dr.clone()], set(&[1])), set(expected));
     }
+    let removed =
+        |id| VoterCandidate { is_left_by_failover: true, ..with_disposition(node(id, "c"), NodeDisposition::Leaving) };
+    let nodes = [node(1, "a"), removed(2), removed(3), dr.clone(), VoterCandidate { node: NodeId(5), ..dr.clone() }];
+    assert_eq!(converged_voters(&nodes, set(&[1])), set(&[1, 4, 5]));
+    assert_eq!(converged_voters(&nodes[..4], set(&[4])), set(&[1]), "two nodes cannot make three voters");
     let absent = VoterCandidate { is_left_by_failover: true, ..with_disposition(node(5, "c"), NodeDisposition::Lost) };
     let nodes = [node(1, "a"), node(2, "b"), VoterCandidate { alive: false, ..node(3, "c") }, dr, absent];
     assert_eq!(converged_voters(&nodes, set(&[1, 2, 3])), set(&[1, 2, 3]), "the other nodes have taken over");

@@ -31,14 +31,14 @@ fn remove(cluster: &Cluster, asked: usize, name: &str) {
 }
 
 #[test]
-fn three_nodes_vote_again_after_a_replacement_while_a_home_node_is_still_away() {
+fn three_nodes_vote_again_after_a_replacement_although_a_home_node_has_never_returned() {
     let mut cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "dr", "home"]).start();
     (0..3).for_each(|node| cluster.kill(node));
     promote_one_of(&cluster, &[3]);
     [0, 1].into_iter().for_each(|node| cluster.restart(node));
     wait_for_voters(&cluster, 3, 3);
     cluster.kill(1);
-    remove(&cluster, 3, "n2");
+    ["n2", "n3"].into_iter().for_each(|name| remove(&cluster, 3, name));
     wait_for_voters(&cluster, 3, 1);
     let token = token(&cluster, 3);
     let _replacement = cluster.newcomer(&token).1.start();
