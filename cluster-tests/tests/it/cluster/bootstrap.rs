@@ -340,6 +340,16 @@ fn an_empty_node_without_the_mark_does_not_replace_a_recovery_node() {
 }
 
 #[test]
+fn an_empty_recovery_node_does_not_replace_a_voter() {
+    let mut fleet = Fleet::new(3);
+    (0..3).for_each(|node| fleet.start(node));
+    fleet.wait_for_one_cluster(&[0, 1, 2]);
+    fleet.lose_volume(2);
+    fleet.start_with(2, &[("FLOTILLA_NODE_DR", "true")]);
+    fleet.wait_for_log(2, "node.dr, which the voter");
+}
+
+#[test]
 fn only_an_operator_gives_up_a_recovery_node_for_which_changes_wait() {
     for setting in ["--sync", "--fence=600s"] {
         let mut fleet = Fleet::new(2);

@@ -173,6 +173,7 @@ impl Nodes {
     /// - `Refused(NodeNameTaken)` if that member answers, is in another region, where it may only be cut off, or is a
     ///   recovery node for which changes wait.
     /// - `Refused(BadSetting)` if only that member is a recovery node, because only an operator ends a recovery region.
+    ///   Likewise if a recovery node would replace an ordinary voter, whose vote it cannot take.
     /// - `Unavailable` if too few voters would remain reachable.
     pub(crate) async fn free_name(
         &self,
@@ -192,6 +193,9 @@ impl Nodes {
         }
         if !dr && old.member.as_ref().is_some_and(|member| member.dr) {
             return Err(Refusal::BadSetting("node.dr, which the node that has this name had set".into()).into());
+        }
+        if dr && !old.is_marked_for_recovery() && self.membership().voters.contains(&node) {
+            return Err(Refusal::BadSetting("node.dr, which the voter that has this name had not set".into()).into());
         }
         let old = self.node_view(node)?;
         if is_waited_for(&self.view.load(), &self.all(), &old) {
