@@ -21,6 +21,12 @@ fn pusher(node: &Client) -> Client {
     node.clone().with("User-Agent", "skopeo/1.16.0")
 }
 
+/// Returns the status of the request with which containerd decides whether to push `image`.
+fn containerd_lookup(cluster: &Cluster, node: usize, tag: &str, image: &Image) -> u16 {
+    let client = push::signed_in(cluster.node(node).client(), &cluster.aws(node));
+    client.with("Accept", &format!("{}, */*", image.media_type)).head(&manifest_path(APP, tag)).status
+}
+
 fn on_top_of(base: &Image, seed: u64) -> Image {
     Image::of_layers(seed, base.layers().to_vec())
 }
@@ -78,11 +84,8 @@ fn a_push_relies_only_on_blobs_that_can_be_read_and_brings_them_to_its_region() 
     let delete = in_app(json!({"imageIds": [{"imageTag": "deleted"}]}));
     change_and_wait(&cluster, 0, |aws| aws.ecr("BatchDeleteImage", &delete));
 
-    let containerd = |node: &Client| {
-        let accept = format!("{}, */*", shared.media_type);
-        node.request("HEAD", &manifest_path(APP, "shared"), &[("Accept", &accept)], b"").status
-    };
-    assert_eq!([&remote, &home].map(containerd), [200, 404], "containerd would skip its push to the second region");
+    let skips = |node| containerd_lookup(&cluster, node, "shared", &shared);
+    assert_eq!([1, 0].map(skips), [200, 404], "containerd would skip its push to the second region");
 
     let [early, late] = [on_top_of(&shared, 5906), on_top_of(&base, 5907)];
     for image in [&early, &late] {
@@ -185,4 +188,15 @@ fn an_index_over_cached_images_is_acknowledged_only_with_their_layers_and_keeps_
     });
     assert_eq!(node.get(&blob_path(cached, &kept.children[0].layers()[0])).status, 200);
     assert_ne!(push::manifest(&node, cached, "other", &evicted).status, 201);
+}
+
+#[test]
+fn a_node_without_a_majority_lets_no_push_be_skipped() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2));
+    let image = Image::oci(5920, &[900]);
+    push::image(&push::root(&cluster, 1), APP, "latest", &image);
+    assert_eq!(containerd_lookup(&cluster, 1, "latest", &image), 200);
+    cluster.kill(0);
+    assert_eq!(containerd_lookup(&cluster, 1, "latest", &image), 503, "the majority may have moved the tag");
+    pull(&push::root(&cluster, 1), APP, "latest", &image);
 }

@@ -42,7 +42,8 @@ impl Pull {
     /// Looks up a manifest.
     ///
     /// # Errors
-    /// As [`Pull::manifest`], with the exceptions that [`Lookup`] names. `Apart` if a push could not be acknowledged now.
+    /// As [`Pull::manifest`], with the exceptions that [`Lookup`] names. `Apart` or `Unavailable` if a push could not be
+    /// acknowledged now.
     pub async fn look_up_manifest(
         &self,
         permit: Permit<'_>,
@@ -50,11 +51,17 @@ impl Pull {
         reference: &Reference,
         lookup: Lookup,
     ) -> Result<ServedManifest, ServiceError> {
+        let applied = self.context.view.load().applied;
         let found = self.find_manifest(permit, target, reference, lookup).await?;
-        // The client will skip its push and report success, although the earlier one may not have been acknowledged.
-        if lookup == Lookup::Push {
-            self.context.proposer.confirm_survival().await?;
+        if lookup != Lookup::Push {
+            return Ok(found);
         }
+        // The client will skip its push and report success. So the answer must be current, and the earlier push must
+        // have been acknowledged.
+        self.context.proposer.barrier().await?;
+        let has_changed = self.context.view.load().applied != applied;
+        let found = if has_changed { self.find_manifest(permit, target, reference, lookup).await? } else { found };
+        self.context.proposer.confirm_survival().await?;
         Ok(found)
     }
 
