@@ -84,25 +84,29 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     let (aws, far) = (cluster.aws(2), push::root(&cluster, 2));
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
     aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
-    let sign = |seed| {
+    let sign = |node, seed| {
         let image = Image::oci(seed, &[100]);
-        wait_for("a push", WAIT_TIMEOUT, || push::try_image(&far, APP, image.digest(), &image));
+        wait_for("a push", WAIT_TIMEOUT, || push::try_image(&push::root(&cluster, node), APP, image.digest(), &image));
         settled(&aws, image.digest());
         let signature = referrers(&far, image.digest()).remove(0);
         far.get(&manifest_path(APP, signature["digest"].as_str().unwrap())).json()
     };
     let files = |node: usize, blob: &Value| {
-        let hex = blob["digest"].as_str().unwrap().trim_start_matches("sha256:").to_owned();
-        let all = files_below(&cluster.node(node).folder().join("blobs")).into_iter();
-        Vec::from_iter(all.filter(|file| file.ends_with(&hex)))
+        let name = blob["digest"].as_str().unwrap().replace(':', "-");
+        let all = files_below(&cluster.node(node).folder().join("blobs/sealed")).into_iter();
+        Vec::from_iter(all.filter(|file| file.ends_with(&name)))
     };
-    let first = sign(1);
+    let first = sign(2, 1);
     wait_for("the signature to reach the image's region", WAIT_TIMEOUT, || {
         (0..3).all(|node| [&first["config"], &first["layers"][0]].iter().all(|blob| !files(node, blob).is_empty()))
     });
 
+    sign(0, 3);
+    let pushed_twice = sign(2, 3);
+    assert!(!files(2, &pushed_twice["layers"][0]).is_empty(), "a signature must follow its image to a second region");
+
     (0..3).flat_map(|node| files(node, &first["config"])).for_each(|file| fs::remove_file(file).unwrap());
-    let second = sign(2);
+    let second = sign(2, 2);
     assert_eq!(second["config"], first["config"]);
     assert_eq!(far.get(&format!("/v2/{APP}/blobs/{}", second["config"]["digest"].as_str().unwrap())).status, 200);
 }

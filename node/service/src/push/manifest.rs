@@ -184,6 +184,7 @@ impl Push {
                 if stored()?.is_some_and(|it| it.provenance == Provenance::Pushed) => {}
             secured => secured?,
         }
+        Box::pin(self.bring_signatures(repository, incarnation, (digest, &manifest))).await?;
         self.sync_blobs(repository, &manifest).await?;
         let (media_type, subject) =
             (manifest.media_type.clone(), manifest.subject.as_ref().map(|subject| subject.digest));

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotilla_base::{ByteLen, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Digest, Manifest, Name, Walk};
 use flotilla_transfer::Availability;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
@@ -18,6 +18,8 @@ const MAX_CONCURRENT_COPIES: usize = 4;
 const COPY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Bytes per second.
 const SLOWEST_RATE: ByteLen = ByteLen::mib(1);
+/// How long a manifest waits for the copies of its signatures.
+const SIGNATURES_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A linked blob that lacks copies, or that this region does not keep yet.
@@ -54,7 +56,7 @@ impl Push {
             // The leader may know more, and would accept what this node has not checked.
             self.proposer.barrier().await?;
         }
-        let unsecured = self.unsecured_blobs(repository, manifest).await?;
+        let unsecured = self.unsecured_blobs(repository, self.servable.blobs_of(repository, manifest).await?).await?;
         if unsecured.is_empty() {
             return Ok(());
         }
@@ -84,9 +86,39 @@ impl Push {
         Ok(is_known)
     }
 
-    async fn unsecured_blobs(&self, repository: &Name, manifest: &Manifest) -> Result<Vec<Unsecured>, StoreError> {
+    /// Makes this region keep the managed signatures of an image that is pushed again, and of its children. No client
+    /// would push them. The image does not depend on them, so a failure is only logged.
+    pub(super) async fn bring_signatures(
+        &self,
+        repository: &Name,
+        incarnation: u64,
+        (digest, manifest): (Digest, &Manifest),
+    ) -> Result<(), StoreError> {
+        let mut signatures = Vec::new();
+        for image in manifest.child_digests().chain([digest]) {
+            signatures.extend(self.view.load().tables().managed_signatures(repository, &image)?);
+        }
+        if signatures.is_empty() {
+            return Ok(());
+        }
+        let blobs = Vec::from_iter(self.servable.blobs_below(repository, Walk::new(signatures)).await?);
+        let unsecured = self.unsecured_blobs(repository, blobs).await?;
+        let copy = async {
+            for blobs in unsecured.chunks(MAX_CONCURRENT_COPIES) {
+                let readable = blobs.iter().filter(|blob| blob.is_readable);
+                try_join_all(readable.map(|blob| self.copy_here(repository, incarnation, blob))).await?;
+            }
+            Ok::<_, ServiceError>(())
+        };
+        if !matches!(timeout(SIGNATURES_TIMEOUT, copy).await, Ok(Ok(()))) {
+            tracing::warn!(%repository, %digest, "failed to copy an image's signatures to this region");
+        }
+        Ok(())
+    }
+
+    async fn unsecured_blobs(&self, repository: &Name, blobs: Vec<Digest>) -> Result<Vec<Unsecured>, StoreError> {
         let (mut digests, mut lens) = (Vec::new(), Vec::new());
-        for digest in self.servable.blobs_of(repository, manifest).await? {
+        for digest in blobs {
             if let Some(link) = self.view.load().tables().link(repository, &digest)? {
                 digests.push(digest);
                 lens.push(link.size);

@@ -137,7 +137,11 @@ impl Servable {
     }
 
     /// Returns the blobs of those `images` that were pushed, even if they are deleted now, and of their children.
-    async fn blobs_below(&self, repository: &Name, mut images: Walk) -> Result<BTreeSet<Digest>, StoreError> {
+    pub(crate) async fn blobs_below(
+        &self,
+        repository: &Name,
+        mut images: Walk,
+    ) -> Result<BTreeSet<Digest>, StoreError> {
         let (mut blobs, mut visited) = (BTreeSet::new(), 0);
         while let Some(digest) = images.next() {
             visited += 1;
