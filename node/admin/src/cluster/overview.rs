@@ -155,10 +155,10 @@ impl Reports {
     /// Returns a warning for each region in which several nodes or all are silent. Every clean stop begins a
     /// maintenance, which therefore excuses only a single node.
     fn stopped_region_warnings(&self, nodes: &[NodeView]) -> Vec<String> {
-        let staying = || nodes.iter().filter(|node| node.record.state != NodeState::Draining);
-        let excused = staying().filter(|node| node.suspect && self.is_in_maintenance(node));
+        let needed = || nodes.iter().filter(|node| !node.drained);
+        let excused = needed().filter(|node| node.suspect && self.is_in_maintenance(node));
         let warning = |region: &String| {
-            let silent = staying().filter(|node| node.suspect && node.record.region == *region).count();
+            let silent = needed().filter(|node| node.suspect && node.record.region == *region).count();
             if nodes.iter().all(|node| node.suspect || node.record.region != *region) {
                 return Some(format!("no node in '{region}' is reachable: that region serves and copies nothing"));
             }

@@ -46,10 +46,19 @@ fn a_drain_warns_of_a_single_vote_although_recovery_nodes_remain() {
 
 #[test]
 fn a_clean_stop_excuses_only_one_node_of_a_region() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "dr", "dr", "dr"]).start();
+    let mut cluster = Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr", "dr"]).start();
+    for _ in 0..3 {
+        let token = cluster.token(&json!({}));
+        let recovery = cluster.newcomer(&token).1.start();
+        cluster.adopt(recovery);
+    }
+    wait_for("active nodes", WAIT_TIMEOUT, || (1..4).all(|at| listed(&cluster, cluster.name(at))["state"] == "ACTIVE"));
     for (node, is_reported) in [(1, false), (2, true)] {
         assert!(cluster.node_mut(node).terminate().success());
         wait_for("a suspect", WAIT_TIMEOUT, || listed(&cluster, cluster.name(node))["suspect"] == true);
         assert_eq!(warnings(&cluster).contains("nodes in 'dr' are away"), is_reported, "{}", warnings(&cluster));
     }
+    // This drain waits for the other stopped node.
+    cluster.aws(0).flotilla("DrainNode", &json!({"node": "n2"}));
+    assert!(warnings(&cluster).contains("2 nodes in 'dr' are away"), "{}", warnings(&cluster));
 }
