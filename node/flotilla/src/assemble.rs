@@ -319,7 +319,8 @@ pub async fn assemble(
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());
-            foreign_seeds::watch(host, &config.cluster.seeds, file, consensus.view(), &admin.reports);
+            let seeds = [config.cluster.seeds.as_slice(), &config.cluster.join].concat();
+            foreign_seeds::watch(host, &seeds, file, consensus.view(), &admin.reports);
         }
         admin.enrolment.list_introductions_in(port.introduced());
         port.quic().set_enrol_handler(admin.enrolment.clone());

@@ -305,6 +305,11 @@ fn status_warns_of_a_seed_that_belongs_to_another_cluster() {
     let expected = format!("the seed localhost:{}, which belongs to another cluster", fleet.nodes[0].peer.port());
     wait_for("the warning", WAIT_TIMEOUT, || warnings().contains(&expected));
     assert_eq!(warnings().matches("another cluster").count(), 1);
+
+    fleet.kill(0);
+    let [own, other] = [0, 1].map(|index| fleet.nodes[index].peer.to_string());
+    fleet.start_with(0, &[("FLOTILLA_CLUSTER_SEEDS", &own), ("FLOTILLA_CLUSTER_JOIN", &other)]);
+    fleet.wait_for_log(0, &format!("{other}, which belongs to another cluster"));
 }
 
 #[test]

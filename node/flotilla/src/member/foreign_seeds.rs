@@ -1,5 +1,6 @@
 //! Warns of a seed that belongs to another cluster. Restoring or initialising two seeds makes two clusters, each of
-//! which looks healthy, and a load balancer then mixes their answers.
+//! which looks healthy, and a load balancer then mixes their answers. So do empty seeds that reach no node in
+//! `cluster.join`, whose addresses therefore count as seeds here.
 
 use std::{
     collections::BTreeMap,
