@@ -80,10 +80,19 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
 
 #[test]
 fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
-    let cluster = Builder::new(crate::FLOTILLA, 3).regions(&["home", "home", "far"]).start();
+    let builder = Builder::new(crate::FLOTILLA, 3).regions(&["home", "home", "far"]);
+    let cluster = builder.config("[replication]\nbandwidth = 16384").start();
     let (aws, far) = (cluster.aws(2), push::root(&cluster, 2));
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
     aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
+    // This image keeps the region's replication queue busy for longer than the test may take.
+    let to = json!([{"region": "far", "registryId": "000000000000"}]);
+    let rule = json!({"destinations": to, "repositoryFilters": [{"filter": "big", "filterType": "PREFIX_MATCH"}]});
+    aws.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [rule]}}));
+    aws.ecr("CreateRepository", &json!({"repositoryName": "big"}));
+    wait_for("a push", WAIT_TIMEOUT, || {
+        push::try_image(&push::root(&cluster, 0), "big", "v1", &Image::oci(9, &[4 << 20]))
+    });
     let sign = |node, seed| {
         let image = Image::oci(seed, &[100]);
         wait_for("a push", WAIT_TIMEOUT, || push::try_image(&push::root(&cluster, node), APP, image.digest(), &image));

@@ -2,11 +2,11 @@
 
 mod cosign_tags;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
-use flotilla_oci::{Algorithm, Descriptor, Digest, Name};
+use flotilla_oci::{Algorithm, Descriptor, Digest, Name, Walk};
 use flotilla_registry::{
     Refusal,
     document::{DocumentId, DocumentType, SigningProfile},
@@ -15,6 +15,7 @@ use flotilla_runtime::ByteStream;
 use flotilla_state::{FinishSigning, Op, SigningFailure, SigningRecord, SigningState};
 use flotilla_transfer::Availability;
 use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use super::{
     Push,
@@ -22,6 +23,9 @@ use super::{
     owner::{UploadRequest, UploadStep},
 };
 use crate::{Permit, Profiles, ServiceError, servable::wait_for_dr_sync, signing_profiles::SignError};
+
+/// How long signing waits for the regions of an image to take its signatures.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The manifests of one profile's signatures with their digests, or the lasting reason why there are none.
 type Signed = Result<Vec<(Digest, Bytes)>, SigningFailure>;
@@ -71,6 +75,11 @@ impl ManagedSigning {
         for record in records.iter().filter(|record| record.state == SigningState::Waiting) {
             outcome = self.finish(repository, stored.incarnation, &subject, record).await.and(outcome);
         }
+        // The image may be in another region than this node, and must not lose its signatures with this one.
+        let signatures = self.push.view.load().tables().managed_signatures(repository, digest)?;
+        let blobs = self.push.servable.blobs_below(repository, Walk::new(signatures)).await?;
+        let copies = blobs.into_iter().map(|blob| self.push.owner.transfer.copy_to_other_homes(blob));
+        let _repaired_later = timeout(COPY_TIMEOUT, join_all(copies)).await;
         outcome
     }
 

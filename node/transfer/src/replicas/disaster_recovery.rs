@@ -1,5 +1,6 @@
 //! Copies pushed blobs to the disaster recovery regions before the push is acknowledged, if `dr.sync` is set. Without
-//! that setting, those regions copy the blobs on their own some time later.
+//! that setting, those regions copy the blobs on their own some time later. A blob that a node has made for other
+//! regions is copied there in the same way.
 
 use std::time::Duration;
 
@@ -78,6 +79,20 @@ impl Transfer {
             }
         }
         true
+    }
+
+    /// Copies a small blob to its homes in other regions, ahead of their replication queues. A region that does not
+    /// take it fetches it later. Cancel safe.
+    pub async fn copy_to_other_homes(&self, digest: Digest) {
+        let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
+        let Ok(Some(record)) = cluster.view.load().tables().blob(&digest) else { return };
+        let regions = Vec::from_iter(record.homes.iter().filter(|home| *home != cluster.region(&nodes.map)));
+        let Some(len) = record.size.filter(|_| !regions.is_empty()) else { return };
+        let mut holders = self.survey(&[digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
+        holders.extend(self.holds(&digest).await.unwrap_or(false).then_some(cluster.node));
+        let copy = |region: &String| RegionCopy { region: region.clone(), digest, len, holders: holders.clone() };
+        let copies = Vec::from_iter(regions.into_iter().map(copy));
+        join_all(copies.iter().map(|copy| self.copy_to_region(copy))).await;
     }
 
     /// Waits until this node is in a recovery region, and has had no room for a copy. With `dr.sync` that refuses the
