@@ -81,7 +81,7 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
 #[test]
 fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     let builder = Builder::new(crate::FLOTILLA, 3).regions(&["home", "home", "far"]);
-    let cluster = builder.config("[replication]\nbandwidth = 16384").start();
+    let cluster = builder.config("[replication]\nbandwidth = 65536").start();
     let (aws, far) = (cluster.aws(2), push::root(&cluster, 2));
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
     aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
@@ -91,7 +91,7 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     aws.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": [rule]}}));
     aws.ecr("CreateRepository", &json!({"repositoryName": "big"}));
     wait_for("a push", WAIT_TIMEOUT, || {
-        push::try_image(&push::root(&cluster, 0), "big", "v1", &Image::oci(9, &[4 << 20]))
+        push::try_image(&push::root(&cluster, 0), "big", "v1", &Image::oci(9, &[16 << 20]))
     });
     let sign = |node, seed| {
         let image = Image::oci(seed, &[100]);
