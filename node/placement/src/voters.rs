@@ -137,11 +137,12 @@ fn must_stand_in(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<N
         nodes.values().filter(|node| counts(node)).count() >= MIN_FAULT_TOLERANT_VOTERS
     };
     let is_leaving = |node: &VoterCandidate| node.disposition == NodeDisposition::Leaving;
-    ready < MIN_FAULT_TOLERANT_VOTERS
-        && nodes.values().any(|node| node.is_left_by_failover && !node.dr)
-        && has_three(&|node| !node.dr && (node.is_left_by_failover || !is_leaving(node)))
-        && has_three(&|node| node.disposition == NodeDisposition::Staying)
-        && !has_three(&|node| current.contains(&node.node) && !is_leaving(node))
+    let misses_nodes = nodes.values().any(|node| node.is_left_by_failover && !node.dr);
+    let had_three_voters = has_three(&|node| !node.dr && (node.is_left_by_failover || !is_leaving(node)));
+    let keeps_three_voters = has_three(&|node| current.contains(&node.node) && !is_leaving(node));
+    let lacks_voters = had_three_voters && !keeps_three_voters && ready < MIN_FAULT_TOLERANT_VOTERS;
+    let can_have_three_voters = has_three(&|node| node.disposition == NodeDisposition::Staying);
+    misses_nodes && lacks_voters && can_have_three_voters
 }
 
 /// Returns the largest odd number up to `n`, or 0 for 0.
