@@ -1,7 +1,7 @@
 //! Judges whether all is well. The console and the command line both show this one list, so they cannot disagree.
 
 use flotilla_aws::flotilla::{
-    BackupStatus, ClusterNode, Concern, ConcernTopic, DescribeReplicationInput, GetStatusOutput, NodeState,
+    BackupStatus, ClusterNode, Concern, ConcernTopic, DescribeReplicationInput, GetStatusOutput, NodeRole, NodeState,
     ReplicatedRegion, UpstreamContact, UpstreamStatus,
 };
 use flotilla_base::{ByteLen, count};
@@ -87,12 +87,19 @@ fn disk(node: &ClusterNode) -> Option<String> {
         .then(|| format!("node '{name}' has little or no room left: its blobs take {used} of a possible {max}"))
 }
 
-fn shared_zone(nodes: &[ClusterNode]) -> Option<String> {
-    let [first, _, ..] = nodes else { return None };
+/// Leaves out the regions without a voter, such as a recovery region, because they cannot continue by themselves.
+fn shared_zone(all: &[ClusterNode]) -> Option<String> {
+    let voters = || all.iter().filter(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
+    let has_voter = |region: &str| voters().any(|voter| voter.region == region);
+    let nodes = Vec::from_iter(all.iter().filter(|node| has_voter(&node.region)));
+    let [first, _, ..] = nodes[..] else { return None };
     let is_shared = nodes.iter().all(|node| (&node.region, &node.zone) == (&first.region, &first.zone));
     is_shared.then(|| {
+        let place = if nodes.len() < all.len() { format!(" of {}", first.region) } else { String::new() };
         let (nodes, zone) = (nodes.len(), &first.zone);
-        format!("all {nodes} nodes are in zone '{zone}', and may fail together: add nodes with another `node.zone`")
+        format!(
+            "all {nodes} nodes{place} are in zone '{zone}', and may fail together: add nodes with another `node.zone`"
+        )
     })
 }
 
@@ -167,8 +174,9 @@ mod tests {
     fn each_risk_of_a_healthy_looking_cluster_is_named_once() {
         let node = |zone: &str| {
             let report = json!({"ready": true, "storage": {"usedBytes": 900, "maxBytes": 1_000}});
-            json!({"region": "eu", "zone": zone, "state": "ACTIVE", "report": report})
+            json!({"region": "eu", "zone": zone, "state": "ACTIVE", "role": "VOTER", "report": report})
         };
+        let far = |role: &str| json!({"region": "far", "role": role, "maintenanceUntil": 11.0 * DAY});
         let well = json!({
             "nodes": [node("a"), node("b")], "counts": {"repositories": 1}, "backups": {"lastGoodAt": 3.0 * DAY},
             "cluster": {}, "warnings": [],
@@ -184,6 +192,8 @@ mod tests {
             ("/nodes/1/report/storage", json!({"usedBytes": 0, "maxBytes": 0}), Some(Disks)),
             ("/nodes/1/zone", json!("a"), Some(Zones)),
             ("/nodes", json!([node("a")]), None),
+            ("/nodes", json!([node("a"), node("a"), far("LEARNER")]), Some(Zones)),
+            ("/nodes", json!([node("a"), node("a"), far("VOTER")]), None),
             ("/backups", json!({}), Some(Backups)),
             ("/backups", json!({"everySeconds": 60}), Some(Backups)),
             ("/backups/lastGoodAt", json!(DAY), Some(Backups)),
