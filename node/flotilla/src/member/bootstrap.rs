@@ -116,7 +116,8 @@ pub(super) async fn run(
             Ok(EnrolAnswer::Refused(refusal)) => causes(&MemberError::refused(refusal)),
             Ok(_) => MemberError::Unproven.to_string(),
             Err(MemberError::Enrol(EnrolError::Fault { source, .. })) if source.kind == FaultKind::Busy => {
-                format!("{address} cannot reach a majority of the voters; if they are lost, promote a survivor")
+                let cause = &source.message;
+                format!("{address} accepts no changes ({cause}); promote a survivor only if most voters are lost")
             }
             Err(error) => causes(&error),
         };

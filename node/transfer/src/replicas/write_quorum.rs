@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_placement::RingNode;
@@ -300,7 +300,7 @@ impl Transfer {
                 Ok(false) => StoreOutcome::Failed,
                 Err(error) if error.is_disk_full() => StoreOutcome::Full,
                 Err(error) => {
-                    tracing::info!(%digest, %error, "failed to store a copy of a blob on this node");
+                    tracing::info!(%digest, error = causes(&error), "failed to store a copy of a blob on this node");
                     StoreOutcome::Failed
                 }
             };
@@ -309,7 +309,8 @@ impl Transfer {
             Ok(Answer { head: true, .. }) => StoreOutcome::Stored,
             Ok(_) => StoreOutcome::Failed,
             Err(error) => {
-                tracing::info!(%node, %digest, %error, "failed to store a copy of a blob on another node");
+                let cause = causes(&error);
+                tracing::info!(%node, %digest, error = cause, "failed to store a copy of a blob on another node");
                 match error.fault() {
                     Some(FaultKind::Full) => StoreOutcome::Full,
                     Some(_) => StoreOutcome::Failed,
