@@ -132,6 +132,10 @@ impl Replicas {
             Ok(None) => false,
             Err(error) => {
                 self.metrics.failures.inc();
+                // The first attempt may only have come before an eviction.
+                if failures > 0 && matches!(&error, RunError::Transfer(error) if error.is_disk_full()) {
+                    self.found_no_room.notify_one();
+                }
                 tracing::debug!(%digest, error = causes(&error), "failed to copy a blob");
                 false
             }

@@ -62,6 +62,8 @@ pub struct Replicas {
     progress: Published<RepairProgress>,
     wake: Notify,
     pub(crate) wake_immediate: Notify,
+    /// Signals that a blob which this node must keep did not fit on its disk.
+    pub(crate) found_no_room: Notify,
     pub(super) spare_room: Arc<Mutex<SpareRoom>>,
     pub(crate) wake_cross_region: Notify,
     /// Whether the last pass of the cross-region repair found no room for a durable blob.
@@ -95,6 +97,7 @@ impl Replicas {
             progress,
             wake: Notify::new(),
             wake_immediate: Notify::new(),
+            found_no_room: Notify::new(),
             spare_room: Arc::default(),
             wake_cross_region: Notify::new(),
             lacks_room_for_throttled: AtomicBool::new(false),
@@ -157,7 +160,10 @@ impl Replicas {
                 // Only a run reports a lack of room. With work left, the next one comes soon anyway.
                 () = async {
                     tokio::time::sleep(INITIAL_RETRY).await;
-                    self.transfer.wait_for_refused_recovery_copy().await;
+                    tokio::select! {
+                        () = self.transfer.wait_for_refused_recovery_copy() => {}
+                        () = self.found_no_room.notified() => {}
+                    }
                 }, if tries == 0 => true,
                 moved = view.wait_until(has_changed) => match moved {
                     Some(_) => false,

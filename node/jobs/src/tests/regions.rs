@@ -147,6 +147,19 @@ async fn a_recovery_region_counts_the_blobs_that_it_has_missed_as_lacking_copies
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_without_room_for_a_pushed_blob_says_so_before_its_next_periodic_run() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.set_capacity(N2, ByteLen(5 * LEN));
+    fleet.join(N2).await;
+    fleet.wait_until_settled().await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    fleet.add_durable_blobs(N1, 10).await;
+    let mut progress = fleet.node(N2).job.progress();
+    let reported = progress.wait_until(|progress| progress.phase == RepairPhase::DiskFull);
+    tokio::time::timeout(Duration::from_secs(60), reported).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_bandwidth_limit_does_not_hide_that_a_recovery_node_is_full() {
     let (fleet, late) = with_late_recovery_node(10).await;
     tokio::time::sleep(Duration::from_secs(200)).await;
