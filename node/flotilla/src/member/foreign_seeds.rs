@@ -48,15 +48,23 @@ impl SeedCheck {
         let _ = self.view.clone().wait_until(|view| view.cluster.trusted().next().is_some()).await;
         let mut job = Periodic::begin(&self.host, "seed_check", Period::of(INTERVAL));
         loop {
+            let (ring, mut has_warned) = (self.view.load().cluster.map.epoch(), false);
             match self.warnings().await {
                 Ok(warnings) => {
+                    has_warned = !warnings.is_empty();
                     warnings.iter().for_each(|warning| tracing::warn!("this node {warning}"));
                     self.reports.set_seed_warnings(warnings);
                     job.succeeded();
                 }
                 Err(error) => tracing::warn!(error = causes(&error), "failed to check the seeds"),
             }
-            sleep(INTERVAL).await;
+            // A seed that was left behind may have an authority of its own until it has rejoined.
+            let mut view = self.view.clone();
+            let rejoined = view.wait_until(|view| has_warned && view.cluster.map.epoch() != ring);
+            tokio::select! {
+                Some(_) = rejoined => {}
+                () = sleep(INTERVAL) => {}
+            }
         }
     }
 
