@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
-use flotilla_peer::{ClusterAuthority, IdentityError, IssuedCertificate, is_signed};
+use flotilla_peer::{ClusterAuthority, IdentityError, IssuedCertificate};
 use flotilla_registry::Refusal;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{Proposer, ServiceError};
@@ -130,21 +130,11 @@ impl Authorities {
         Ok(self.credentials(issued.certificate))
     }
 
-    /// Signs the announcement that one node has taken over the cluster after a disaster. Uses the key of the newest
-    /// certificate authority, so that all members can verify the signature.
+    /// Signs a promotion with the newest authority, because nodes up to 0.3.0 believe no other.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
         let (authority, opened) = self.decrypt_newest()?;
         let signature = opened.sign(&promotion.message()).map_err(ServiceError::Authority)?;
         Ok(Promotion { authority, signature, ..promotion })
-    }
-
-    /// Returns whether `promotion`, a notice that a node has taken over the cluster, is genuine. It must name this
-    /// cluster, and be signed by one of its authorities. A retired one counts, because the node may have missed that.
-    pub(crate) fn has_signed(&self, promotion: &Promotion) -> bool {
-        let view = self.view.load();
-        let signer = view.cluster.authorities.iter().find(|authority| authority.id == promotion.authority);
-        view.meta.cluster == Some(promotion.cluster)
-            && signer.is_some_and(|signer| is_signed(&signer.certificate, &promotion.message(), &promotion.signature))
     }
 
     fn decrypt_newest(&self) -> Result<(u64, ClusterAuthority), ServiceError> {

@@ -206,7 +206,7 @@ impl Consensus {
     }
 
     /// Stops this node from acknowledging changes, because another node has taken over the cluster without it. The
-    /// caller must have verified the signature of `promotion`, which announces the takeover.
+    /// caller must have authenticated the node that presents `promotion`.
     ///
     /// # Errors
     /// `Disk` if this cannot be saved to disk. The node still stops acknowledging changes, but only until it restarts.

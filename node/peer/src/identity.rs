@@ -17,7 +17,7 @@ mod trust;
 
 pub use authority::{ClusterAuthority, IssuedCertificate};
 pub use bootstrap::BootstrapSecret;
-pub use certificate::{fingerprint, is_signed, request_pin, spki_pin};
+pub use certificate::{fingerprint, request_pin, spki_pin};
 use flotilla_runtime::Host;
 pub use key::NodeKey;
 pub use node::NodeIdentity;

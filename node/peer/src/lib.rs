@@ -43,7 +43,7 @@ pub use error::{Fault, FaultKind, PeerError};
 pub use health::{Health, HealthSample, MAX_PAUSES, PeerHealth};
 pub use identity::{
     BootstrapSecret, ClusterAuthority, IDENTITY_FOLDER, IdentityError, IssuedCertificate, NodeIdentity, NodeKey,
-    ServerAuthority, ServerCertificate, certificate_pem, fingerprint, is_signed, request_pin, spki_pin,
+    ServerAuthority, ServerCertificate, certificate_pem, fingerprint, request_pin, spki_pin,
 };
 #[cfg(any(test, feature = "test-support"))]
 pub use memory_network::MemoryNetwork;

@@ -1,8 +1,9 @@
 //! Tells nodes that a promotion has left them behind, and admits those that the promoted node has never heard of (see
 //! `docs/protocols.md#losing-the-majority`).
 //!
-//! Invariant: a node believes a promotion only if an authority has signed it, and its presenter is a known node or has
-//! the cluster key. So a stolen authority key alone cannot stop a cluster.
+//! Invariant: a node believes a promotion only if its presenter is a known node or has the cluster key. So a stolen
+//! authority key alone cannot stop a cluster. The signature adds nothing, since such a presenter has full access, and a
+//! node that was away cannot know the authorities that were created meanwhile.
 
 use std::net::SocketAddr;
 
@@ -36,7 +37,8 @@ impl Authorities {
     }
 
     fn has_ended_epoch(&self, promotion: &Promotion) -> bool {
-        promotion.epoch > self.view.load().meta.cluster_epoch && self.has_signed(promotion)
+        let view = self.view.load();
+        view.meta.cluster == Some(promotion.cluster) && promotion.epoch > view.meta.cluster_epoch
     }
 
     /// Returns the request with which `node`, which has `key`, asks for the place that `params` describes.

@@ -495,18 +495,19 @@ fn promotion_of(node: NodeId, epoch: u64) -> Promotion {
 
 /// A node that learns of a later epoch acknowledges no further changes (invariant 15).
 #[tokio::test]
-async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_sender() {
+async fn a_promotion_notice_needs_a_later_epoch_of_this_cluster_and_a_known_sender() {
     let world = World::new().await;
     let key = NodeKey::generate().unwrap();
     let promotion = |epoch| promotion_of(NEWCOMER, epoch);
     let signed = |epoch| world.authorities.sign(promotion(epoch)).unwrap();
-    let forged = Promotion { last: LogIndex(2), ..signed(2) };
+    let foreign = Promotion { cluster: ClusterId(2), ..signed(2) };
     let known = ProvenIdentity { node: None, spki: world.node(FOUNDER).member.unwrap().spki };
-    for void in [promotion(2), forged, signed(1)] {
+    for void in [foreign, signed(1)] {
         let request = EnrolRequest::Promoted(Box::new(void));
         assert_eq!(world.enrol(&request, known).await, EnrolAnswer::Unproven);
     }
-    let request = EnrolRequest::Promoted(Box::new(signed(2)));
+    // The promoted side has created an authority of which this node has never heard.
+    let request = EnrolRequest::Promoted(Box::new(Promotion { authority: 3, ..signed(2) }));
     assert_eq!(
         world.enrol(&request, non_member(&key)).await,
         EnrolAnswer::Unproven,
@@ -539,7 +540,7 @@ async fn an_unknown_sender_of_a_promotion_needs_the_cluster_key_and_a_silent_mem
     world.add_token(b"secret", |token| token).await;
     admitted(world.join(&NodeKey::generate().unwrap(), b"secret").await);
     assert_eq!(notify(&other_cluster, signed(NEWCOMER)).await, EnrolAnswer::Unproven);
-    assert_eq!(notify(&world, promotion_of(NEWCOMER, 2)).await, EnrolAnswer::Unproven);
+    assert_eq!(notify(&world, promotion_of(NEWCOMER, 1)).await, EnrolAnswer::Unproven);
     assert_eq!((world.consensus.restart_reason(), introduced.get(NodeId(9))), (None, None));
     assert_eq!(notify(&world, signed(NEWCOMER)).await, EnrolAnswer::LeftBehind);
     assert_eq!(introduced.get(NodeId(9)).map(|sender| sender.spki), Some(key.pin()));

@@ -92,7 +92,7 @@ impl ClusterAuthority {
         certificate::fingerprint(&self.certificate)
     }
 
-    /// Signs `message`. [`is_signed`](super::is_signed) verifies the signature against the authority's certificate.
+    /// Signs `message` with the key of the authority's certificate.
     ///
     /// # Errors
     /// [`IdentityError::Make`] if the cryptography library fails to sign.

@@ -5,7 +5,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use flotilla_base::{ClusterId, NodeId};
 use rcgen::{CertificateSigningRequestParams, PublicKeyData};
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
-use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert};
+use webpki::EndEntityCert;
 
 use super::IdentityError;
 
@@ -57,13 +57,6 @@ pub fn request_pin(request: &[u8]) -> Result<[u8; 32], IdentityError> {
 pub(super) fn parse_request(request: &[u8]) -> Result<CertificateSigningRequestParams, IdentityError> {
     CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
         .map_err(IdentityError::Request)
-}
-
-/// Returns whether the certificate's key signed `message`. The certificate's issuer and expiry are not checked.
-pub fn is_signed(certificate: &[u8], message: &[u8], signature: &[u8]) -> bool {
-    let der = CertificateDer::from(certificate);
-    let Ok(parsed) = EndEntityCert::try_from(&der) else { return false };
-    ALL_VERIFICATION_ALGS.iter().any(|algorithm| parsed.verify_signature(*algorithm, message, signature).is_ok())
 }
 
 /// Returns the SHA-256 of an entire certificate. A join token uses this to identify an authority.

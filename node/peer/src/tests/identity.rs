@@ -5,7 +5,7 @@ use flotilla_base::{ClusterId, NodeId, Secret, Timestamp};
 use flotilla_runtime::{Disk as _, Fault, Host, MemoryDisk, RealDisk};
 
 use super::fixtures::{CLUSTER, issue_identity};
-use crate::{ClusterAuthority, IdentityError, NodeIdentity, NodeKey, fingerprint, is_signed, request_pin, spki_pin};
+use crate::{ClusterAuthority, IdentityError, NodeIdentity, NodeKey, fingerprint, request_pin, spki_pin};
 
 const NOW: Timestamp = Timestamp(1_800_000_000_123);
 
@@ -40,12 +40,14 @@ fn an_authority_that_was_stored_issues_as_before() {
 fn a_signature_is_valid_only_for_its_message_and_authority() {
     let (one, two) = (authority(1), authority(2));
     let signature = one.sign(b"so it is").unwrap();
+    let is_signed = |certificate: &[u8], message: &[u8], signature: &[u8]| {
+        let der = rustls_pki_types::CertificateDer::from(certificate);
+        let parsed = webpki::EndEntityCert::try_from(&der).unwrap();
+        webpki::ALL_VERIFICATION_ALGS.iter().any(|it| parsed.verify_signature(*it, message, signature).is_ok())
+    };
     assert!(is_signed(one.certificate(), b"so it is", &signature));
     assert!(!is_signed(one.certificate(), b"so it was", &signature));
     assert!(!is_signed(two.certificate(), b"so it is", &signature));
-    assert!(
-        !is_signed(b"nonsense", b"so it is", &signature) && !is_signed(one.certificate(), b"so it is", b"nonsense")
-    );
 }
 
 #[test]

@@ -23,8 +23,8 @@ pub struct Promotion {
     pub last_made: (u64, NodeId),
     /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,
-    /// The id of the certificate authority that signed [`Promotion::message`]. A node that trusts this authority can
-    /// verify the promotion, whoever sends it.
+    /// The id of the certificate authority that signed [`Promotion::message`]. Only nodes up to 0.3.0 verify the
+    /// signature.
     pub authority: u64,
     /// The signature, in ASN.1.
     pub signature: Bytes,
