@@ -2,10 +2,9 @@ use std::{net::IpAddr, sync::Arc};
 
 use flotilla_base::RequestId;
 use flotilla_registry::{access::PrincipalArn, document::Requester};
-use flotilla_state::IdempotencyKey;
 use flotilla_upstream::Priority;
 
-use crate::SignedIn;
+use crate::{RetryKey, SignedIn};
 
 /// The authenticated caller of a request, as established by the API layer.
 #[derive(Clone, Debug)]
@@ -23,7 +22,7 @@ pub struct Caller {
     /// for requests to the OCI API (`/v2`).
     pub region: Option<String>,
     /// Identifies this call across its retries, so that a retry does not repeat the change.
-    pub idempotency: Option<IdempotencyKey>,
+    pub idempotency: Option<RetryKey>,
     /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,
 }

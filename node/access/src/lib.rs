@@ -13,6 +13,7 @@ mod log_mark;
 mod log_search;
 mod parts;
 mod proposer;
+mod retry_key;
 
 pub use access::{
     ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, Authorizer, CREATE, ConsoleForms, ConsoleSessions,
@@ -39,3 +40,4 @@ pub use log_mark::{mark_log_closed, mark_log_open};
 pub use log_search::{Answered, LogPosition, Unanswered, ask_nodes, departed_nodes, searched_nodes};
 pub use parts::AccessParts;
 pub use proposer::Proposer;
+pub use retry_key::RetryKey;

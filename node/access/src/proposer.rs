@@ -47,8 +47,15 @@ impl Proposer {
     }
 
     /// Proposes a change on behalf of a caller. Returns once it is committed and applied on this node.
+    ///
+    /// The call's first change carries its [key](crate::RetryKey), so a retry of the call gets that change's outcome.
     pub async fn propose(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
-        self.propose_with_key(permit, permit.caller().idempotency.clone(), op).await
+        let retry = permit.retry_key().filter(|retry| retry.take());
+        let outcome = self.propose_with_key(permit, retry.map(|retry| retry.key().clone()), op).await;
+        if let (Some(retry), Err(_)) = (retry, &outcome) {
+            retry.give_back();
+        }
+        outcome
     }
 
     async fn propose_with_key(
@@ -74,8 +81,8 @@ impl Proposer {
     ///   the log.
     /// - The call generates a secret. With a key, a retry would succeed and return a new secret that was never stored.
     ///   Without one, the retry fails with a conflict.
-    /// - The call proposes several changes. They would all have the same key, so the later ones would be mistaken for
-    ///   retries of the first.
+    /// - The call proposes several changes, and its retry may begin with a later one. That would be mistaken for the
+    ///   first.
     pub async fn propose_without_key(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
         self.propose_with_key(permit, None, op).await
     }

@@ -181,6 +181,16 @@ fn an_index_over_cached_images_is_acknowledged_only_with_their_layers_and_keeps_
     let [kept, evicted] = [kept, evicted].map(|image| Image::index(vec![image]));
     wait_for("the push of an index", WAIT_TIMEOUT, || push::manifest(&node, cached, "own", &kept).status == 201);
 
+    // One call of an SDK makes three changes here, and none may pass for a retry of another.
+    let index = Image::index(Vec::from([5922, 5923].map(|seed| Image::oci(seed, &[1000]))));
+    for child in &index.children {
+        hub.put("library/app", "part", child);
+        pull(&node, cached, child.digest(), child);
+    }
+    let text = String::from_utf8(index.manifest.bytes().to_vec()).unwrap();
+    cluster.aws(0).ecr("PutImage", &json!({"repositoryName": cached, "imageManifest": text, "imageTag": "pinned"}));
+    assert_eq!(node.get(&manifest_path(cached, "pinned")).text(), text);
+
     hub.off();
     wait_for("the eviction", WAIT_TIMEOUT, || {
         cluster.node(0).run(&["cache", "evict", "--to", "0%"]);

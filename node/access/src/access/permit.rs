@@ -2,7 +2,7 @@
 
 use flotilla_registry::access::{Action, Resource};
 
-use crate::Caller;
+use crate::{Caller, RetryKey};
 
 /// Proof that a caller was authorized to perform an action.
 #[derive(Clone, Copy, Debug)]
@@ -10,11 +10,12 @@ pub struct Permit<'a> {
     caller: &'a Caller,
     action: Action,
     resource: Option<&'a Resource>,
+    retry_key: Option<&'a RetryKey>,
 }
 
 impl<'a> Permit<'a> {
     pub(super) fn new(caller: &'a Caller, action: Action) -> Self {
-        Self { caller, action, resource: None }
+        Self { caller, action, resource: None, retry_key: caller.idempotency.as_ref() }
     }
 
     pub(super) fn on(self, resource: &'a Resource) -> Self {
@@ -38,6 +39,17 @@ impl<'a> Permit<'a> {
     /// several readings.
     pub fn resource(&self) -> Option<&'a Resource> {
         self.resource
+    }
+
+    /// Returns the permit for changes that only prepare the call's own. A retry may skip them, so they must leave it
+    /// the key.
+    #[must_use]
+    pub fn for_preparation(self) -> Self {
+        Self { retry_key: None, ..self }
+    }
+
+    pub(crate) fn retry_key(&self) -> Option<&'a RetryKey> {
+        self.retry_key
     }
 
     /// Copies the permit, for work that continues in a task of its own.

@@ -7,7 +7,7 @@ use flotilla_aws::{ErrorCode, sigv4};
 use flotilla_base::Secret;
 use flotilla_registry::access::PrincipalArn;
 use flotilla_server::{AppState, RequestContext};
-use flotilla_service::{Caller, ServiceError, SignInError, SignInFailure, SignedIn};
+use flotilla_service::{Caller, RetryKey, ServiceError, SignInError, SignInFailure, SignedIn};
 use flotilla_state::IdempotencyKey;
 use http::{HeaderMap, request};
 
@@ -78,7 +78,7 @@ impl Signer {
             access_key: Some(claim.access_key_id),
             session_policy: session.as_ref().and_then(|session| session.session_policy()),
             region: Some(claim.scope.region),
-            idempotency: idempotency_key(&head.headers, row.name, body),
+            idempotency: idempotency_key(&head.headers, row.name, body).map(RetryKey::new),
             session,
             ..context.caller(principal)
         })

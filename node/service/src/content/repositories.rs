@@ -139,7 +139,8 @@ impl Repositories {
         incarnation: u64,
     ) -> Result<Repository, ServiceError> {
         let caller = permit.caller();
-        let is_retry = self.view.load().has_outcome(&caller.principal, caller.idempotency.as_ref())?;
+        let key = caller.idempotency.as_ref().map(crate::RetryKey::key);
+        let is_retry = self.view.load().has_outcome(&caller.principal, key)?;
         if !is_retry {
             self.empty(name, incarnation).await?;
         }

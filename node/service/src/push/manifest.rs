@@ -113,6 +113,7 @@ impl Push {
                 self.proposer.barrier().await?;
             }
             for image in self.cached_below(repository, &manifest, &new.bytes).await? {
+                let permit = permit.for_preparation();
                 Box::pin(self.store_one_manifest(permit, repository, image.parse()?, image, arrival.clone())).await?;
             }
         }

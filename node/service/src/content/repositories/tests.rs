@@ -14,7 +14,7 @@ use futures_util::{
 
 use super::*;
 use crate::{
-    Caller, Services, ServicesConfig,
+    Caller, RetryKey, Services, ServicesConfig,
     test_machine::{ACCOUNT, NetworkedMachine},
 };
 
@@ -101,12 +101,26 @@ async fn a_deletion_spares_a_repository_that_is_recreated_between_its_read_and_i
 async fn a_retried_deletion_gets_its_first_outcome_and_spares_a_new_repository() {
     let (_machine, services) = start().await;
     let key = IdempotencyKey { invocation: "1".into(), operation: "DeleteRepository".into(), body: [0; 32] };
-    let (repositories, name, caller) = (&services.repositories, name(), Caller { idempotency: Some(key), ..root() });
-    let delete = || repositories.delete(Permit::for_test(&caller, DELETE), &name, true);
+    let (repositories, name) = (&services.repositories, name());
+    let delete = async || {
+        let caller = Caller { idempotency: Some(RetryKey::new(key.clone())), ..root() };
+        repositories.delete(Permit::for_test(&caller, DELETE), &name, true).await
+    };
     create(repositories, 1, 1).await;
     let deleted = delete().await.unwrap();
     assert_eq!(delete().await.unwrap(), deleted);
     create(repositories, 2, MANY).await;
     assert_eq!(delete().await.unwrap(), deleted);
     assert_eq!(images(repositories), MANY);
+}
+
+#[tokio::test]
+async fn no_change_of_a_call_passes_for_a_retry_of_another() {
+    let (_machine, services) = start().await;
+    let key = IdempotencyKey { invocation: "1".into(), operation: "PutImage".into(), body: [0; 32] };
+    let (repositories, caller) = (&services.repositories, Caller { idempotency: Some(RetryKey::new(key)), ..root() });
+    for op in [creation(), push(1, 0), push(1, 1)] {
+        repositories.proposer.propose(Permit::for_test(&caller, DELETE), op).await.unwrap();
+    }
+    assert_eq!(images(repositories), 2);
 }

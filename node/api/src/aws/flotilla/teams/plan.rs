@@ -63,7 +63,7 @@ pub(super) async fn read<O: Operation>(call: Call<'_>, input: &O::Input) -> Resu
 }
 
 async fn send(call: Call<'_>, service: Service, operation: &str, input: &[u8]) -> Result<Vec<u8>, AwsError> {
-    // With the request's idempotency key, every change after the first would be taken for a retry of the first.
+    // A retry plans only what is still missing, so its first change is not the one that had the request's key.
     let caller = Caller { idempotency: None, ..call.permit.caller().clone() };
     aws::call(call.app, call.context, &caller, service, operation, input).await
 }
