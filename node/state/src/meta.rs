@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 36;
+pub const MAX_LEVEL: u16 = 37;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -294,6 +294,11 @@ impl Meta {
     /// Whether images are queued for a recovery region whose nodes are all lost.
     pub(crate) fn queues_for_lost_regions(&self) -> bool {
         self.level >= 36
+    }
+
+    /// Whether a push can have an image signed again because its signatures cannot be read.
+    pub fn renews_signatures(&self) -> bool {
+        self.level >= 37
     }
 
     /// Returns the image that an attachment's tag names. Below level 19, a tag for a SHA-512 digest is an ordinary one.

@@ -59,13 +59,25 @@ pub enum SigningFailure {
     SignatureDeleted,
 }
 
-/// The findings of the node that received a push to a repository with signing rules.
+/// The findings of the node that received a push to a repository with signing rules. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SigningRequest {
     /// The manifest only describes other images, and is never signed.
     Metadata,
     /// The pusher's permission for each profile that the node knew.
     Judged(Vec<SigningPermission>),
+    /// Like `Judged`, for an image with managed signatures whose blobs no reachable node has. Needs level 37.
+    Renewing { permissions: Vec<SigningPermission>, unreadable: Vec<Digest> },
+}
+
+impl SigningRequest {
+    /// Returns the first level that can apply the request.
+    pub(crate) fn level(&self) -> u16 {
+        match self {
+            Self::Metadata | Self::Judged(_) => 16,
+            Self::Renewing { .. } => 37,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ use crate::{
 
 /// The highest levels that the old binary and the current binary support.
 const OLD_LEVEL: u64 = 5;
-const NEW_LEVEL: u64 = 36;
+const NEW_LEVEL: u64 = 37;
 
 /// Starts three nodes that run the old binary.
 fn start_old_cluster(image: &Image, upgrade_after_seconds: u64) -> (Upstream, Cluster) {

@@ -117,7 +117,28 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     (0..3).flat_map(|node| files(node, &first["config"])).for_each(|file| fs::remove_file(file).unwrap());
     let second = sign(2, 2);
     assert_eq!(second["config"], first["config"]);
-    assert_eq!(far.get(&format!("/v2/{APP}/blobs/{}", second["config"]["digest"].as_str().unwrap())).status, 200);
+    let is_served =
+        |blob: &Value| far.get(&format!("/v2/{APP}/blobs/{}", blob["digest"].as_str().unwrap())).status == 200;
+    assert!(is_served(&second["config"]));
+
+    // The signatures are lost, as with their region. The image's next push must make it pass a gate again.
+    let image = Image::oci(2, &[100]);
+    let envelopes = || {
+        let manifest = |it: &Value| far.get(&manifest_path(APP, it["digest"].as_str().unwrap())).json();
+        Vec::from_iter(referrers(&far, image.digest()).iter().map(|it| manifest(it)["layers"][0].take()))
+    };
+    let lost = envelopes();
+    wait_for("all copies of the signatures", WAIT_TIMEOUT, || {
+        (0..3).all(|node| lost.iter().all(|blob| !files(node, blob).is_empty()))
+    });
+    for (node, blob) in (0..3).flat_map(|node| lost.iter().map(move |blob| (node, blob))) {
+        files(node, blob).into_iter().for_each(|file| fs::remove_file(file).unwrap());
+    }
+    for _ in 0..2 {
+        sign(2, 2);
+        let renewed = Vec::from_iter(envelopes().into_iter().filter(|blob| !lost.contains(blob)));
+        assert!(renewed.len() == 2 && renewed.iter().all(is_served), "{renewed:?}");
+    }
 }
 
 #[test]

@@ -185,7 +185,7 @@ impl Push {
                 if stored()?.is_some_and(|it| it.provenance == Provenance::Pushed) => {}
             secured => secured?,
         }
-        Box::pin(self.bring_signatures(repository, incarnation, (digest, &manifest))).await?;
+        let unreadable = Box::pin(self.bring_signatures(repository, incarnation, (digest, &manifest))).await?;
         self.sync_blobs(repository, &manifest).await?;
         let (media_type, subject) =
             (manifest.media_type.clone(), manifest.subject.as_ref().map(|subject| subject.digest));
@@ -202,7 +202,7 @@ impl Push {
         let tags = if tags.is_empty() { vec![None] } else { tags.into_iter().map(Some).collect() };
         for tag in tags {
             push.tag = tag;
-            let (was_known, has_tag) = self.put_image(permit, &mut push, &bytes, arrival.as_ref()).await?;
+            let (was_known, has_tag) = self.put_image(permit, &mut push, &bytes, arrival.as_ref(), &unreadable).await?;
             known &= was_known;
             skipped_tags.extend(push.tag.take().filter(|_| !has_tag));
         }
@@ -232,6 +232,7 @@ impl Push {
         push: &mut PushImage,
         bytes: &Bytes,
         arrival: Option<&(Arrival, ManifestNote)>,
+        unreadable_signatures: &[Digest],
     ) -> Result<(bool, bool), ServiceError> {
         let fits = bytes.len() as u64 <= PART_LIMIT.0;
         let mut staged = fits || self.view.load().tables().manifest(&push.digest)?.is_some();
@@ -252,7 +253,7 @@ impl Push {
                     }
                 }
                 (Some((arrival, _)), push) => Op::ReceiveImage { push, arrival: Box::new(arrival.clone()) },
-                (None, push) => match self.signing_request(permit.caller(), &push, bytes)? {
+                (None, push) => match self.signing_request(permit.caller(), &push, bytes, unreadable_signatures)? {
                     Some(request) => Op::PushImageToSign { push, request },
                     None => Op::PushImage(push),
                 },

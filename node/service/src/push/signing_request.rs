@@ -2,7 +2,7 @@
 //! session may have ended by then.
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::Manifest;
+use flotilla_oci::{Digest, Manifest};
 use flotilla_registry::document::{Signing, SigningProfile};
 use flotilla_state::{PushImage, SigningPermission, SigningRequest, SigningState};
 
@@ -16,6 +16,7 @@ impl Push {
         caller: &Caller,
         push: &PushImage,
         bytes: &[u8],
+        unreadable_signatures: &[Digest],
     ) -> Result<Option<SigningRequest>, StoreError> {
         let view = self.view.load();
         let rules = view.documents.only::<Signing>().filter(|_| view.meta.signs_images());
@@ -41,7 +42,10 @@ impl Push {
                 is_allowed,
             });
         }
-        Ok(Some(SigningRequest::Judged(permissions)))
+        Ok(Some(match unreadable_signatures.is_empty() || !view.meta.renews_signatures() {
+            true => SigningRequest::Judged(permissions),
+            false => SigningRequest::Renewing { permissions, unreadable: unreadable_signatures.to_vec() },
+        }))
     }
 
     /// Logs the failed signings of an image that was just pushed, because the pusher's client does not see them.

@@ -88,18 +88,20 @@ impl Push {
 
     /// Makes this region keep the managed signatures of an image that is pushed again, and of its children. No client
     /// would push them. The image does not depend on them, so a failure is only logged.
+    ///
+    /// Returns those of the image's own signatures that cannot be read, which the push must have made again.
     pub(super) async fn bring_signatures(
         &self,
         repository: &Name,
         incarnation: u64,
         (digest, manifest): (Digest, &Manifest),
-    ) -> Result<(), StoreError> {
+    ) -> Result<Vec<Digest>, StoreError> {
         let mut signatures = Vec::new();
         for image in manifest.child_digests().chain([digest]) {
             signatures.extend(self.view.load().tables().managed_signatures(repository, &image)?);
         }
         if signatures.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let blobs = Vec::from_iter(self.servable.blobs_below(repository, Walk::new(signatures)).await?);
         let unsecured = self.unsecured_blobs(repository, blobs).await?;
@@ -113,7 +115,14 @@ impl Push {
         if !matches!(timeout(SIGNATURES_TIMEOUT, copy).await, Ok(Ok(()))) {
             tracing::warn!(%repository, %digest, "failed to copy an image's signatures to this region");
         }
-        Ok(())
+        let (records, mut unreadable) = (self.view.load().tables().signing_statuses(repository, &digest)?, Vec::new());
+        for signature in records.into_iter().flat_map(|record| record.signatures) {
+            let own = self.servable.blobs_below(repository, Walk::new([signature])).await?;
+            if unsecured.iter().any(|blob| !blob.is_readable && own.contains(&blob.digest)) {
+                unreadable.push(signature);
+            }
+        }
+        Ok(unreadable)
     }
 
     async fn unsecured_blobs(&self, repository: &Name, blobs: Vec<Digest>) -> Result<Vec<Unsecured>, StoreError> {

@@ -38,14 +38,18 @@ impl Applier<'_, '_> {
         let wanted: Vec<_> = match request {
             None if !arns.is_empty() => return Err(Refusal::Moved.into()),
             None | Some(SigningRequest::Metadata) => Vec::new(),
-            Some(SigningRequest::Judged(permissions)) => {
+            Some(SigningRequest::Judged(permissions) | SigningRequest::Renewing { permissions, .. }) => {
                 arns.into_iter().map(|arn| self.new_signing(arn, permissions)).collect::<Result<_, _>>()?
             }
         };
         let outcome = self.push_image(push, None)?;
+        let unreadable = match request {
+            Some(SigningRequest::Renewing { unreadable, .. }) => &unreadable[..],
+            _ => &[],
+        };
         let mut seen = BTreeSet::new();
         for record in wanted.into_iter().filter(|record| seen.insert(record.profile.clone())) {
-            self.begin_signing(&name, &digest, record)?;
+            self.begin_signing(&name, &digest, record, unreadable)?;
         }
         Ok(outcome)
     }
@@ -73,9 +77,20 @@ impl Applier<'_, '_> {
     }
 
     /// Stores a new record, unless the same version of the profile has signed the image or is about to.
-    fn begin_signing(&mut self, name: &Name, digest: &Digest, mut new: SigningRecord) -> Result<(), StoreError> {
+    /// The `unreadable` signatures are made again. They stay stored, because their nodes may return.
+    fn begin_signing(
+        &mut self,
+        name: &Name,
+        digest: &Digest,
+        mut new: SigningRecord,
+        unreadable: &[Digest],
+    ) -> Result<(), StoreError> {
         let statuses = self.tables().signing_statuses(name, digest)?;
-        if let Some(old) = statuses.into_iter().find(|old| old.profile == new.profile) {
+        if let Some(mut old) = statuses.into_iter().find(|old| old.profile == new.profile) {
+            if new.state == SigningState::Waiting && old.signatures.iter().any(|it| unreadable.contains(it)) {
+                old.superseded.extend(old.signatures.extract_if(.., |it| unreadable.contains(it)));
+                old.state = SigningState::Failed(SigningFailure::SignatureDeleted);
+            }
             let is_same_key = old.version == new.version || new.version.is_empty();
             if is_same_key && (old.state == new.state || !matches!(old.state, SigningState::Failed(_))) {
                 return Ok(());

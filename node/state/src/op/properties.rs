@@ -198,7 +198,7 @@ impl Op {
             Self::SaveMigration(_) => (15, OwnNode, Crash),
             Self::MakePrivate { .. } => (15, AllNodes, Disaster),
             Self::FinishRemoteDeletions { .. } => (15, OwnNode, Crash),
-            Self::PushImageToSign { push, .. } => (16, all_nodes_if(push.tag.is_some()), Disaster),
+            Self::PushImageToSign { push, request } => (request.level(), all_nodes_if(push.tag.is_some()), Disaster),
             Self::KeepSignatures(_) => (16, OwnNode, Crash),
             Self::FinishSigning(_) => (16, OwnNode, Crash),
             Self::ReceiveImageWithHistory { push, .. } => (20, all_nodes_if(push.tag.is_some()), Disaster),

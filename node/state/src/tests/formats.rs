@@ -50,7 +50,7 @@ use self::{
     samples::*,
     scans::{scan_ops, scan_records},
     signature_fetches::{keep_signatures, signature_fetch_records},
-    signing::{signing_ops, signing_records},
+    signing::{renew_signatures, signing_ops, signing_records},
     signing_profiles::signing_profile_records,
     usage::usage_records,
 };
@@ -321,6 +321,7 @@ fn record_encodings_match_the_stored_fixtures() {
         .record("tag-origins", &vec![crate::arrivals::TagOrigin { arrival: None, remote_source: Some("a".into()) }]);
     fixtures.operation(&receive_with_source());
     fixtures.operation(&Op::PlacedWithoutSpareCopies { node: NodeId(2), epoch: 3 });
+    fixtures.operation(&renew_signatures());
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }

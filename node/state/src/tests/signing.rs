@@ -358,3 +358,24 @@ fn the_queue_is_read_by_repository() {
     assert_eq!(listed, names.map(name));
     assert_eq!(world.tables().images_to_sign(&name("own/a"), 10).unwrap().len(), 2);
 }
+
+#[test]
+fn an_unreadable_signature_is_made_again_for_a_pusher_who_may_sign() {
+    let mut world = world();
+    world.push_to_sign(APP, None, &app());
+    finish(&mut world, "v1", 1).unwrap();
+    let [lost, kept] = signatures(&app(), 1).map(|signature| signature.digest);
+    let renewing = |is_allowed| {
+        let SigningRequest::Judged(permissions) = judged("v1", is_allowed) else { unreachable!() };
+        SigningRequest::Renewing { permissions, unreadable: vec![lost] }
+    };
+    push(&mut world, renewing(false)).unwrap();
+    assert_eq!(states(&world), [Complete]);
+    push(&mut world, renewing(true)).unwrap();
+    assert_eq!(states(&world), [Waiting]);
+    finish(&mut world, "v1", 2).unwrap();
+    push(&mut world, renewing(true)).unwrap();
+    assert_eq!((states(&world), referrers(&world)), (vec![Complete], 3));
+    let managed = world.tables().managed_signatures(&name(APP), &app().digest).unwrap();
+    assert_eq!(managed, [kept, signatures(&app(), 2)[0].digest, lost]);
+}

@@ -25,6 +25,14 @@ pub(super) fn signing_ops() -> Vec<Op> {
     ]
 }
 
+pub(super) fn renew_signatures() -> Op {
+    let Op::ReceiveImage { push, .. } = receive_image() else { panic!("the sample is another operation") };
+    Op::PushImageToSign {
+        push,
+        request: SigningRequest::Renewing { permissions: Vec::new(), unreadable: vec![blob(2)] },
+    }
+}
+
 pub(super) fn signing_records(fixtures: &mut Fixtures) {
     signing_ops().iter().for_each(|op| fixtures.operation(op));
     let record = SigningRecord {
