@@ -42,7 +42,7 @@ pub enum StartError {
     )]
     LogEndLost { dir: PathBuf, held: u64, applied: u64 },
     #[error(
-        "this node has applied changes that the rest of the cluster lacks, because other nodes' disks were rolled \
+        "this node has applied changes that the rest of the cluster lacks, because a disk was rolled \
          back: to give the changes up, move the node's folder away and let it join again as a new node; to keep them, \
          stop the other nodes, delete {}, start this node and promote it",
         marker.display()

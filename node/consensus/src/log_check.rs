@@ -175,9 +175,13 @@ impl LogCheck {
         }
         self.record(node, Finding::Contradicts { seen: Instant::now() });
         if report.is_leading && !self.has_leader.load(Ordering::Relaxed) {
-            self.forked_from.send_replace(Some(node));
+            self.set_forked(node);
         }
         false
+    }
+
+    pub(crate) fn set_forked(&self, from: NodeId) {
+        self.forked_from.send_replace(Some(from));
     }
 
     fn record(&self, node: NodeId, finding: Finding) {

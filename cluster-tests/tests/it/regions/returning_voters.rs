@@ -128,7 +128,7 @@ fn a_rolled_back_voter_votes_again_if_the_leader_dies_before_it_has_given_it_a_n
     assert!(node.0.try_wait().unwrap().is_none());
 }
 
-struct Killed(std::process::Child);
+pub(super) struct Killed(pub(super) std::process::Child);
 
 impl Drop for Killed {
     fn drop(&mut self) {

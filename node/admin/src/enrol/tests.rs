@@ -590,3 +590,17 @@ async fn malformed_requests_are_rejected_and_counted() {
     assert!(world.has_metric("flotilla_enrolments_total{answer=\"malformed\"} 5"));
     assert_eq!(world.token_uses(b"secret"), 1);
 }
+
+#[tokio::test]
+async fn a_sole_voter_halts_for_a_majority_of_its_epoch_that_it_has_never_admitted() {
+    let (world, other_cluster, key) = (World::new().await, World::new().await, NodeKey::generate().unwrap());
+    let halts = async |keys_of: &World, node: NodeId, promotion: Option<Promotion>| {
+        let sender = Introduction { node, ..keys_of.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap() };
+        assert!(world.enrolment.introduce_majority(key.pin(), &sender, promotion.as_ref()).await.is_err());
+        world.consensus.is_forked()
+    };
+    assert!(!halts(&other_cluster, NEWCOMER, None).await, "the sender lacks the cluster key");
+    assert!(!halts(&world, FOUNDER, None).await, "the sender is known");
+    assert!(!halts(&world, NEWCOMER, Some(promotion_of(NEWCOMER, 2))).await, "the sender has another epoch");
+    assert!(halts(&world, NEWCOMER, None).await);
+}

@@ -54,6 +54,8 @@ pub enum EnrolRequest {
     Reapply(Box<Reapplication>),
     /// Like `Promoted`, from a sender that may have joined after the promotion, so that the receiver does not know it.
     PromotedAndIntroduce(Box<Promotion>, Box<Introduction>),
+    /// Like `Introduce`, from a voter that has a leader. `promotion` began the sender's epoch.
+    IntroduceMajority { promotion: Option<Box<Promotion>>, sender: Box<Introduction> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

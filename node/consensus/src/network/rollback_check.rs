@@ -301,4 +301,15 @@ impl Consensus {
     pub fn is_forked(&self) -> bool {
         self.log_check.is_forked()
     }
+
+    /// Returns whether this node is the only voter, so that no other node takes part in choosing its log.
+    pub fn is_sole_voter(&self) -> bool {
+        self.status().members.iter().filter(|member| member.is_voter).map(|member| member.node).eq([self.node])
+    }
+
+    /// Halts this node for good, because `other` belongs to a majority that has continued with other entries.
+    pub fn halt_as_forked(&self, other: NodeId) {
+        tracing::error!(node = %other, "this node has forgotten a voter of its cluster: its disk was rolled back");
+        self.log_check.set_forked(other);
+    }
 }

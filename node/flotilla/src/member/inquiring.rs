@@ -3,7 +3,7 @@
 //! The promoted node notifies the nodes that it knows. It does not know those that joined or moved while it was away.
 //!
 //! A silent node that answers may know none of the present members, and so has nobody to ask for its return. This node
-//! therefore introduces itself to it.
+//! therefore introduces itself to it, which also stops it if it leads a second cluster from an old snapshot.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use flotilla_peer::enrol;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::{MemberError, SeedPeer, introducing, upkeep::CredentialRenewer};
+use super::{EnrolmentClient, MemberError, SeedPeer, introducing, upkeep::CredentialRenewer};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two rounds. A node answers ten requests a minute from one sender.
@@ -56,21 +56,31 @@ fn receivers(renewer: &CredentialRenewer) -> Vec<SeedPeer> {
 }
 
 async fn inquire(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(), MemberError> {
-    let (identity, epoch) = (renewer.client.quic.identity(), renewer.client.consensus.view().load().meta.cluster_epoch);
-    let request = EnrolRequest::Inquire { cluster: identity.cluster, epoch }.encode().map_err(MemberError::Answer)?;
-    let pins = [receiver.spki];
-    let sent = enrol::renew_or_introduce(&receiver.addresses, &pins, &identity, [request.clone(), request]);
-    let Ok(answer) = timeout(RESPONSE_TIMEOUT, sent).await else { return Ok(()) };
-    let answer = EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map_err(MemberError::Answer)?;
-    match answer {
-        EnrolAnswer::Promotion(Some(promotion))
+    let consensus = &renewer.client.consensus;
+    match ask(&renewer.client, receiver).await? {
+        None => {}
+        Some(EnrolAnswer::Promotion(Some(promotion)))
             if renewer.authorities.obey_promotion(&receiver.spki, &promotion).await =>
         {
             tracing::warn!(by = %receiver.node, "another node was promoted; this node was left behind");
         }
         // An isolated node introduces itself anyway.
-        _ if !renewer.client.consensus.is_isolated() => drop(introducing::send(renewer, receiver).await?),
-        _ => {}
+        Some(_) if consensus.is_isolated() => {}
+        Some(_) => {
+            let Ok(promotion) = consensus.view().load().tables().promotion() else { return Ok(()) };
+            let wrap = |sender| EnrolRequest::IntroduceMajority { promotion: promotion.map(Box::new), sender };
+            introducing::send(renewer, receiver, wrap).await?;
+        }
     }
     Ok(())
+}
+
+/// Asks `receiver` for a promotion that has ended this node's epoch. Returns the answer if one comes in time.
+pub(super) async fn ask(client: &EnrolmentClient, receiver: &SeedPeer) -> Result<Option<EnrolAnswer>, MemberError> {
+    let (identity, epoch) = (client.quic.identity(), client.consensus.view().load().meta.cluster_epoch);
+    let request = EnrolRequest::Inquire { cluster: identity.cluster, epoch }.encode().map_err(MemberError::Answer)?;
+    let pins = [receiver.spki];
+    let sent = enrol::renew_or_introduce(&receiver.addresses, &pins, &identity, [request.clone(), request]);
+    let Ok(answer) = timeout(RESPONSE_TIMEOUT, sent).await else { return Ok(None) };
+    EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map(Some).map_err(MemberError::Answer)
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use flotilla_admin::{EnrolAnswer, EnrolRequest, IntroducedNodes};
+use flotilla_admin::{EnrolAnswer, EnrolRequest, IntroducedNodes, Introduction};
 use flotilla_base::causes;
 use flotilla_consensus::ConsensusHealth;
 use flotilla_peer::enrol;
@@ -65,19 +65,23 @@ fn receivers(renewer: &CredentialRenewer, introduced: &IntroducedNodes) -> Vec<S
     receivers
 }
 
-/// Sends this node's introduction, and returns the answer if one comes in time.
-pub(super) async fn send(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<Option<EnrolAnswer>, MemberError> {
+/// Sends this node's introduction in the request that `wrap` makes. Returns the answer if one comes in time.
+pub(super) async fn send(
+    renewer: &CredentialRenewer,
+    receiver: &SeedPeer,
+    wrap: impl FnOnce(Box<Introduction>) -> EnrolRequest,
+) -> Result<Option<EnrolAnswer>, MemberError> {
     let (identity, addresses) = (renewer.client.quic.identity(), renewer.client.addresses.peer.clone());
     let own =
         renewer.authorities.introduction(renewer.node, identity.key(), addresses).map_err(MemberError::Certify)?;
-    let request = EnrolRequest::Introduce(Box::new(own)).encode().map_err(MemberError::Answer)?;
+    let request = wrap(Box::new(own)).encode().map_err(MemberError::Answer)?;
     let sent = enrol::introduce(&receiver.addresses, receiver.spki, identity.key(), request);
     let Ok(answer) = timeout(ROUND_TIMEOUT, sent).await else { return Ok(None) };
     EnrolAnswer::decode(&answer.map_err(MemberError::Enrol)?).map(Some).map_err(MemberError::Answer)
 }
 
 async fn introduce(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(), MemberError> {
-    match send(renewer, receiver).await? {
+    match send(renewer, receiver, EnrolRequest::Introduce).await? {
         None | Some(EnrolAnswer::Introduced(None)) => Ok(()),
         Some(EnrolAnswer::Introduced(Some(issued))) => {
             let identity = renewer.client.quic.identity();

@@ -12,7 +12,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_admin::{Authorities, EnrolRequest, IntroducedNodes};
+use flotilla_admin::{Authorities, EnrolAnswer, EnrolRequest, IntroducedNodes};
 use flotilla_base::{BootId, NodeId, causes};
 use flotilla_consensus::{DownloadError, RestartReason, download_state, empty_greeting};
 use flotilla_peer::{Greeting, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Quic, QuicParts};
@@ -23,12 +23,14 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
-    EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, joining::ThrottledLog,
+    EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, inquiring, joining::ThrottledLog,
     next_state::NextState, seed_peers,
 };
 use crate::assemble::peer_port::Refusals;
 
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
+/// Maximum number of members that are asked which node was promoted.
+const MAX_ASKED: usize = 5;
 
 pub struct Rejoin {
     pub(super) host: Host,
@@ -46,7 +48,7 @@ impl Rejoin {
     /// Fails if the cluster refuses this node for good, for example because it was removed or its name is taken.
     pub(crate) async fn prepare(&self, refusals: &Refusals) -> Result<(), MemberError> {
         // A node that does not list this one as lost refuses the request of a lost node.
-        let is_lost = refusals.current() != Some(PeerRefusal::RolledBack);
+        let mut is_lost = refusals.current() != Some(PeerRefusal::RolledBack);
         let (mut log, mut pause) = (ThrottledLog::new(), RETRY.first);
         if let Some(RestartReason::LeftBehind { by }) = self.client.consensus.restart_reason()
             && is_lost
@@ -56,6 +58,7 @@ impl Rejoin {
             self.save_introduced().await;
         }
         let (mut admission, mut download_log) = (None::<NodeCredentials>, ThrottledLog::new());
+        let mut promoted = None;
         loop {
             // Each attempt asks again, because the members and the authority may have changed. It asks for the same id,
             // since every id leaves a record in the cluster's state.
@@ -71,6 +74,11 @@ impl Rejoin {
                     if !is_lost && self.is_needed_for_a_majority(refusals).await {
                         tracing::warn!("no leader can give this node a new id, so it returns under its old one");
                         return Ok(());
+                    }
+                    // The cluster still lists a node that was rolled back to before its own promotion.
+                    if is_lost && promoted.is_none() {
+                        promoted = self.find_promoted_node().await;
+                        is_lost = promoted != Some(self.client.quic.identity().node);
                     }
                     log.info(&format!(
                         "serving the former state until the cluster admits this node: {}",
@@ -88,6 +96,17 @@ impl Rejoin {
             sleep(pause).await;
             pause = RETRY.next(pause);
         }
+    }
+
+    /// Returns the node that has ended this one's epoch, if a member names it.
+    async fn find_promoted_node(&self) -> Option<NodeId> {
+        let members = self.client.members();
+        let answers = join_all(members.iter().take(MAX_ASKED).map(|member| inquiring::ask(&self.client, member))).await;
+        let promotions = answers.into_iter().filter_map(|answer| match answer {
+            Ok(Some(EnrolAnswer::Promotion(promotion))) => promotion,
+            _ => None,
+        });
+        promotions.max_by_key(|promotion| promotion.epoch).map(|promotion| promotion.node)
     }
 
     /// Returns whether a node that has refused this one admits it again, which it does when it knows no leader with a

@@ -6,11 +6,15 @@ use cluster_tests::{Cluster, Image, cluster::Builder, wait_for};
 use serde_json::{Value, json};
 
 use super::{OWN, listed_by};
-use crate::support::{
-    common::{WAIT_TIMEOUT, manifest_path},
-    damage::start_accepting_pushes,
-    push,
-    runbook::{has_second_epoch, promote_one_of, run_on_node},
+use crate::{
+    cluster::admission::copy,
+    regions::returning_voters::Killed,
+    support::{
+        common::{WAIT_TIMEOUT, manifest_path},
+        damage::start_accepting_pushes,
+        push,
+        runbook::{has_second_epoch, promote_one_of, run_on_node},
+    },
 };
 
 fn token(cluster: &Cluster, asked: usize) -> String {
@@ -43,6 +47,38 @@ fn three_nodes_vote_again_after_a_replacement_although_a_home_node_has_never_ret
     let token = token(&cluster, 3);
     let _replacement = cluster.newcomer(&token).1.start();
     wait_for_voters(&cluster, 3, 3);
+}
+
+#[test]
+fn a_promoted_node_that_is_restored_from_a_snapshot_rejoins_or_halts_but_leads_no_second_cluster() {
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
+    let (folder, snapshots) = (cluster.node(1).folder().to_owned(), tempfile::tempdir().unwrap());
+    let take = |cluster: &Cluster, name: &str| {
+        cluster.freeze(1);
+        copy(&folder, &snapshots.path().join(name));
+        cluster.thaw(1);
+    };
+    let restore = |name: &str| {
+        fs::remove_dir_all(&folder).unwrap();
+        copy(&snapshots.path().join(name), &folder);
+    };
+    take(&cluster, "learner");
+    cluster.kill(0);
+    promote_one_of(&cluster, &[1]);
+    wait_for("the promotion", WAIT_TIMEOUT, || has_second_epoch(&cluster, 1));
+    take(&cluster, "sole voter");
+    cluster.restart(0);
+    wait_for("the home node to lead", WAIT_TIMEOUT, || listed_by(&cluster, 1, "n1")["role"] == "LEADER");
+
+    cluster.kill(1);
+    restore("sole voter");
+    let halting = Killed(cluster.spawn_again(1));
+    wait_for("the node to halt", WAIT_TIMEOUT, || folder.join("raft/forked").exists());
+    assert!(cluster.aws(0).try_flotilla("CreateJoinToken", &json!({})).is_ok(), "the cluster must go on");
+    drop(halting);
+    restore("learner");
+    cluster.restart(1);
+    wait_for("the node to rejoin", WAIT_TIMEOUT, || has_second_epoch(&cluster, 1));
 }
 
 #[test]
