@@ -6,7 +6,8 @@
 //! - A node supports no candidate that lacks an entry which another node has applied. A node with the whole log is
 //!   therefore elected, if one is reachable.
 //! - Nodes whose histories contradict each other exchange no votes and no entries.
-//! - Of two such nodes, one without a leader is not healthy. It halts for good if the other one leads.
+//! - Of two such nodes, one without a leader is not healthy. It halts for good if the other one leads, unless most of
+//!   its own voters agree with it. The other one then leads by an outdated list of voters.
 
 pub(crate) mod history;
 
@@ -49,6 +50,8 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 const START_WAIT: Duration = Duration::from_secs(3);
 /// How long a contradiction counts after it was last seen.
 const DISPUTE_LIFETIME: Duration = Duration::from_secs(10);
+/// How long a node that a leader contradicts waits for silent voters, which may take its side, before it halts.
+const SILENT_VOTER_WAIT: Duration = Duration::from_mins(2);
 /// Maximum number of nodes whose findings are kept, far more than any cluster has.
 const MAX_NODES: usize = 1024;
 /// The file in the log's folder that keeps a node with a forked log from starting, and so from rejoining.
@@ -74,6 +77,7 @@ enum Finding {
     },
     Contradicts {
         seen: Instant,
+        is_leading: bool,
     },
 }
 
@@ -173,11 +177,14 @@ impl LogCheck {
         if !self.is_in_dispute_with(node) {
             tracing::error!(%node, "a node has applied other entries than this node: a disk was rolled back");
         }
-        self.record(node, Finding::Contradicts { seen: Instant::now() });
-        if report.is_leading && !self.has_leader.load(Ordering::Relaxed) {
-            self.set_forked(node);
-        }
+        self.record(node, Finding::Contradicts { seen: Instant::now(), is_leading: report.is_leading });
         false
+    }
+
+    /// Returns a node that leads with a history which contradicts this node's.
+    fn opposing_leader(&self) -> Option<NodeId> {
+        let is_opposed = |it: &Finding| it.is_dispute() && matches!(it, Finding::Contradicts { is_leading: true, .. });
+        self.findings.lock().iter().find(|(_, finding)| is_opposed(finding)).map(|(node, _)| *node)
     }
 
     pub(crate) fn set_forked(&self, from: NodeId) {
@@ -280,7 +287,9 @@ impl LogCheck {
     }
 
     async fn compare_while_leaderless(self: &Arc<Self>, writer: &LeaderWriter, mut ticker: Ticker) {
+        let mut opposed_since: Option<Instant> = None;
         while ticker.tick().await {
+            let since = opposed_since.take();
             if self.has_leader.load(Ordering::Relaxed) || self.halt.reason().is_some() {
                 continue;
             }
@@ -289,7 +298,14 @@ impl LogCheck {
                 let check = self.clone();
                 comparisons.spawn(async move { timeout(START_WAIT / 3, check.compare_with(voter)).await });
             }
-            while comparisons.join_next().await.is_some() {}
+            let agreeing = comparisons.join_all().await.iter().filter(|it| matches!(it, Ok(Ok(())))).count();
+            let is_alone = !self.has_leader.load(Ordering::Relaxed) && !writer.is_majority_with(agreeing);
+            let Some(leader) = self.opposing_leader().filter(|_| is_alone) else { continue };
+            let undecided = writer.other_voters().into_iter().filter(|voter| !self.is_in_dispute_with(*voter)).count();
+            opposed_since = Some(since.unwrap_or_else(Instant::now));
+            if !writer.is_majority_with(undecided) || since.is_some_and(|it| it.elapsed() >= SILENT_VOTER_WAIT) {
+                self.set_forked(leader);
+            }
         }
     }
 
@@ -305,6 +321,6 @@ impl LogCheck {
 
 impl Finding {
     fn is_dispute(&self) -> bool {
-        matches!(self, Self::Contradicts { seen } if seen.elapsed() < DISPUTE_LIFETIME)
+        matches!(self, Self::Contradicts { seen, .. } if seen.elapsed() < DISPUTE_LIFETIME)
     }
 }

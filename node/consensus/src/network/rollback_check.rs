@@ -304,7 +304,7 @@ impl Consensus {
 
     /// Returns whether this node is the only voter, so that no other node takes part in choosing its log.
     pub fn is_sole_voter(&self) -> bool {
-        self.status().members.iter().filter(|member| member.is_voter).map(|member| member.node).eq([self.node])
+        self.leader_client.writer.is_only_voter()
     }
 
     /// Halts this node for good, because `other` belongs to a majority that has continued with other entries.

@@ -297,7 +297,7 @@ impl Serve<StateDiffers> for Consensus {
         }
         // The leader says that this node's state hash is wrong, and `hash` is the right one. Compare them again before
         // halting, because a snapshot may have replaced this node's state in the meantime.
-        if self.state.hashes.at(index).is_some_and(|own| own != hash) {
+        if self.state.hashes.at(index).is_some_and(|own| own != hash) && !self.shares_state_against(from.node).await {
             self.halt.set(&Diverged(index));
             if self.raft.try_shutdown().await.is_err() {
                 tracing::warn!("consensus ended with a panic");

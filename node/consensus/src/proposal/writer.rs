@@ -161,7 +161,13 @@ impl LeaderWriter {
             .collect()
     }
 
-    fn is_only_voter(&self) -> bool {
+    /// Returns whether `others` further voters are a majority together with this node's vote, if it has one.
+    pub(crate) fn is_majority_with(&self, others: usize) -> bool {
+        let voters = Vec::from_iter(self.raft.metrics().borrow_watched().membership_config.membership().voter_ids());
+        (others + usize::from(voters.contains(&self.node))) * 2 > voters.len()
+    }
+
+    pub(crate) fn is_only_voter(&self) -> bool {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().eq([self.node])
     }
 

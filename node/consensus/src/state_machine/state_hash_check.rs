@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use flotilla_base::{LogIndex, NodeId};
 use flotilla_peer::Peers;
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 use crate::{
+    Consensus,
     halt::Halt,
     log_store::LogStore,
     network::protocol::{HashAt, ReadIndexResponse, StateDiffers},
@@ -18,6 +20,8 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a node waits for a voter's hashes. The leader waits twice as long for that node.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The halt reason of a node whose state differs from the other nodes' state.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +30,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
      away and let it join again as a new node", .0.0
 )]
 pub(crate) struct Diverged(pub LogIndex);
+
+impl Consensus {
+    /// Returns whether most voters share this node's state, not counting `leader`. That one has then lost its majority
+    /// without knowing it, as after the rollback of its disk to a time when it was the only voter.
+    pub(crate) async fn shares_state_against(&self, leader: NodeId) -> bool {
+        let (writer, peers) = (&self.leader_client.writer, &self.leader_client.peers);
+        let shares = |voter| async move {
+            let Ok(Ok(remote)) = timeout(ANSWER_TIMEOUT, peers.call::<HashAt>(voter, &())).await else { return false };
+            let (hashes, points) = (&self.state.hashes, remote.head);
+            points.iter().any(|(index, _)| hashes.at(*index).is_some()) && hashes.first_mismatch(&points).is_none()
+        };
+        let answers = join_all(writer.other_voters().into_iter().filter(|voter| *voter != leader).map(shares)).await;
+        writer.is_majority_with(answers.into_iter().filter(|shares| *shares).count())
+    }
+}
 
 pub(crate) struct StateHashChecker {
     pub leader_client: LeaderClient,

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use super::{
     fixtures::{Machine, NOON, create, has_rule, rule, state_hash},
-    group::{Group, LONG_TIMEOUT, id, root},
+    group::{Group, LONG_TIMEOUT, id, joining, root},
 };
 use crate::{Consensus, ConsensusHealth};
 
@@ -185,4 +185,33 @@ async fn without_a_leader_neither_of_two_nodes_with_different_logs_is_healthy() 
         assert_ne!(node.status().health, ConsensusHealth::Healthy, "node {}", node.node);
     }
     assert!(has_rule(&group.nodes[&id(3)], "kept4"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_rolled_back_to_its_time_as_the_only_voter_stops_no_other_voter() {
+    let mut group = Group::new(3).await;
+    let founder = group.leader().await;
+    founder.propose(&root(), None, joining(id(2))).await.unwrap();
+    group.wait_for_status("the second node must be a member", |status| status.members.len() == 2).await;
+    let copies = copy_disks(&group, &[id(1)]);
+    founder.propose(&root(), None, joining(id(3))).await.unwrap();
+    group.wait_for_status("all must vote", |status| status.members.iter().filter(|it| it.is_voter).count() == 3).await;
+    create_rules(&group, "kept", 5).await;
+    group.wait_until_applied().await;
+    drop(founder);
+    roll_back(&mut group, copies).await;
+    create(&group.nodes[&id(1)], "other").await.unwrap();
+    sleep(Duration::from_secs(30)).await;
+    // After a common restart, the second node hears the first one before the third has started.
+    for node in [2, 3] {
+        group.kill(id(node)).await;
+    }
+    for node in [2, 3] {
+        group.start(id(node)).await;
+        sleep(Duration::from_secs(5)).await;
+    }
+    for node in [2, 3].map(|number| &group.nodes[&id(number)]) {
+        create(node, &format!("after{}", node.node.0)).await.unwrap();
+        assert!(has_rule(node, "kept4") && !has_rule(node, "other"));
+    }
 }
