@@ -93,6 +93,7 @@ impl Enrolment {
     ///
     /// A sole voter that was restored from an old snapshot leads by itself, and knows no node that could check its log.
     /// A majority of nodes that it has never admitted, in its own epoch, shows that it has forgotten their admission.
+    /// In a later epoch, that majority has left it behind.
     pub(super) async fn introduce_majority(
         &self,
         spki: [u8; 32],
@@ -105,6 +106,13 @@ impl Enrolment {
         if is_proven && authorities.consensus.is_sole_voter() {
             authorities.proposer.barrier().await?;
             let view = self.view();
+            if let Some(later) = promotion.filter(|promotion| authorities.has_ended_epoch(promotion)) {
+                if let Some(nodes) = self.introduced.get() {
+                    nodes.add(spki, sender);
+                }
+                authorities.proposer.left_behind(later).await;
+                return Ok(EnrolAnswer::LeftBehind);
+            }
             if view.cluster.get(sender.node).is_none() && view.tables().promotion()?.as_ref() == promotion {
                 authorities.consensus.halt_as_forked(sender.node);
             }

@@ -36,7 +36,7 @@ impl Authorities {
         is_valid
     }
 
-    fn has_ended_epoch(&self, promotion: &Promotion) -> bool {
+    pub(super) fn has_ended_epoch(&self, promotion: &Promotion) -> bool {
         let view = self.view.load();
         view.meta.cluster == Some(promotion.cluster) && promotion.epoch > view.meta.cluster_epoch
     }

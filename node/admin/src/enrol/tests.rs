@@ -601,6 +601,12 @@ async fn a_sole_voter_halts_for_a_majority_of_its_epoch_that_it_has_never_admitt
     };
     assert!(!halts(&other_cluster, NEWCOMER, None).await, "the sender lacks the cluster key");
     assert!(!halts(&world, FOUNDER, None).await, "the sender is known");
-    assert!(!halts(&world, NEWCOMER, Some(promotion_of(NEWCOMER, 2))).await, "the sender has another epoch");
+    assert!(!halts(&world, NEWCOMER, Some(promotion_of(NEWCOMER, 1))).await, "the sender has another history");
     assert!(halts(&world, NEWCOMER, None).await);
+
+    let sender = other_cluster.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap();
+    let (sender, later) = (Introduction { node: NEWCOMER, ..sender }, promotion_of(NEWCOMER, 2));
+    let answer = other_cluster.enrolment.introduce_majority(key.pin(), &sender, Some(&later)).await;
+    assert_eq!(answer.unwrap(), EnrolAnswer::LeftBehind);
+    assert_eq!(other_cluster.consensus.restart_reason(), Some(RestartReason::LeftBehind { by: NEWCOMER }));
 }
