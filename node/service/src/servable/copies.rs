@@ -78,9 +78,11 @@ impl Servable {
         Ok(holders.iter().all(|holders| !holders.is_empty()))
     }
 
-    /// Returns whether `region` is a home of every blob of a pushed image.
+    /// Returns whether `region` is a home of every blob of a pushed image, and of its managed signatures.
     pub(crate) async fn is_kept_in(&self, region: &str, repository: &Name, image: &Digest) -> Result<bool, StoreError> {
-        for digest in self.blobs_below(repository, Walk::new([*image])).await? {
+        let signings = self.view.load().tables().signing_statuses(repository, image)?;
+        let images = Walk::new(signings.into_iter().flat_map(|record| record.signatures).chain([*image]));
+        for digest in self.blobs_below(repository, images).await? {
             if self.view.load().tables().blob(&digest)?.is_some_and(|blob| blob.homes.iter().all(|home| home != region))
             {
                 return Ok(false);
