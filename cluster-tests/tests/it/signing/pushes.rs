@@ -111,6 +111,11 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     });
 
     sign(0, 3);
+    // containerd sends the layers first, and then skips a manifest that it finds.
+    let image = Image::oci(3, &[100]);
+    image.blobs.iter().for_each(|blob| push::blob(&far, APP, blob));
+    let containerd = push::signed_in(cluster.client(2), &aws).with("Accept", &format!("{}, */*", image.media_type));
+    assert_eq!(containerd.head(&manifest_path(APP, image.digest())).status, 404);
     let pushed_twice = sign(2, 3);
     assert!(!files(2, &pushed_twice["layers"][0]).is_empty(), "a signature must follow its image to a second region");
 
@@ -136,7 +141,7 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     }
     for _ in 0..2 {
         sign(2, 2);
-        let renewed = Vec::from_iter(envelopes().into_iter().filter(|blob| !lost.contains(blob)));
+        let renewed = envelopes();
         assert!(renewed.len() == 2 && renewed.iter().all(is_served), "{renewed:?}");
     }
 }

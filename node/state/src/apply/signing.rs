@@ -13,6 +13,7 @@ use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
     Quota, Refusal,
     document::{DocumentId, DocumentType, Signing, SigningProfile},
+    image::ImageId,
 };
 
 use super::{Applier, OpError};
@@ -77,18 +78,26 @@ impl Applier<'_, '_> {
     }
 
     /// Stores a new record, unless the same version of the profile has signed the image or is about to.
-    /// The `unreadable` signatures are made again. They stay stored, because their nodes may return.
+    ///
+    /// The `unreadable` signatures are deleted and made again, because they would fail every copy and backup of the
+    /// image. They can be restored like any deleted image.
     fn begin_signing(
         &mut self,
         name: &Name,
         digest: &Digest,
         mut new: SigningRecord,
         unreadable: &[Digest],
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), OpError> {
         let statuses = self.tables().signing_statuses(name, digest)?;
         if let Some(mut old) = statuses.into_iter().find(|old| old.profile == new.profile) {
             if new.state == SigningState::Waiting && old.signatures.iter().any(|it| unreadable.contains(it)) {
-                old.superseded.extend(old.signatures.extract_if(.., |it| unreadable.contains(it)));
+                let lost = Vec::from_iter(old.signatures.extract_if(.., |it| unreadable.contains(it)));
+                // An earlier version's signature could not be made again.
+                if old.version == new.version {
+                    let ids = lost.iter().map(|digest| ImageId { digest: Some(*digest), tag: None });
+                    self.delete_images(name.clone(), ids.collect())?;
+                }
+                old.superseded.extend(lost);
                 old.state = SigningState::Failed(SigningFailure::SignatureDeleted);
             }
             let is_same_key = old.version == new.version || new.version.is_empty();
@@ -101,7 +110,7 @@ impl Applier<'_, '_> {
                 false => self.supersede(name, &mut new, old.signatures)?,
             }
         }
-        self.put_signing(name, digest, new)
+        Ok(self.put_signing(name, digest, new)?)
     }
 
     /// Ends an image's wait for a profile, with its signatures or with a failure.
