@@ -13,7 +13,6 @@ use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
     Quota, Refusal,
     document::{DocumentId, DocumentType, Signing, SigningProfile},
-    image::ImageId,
 };
 
 use super::{Applier, OpError};
@@ -78,26 +77,18 @@ impl Applier<'_, '_> {
     }
 
     /// Stores a new record, unless the same version of the profile has signed the image or is about to.
-    ///
-    /// The `unreadable` signatures are deleted and made again, because they would fail every copy and backup of the
-    /// image. They can be restored like any deleted image.
+    /// The `unreadable` signatures are made again. They stay stored, because their nodes may return.
     fn begin_signing(
         &mut self,
         name: &Name,
         digest: &Digest,
         mut new: SigningRecord,
         unreadable: &[Digest],
-    ) -> Result<(), OpError> {
+    ) -> Result<(), StoreError> {
         let statuses = self.tables().signing_statuses(name, digest)?;
         if let Some(mut old) = statuses.into_iter().find(|old| old.profile == new.profile) {
             if new.state == SigningState::Waiting && old.signatures.iter().any(|it| unreadable.contains(it)) {
-                let lost = Vec::from_iter(old.signatures.extract_if(.., |it| unreadable.contains(it)));
-                // An earlier version's signature could not be made again.
-                if old.version == new.version {
-                    let ids = lost.iter().map(|digest| ImageId { digest: Some(*digest), tag: None });
-                    self.delete_images(name.clone(), ids.collect())?;
-                }
-                old.superseded.extend(lost);
+                old.superseded.extend(old.signatures.extract_if(.., |it| unreadable.contains(it)));
                 old.state = SigningState::Failed(SigningFailure::SignatureDeleted);
             }
             let is_same_key = old.version == new.version || new.version.is_empty();
@@ -110,7 +101,7 @@ impl Applier<'_, '_> {
                 false => self.supersede(name, &mut new, old.signatures)?,
             }
         }
-        Ok(self.put_signing(name, digest, new)?)
+        self.put_signing(name, digest, new)
     }
 
     /// Ends an image's wait for a profile, with its signatures or with a failure.

@@ -375,8 +375,7 @@ fn an_unreadable_signature_is_made_again_for_a_pusher_who_may_sign() {
     assert_eq!(states(&world), [Waiting]);
     finish(&mut world, "v1", 2).unwrap();
     push(&mut world, renewing(true)).unwrap();
-    assert_eq!((states(&world), referrers(&world)), (vec![Complete], 2));
+    assert_eq!((states(&world), referrers(&world)), (vec![Complete], 3));
     let managed = world.tables().managed_signatures(&name(APP), &app().digest).unwrap();
-    assert_eq!(managed[..2], [kept, signatures(&app(), 2)[0].digest]);
-    assert_eq!(world.tables().image(&name(APP), &lost).unwrap(), None);
+    assert_eq!(managed, [kept, signatures(&app(), 2)[0].digest, lost]);
 }
