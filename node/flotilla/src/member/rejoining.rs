@@ -20,7 +20,7 @@ use flotilla_recovery::divergence_point;
 use flotilla_registry::NodeState;
 use flotilla_runtime::{Backoff, Host};
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     EnrolmentClient, MemberDirectory, MemberError, NodeCredentials, SeedPeer, inquiring, joining::ThrottledLog,
@@ -31,6 +31,8 @@ use crate::assemble::peer_port::Refusals;
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 /// Maximum number of members that are asked which node was promoted.
 const MAX_ASKED: usize = 5;
+/// The pause between two such inquiries, which count against the same rate limit as the request for an id.
+const INQUIRY_PAUSE: Duration = Duration::from_secs(45);
 
 pub struct Rejoin {
     pub(super) host: Host,
@@ -58,7 +60,7 @@ impl Rejoin {
             self.save_introduced().await;
         }
         let (mut admission, mut download_log) = (None::<NodeCredentials>, ThrottledLog::new());
-        let mut promoted = None;
+        let mut next_inquiry = Instant::now();
         loop {
             // Each attempt asks again, because the members and the authority may have changed. It asks for the same id,
             // since every id leaves a record in the cluster's state.
@@ -76,9 +78,9 @@ impl Rejoin {
                         return Ok(());
                     }
                     // The cluster still lists a node that was rolled back to before its own promotion.
-                    if is_lost && promoted.is_none() {
-                        promoted = self.find_promoted_node().await;
-                        is_lost = promoted != Some(self.client.quic.identity().node);
+                    if is_lost && Instant::now() >= next_inquiry {
+                        is_lost = self.find_promoted_node().await != Some(self.client.quic.identity().node);
+                        next_inquiry = Instant::now() + INQUIRY_PAUSE;
                     }
                     log.info(&format!(
                         "serving the former state until the cluster admits this node: {}",
