@@ -12,6 +12,7 @@ mod introduction;
 mod left_behind;
 mod metrics;
 mod resume;
+mod rolled_back;
 #[cfg(test)]
 mod tests;
 mod wire;

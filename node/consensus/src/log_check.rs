@@ -289,24 +289,32 @@ impl LogCheck {
     async fn compare_while_leaderless(self: &Arc<Self>, writer: &LeaderWriter, mut ticker: Ticker) {
         let mut opposed_since: Option<Instant> = None;
         while ticker.tick().await {
-            let since = opposed_since.take();
-            if self.has_leader.load(Ordering::Relaxed) || self.halt.reason().is_some() {
+            let Some(leader) = self.find_unchallenged_opponent(writer).await else {
+                opposed_since = None;
                 continue;
-            }
-            let mut comparisons = JoinSet::new();
-            for voter in writer.other_voters() {
-                let check = self.clone();
-                comparisons.spawn(async move { timeout(START_WAIT / 3, check.compare_with(voter)).await });
-            }
-            let agreeing = comparisons.join_all().await.iter().filter(|it| matches!(it, Ok(Ok(())))).count();
-            let is_alone = !self.has_leader.load(Ordering::Relaxed) && !writer.is_majority_with(agreeing);
-            let Some(leader) = self.opposing_leader().filter(|_| is_alone) else { continue };
+            };
             let undecided = writer.other_voters().into_iter().filter(|voter| !self.is_in_dispute_with(*voter)).count();
-            opposed_since = Some(since.unwrap_or_else(Instant::now));
-            if !writer.is_majority_with(undecided) || since.is_some_and(|it| it.elapsed() >= SILENT_VOTER_WAIT) {
+            let may_get_majority = writer.is_majority_with(undecided);
+            if !may_get_majority || opposed_since.get_or_insert_with(Instant::now).elapsed() >= SILENT_VOTER_WAIT {
                 self.set_forked(leader);
             }
         }
+    }
+
+    /// Compares histories with the voters, if this node has no leader. Returns a leader that contradicts this node,
+    /// unless most of this node's voters agree with it.
+    async fn find_unchallenged_opponent(self: &Arc<Self>, writer: &LeaderWriter) -> Option<NodeId> {
+        if self.has_leader.load(Ordering::Relaxed) || self.halt.reason().is_some() {
+            return None;
+        }
+        let mut comparisons = JoinSet::new();
+        for voter in writer.other_voters() {
+            let check = self.clone();
+            comparisons.spawn(async move { timeout(START_WAIT / 3, check.compare_with(voter)).await });
+        }
+        let agreeing = comparisons.join_all().await.iter().filter(|it| matches!(it, Ok(Ok(())))).count();
+        let is_alone = !self.has_leader.load(Ordering::Relaxed) && !writer.is_majority_with(agreeing);
+        self.opposing_leader().filter(|_| is_alone)
     }
 
     async fn save_history(&self, mut ticker: Ticker) {

@@ -9,10 +9,9 @@ use flotilla_base::NodeId;
 use flotilla_peer::NodeKey;
 use flotilla_registry::Refusal;
 use flotilla_service::ServiceError;
-use flotilla_state::Promotion;
 use parking_lot::RwLock;
 
-use super::{EnrolAnswer, EnrolledMember, Enrolment, Introduction, RETRY_AFTER, node_with_key};
+use super::{EnrolAnswer, EnrolledMember, Enrolment, Introduction, RETRY_AFTER};
 use crate::Authorities;
 
 /// The purpose label with which the keyring encrypts the proof.
@@ -87,37 +86,6 @@ impl Enrolment {
             Some(nodes) => self.accept_introduction(nodes, spki, sender),
             None => Err(ServiceError::Unavailable { retry_after: RETRY_AFTER }),
         }
-    }
-
-    /// Answers the introduction of a voter that has a leader, and whose epoch `promotion` began.
-    ///
-    /// A sole voter that was restored from an old snapshot leads by itself, and knows no node that could check its log.
-    /// A majority of nodes that it has never admitted, in its own epoch, shows that it has forgotten their admission.
-    /// In a later epoch, that majority has left it behind.
-    pub(super) async fn introduce_majority(
-        &self,
-        spki: [u8; 32],
-        sender: &Introduction,
-        promotion: Option<&Promotion>,
-    ) -> Result<EnrolAnswer, ServiceError> {
-        let authorities = &self.authorities;
-        let is_proven = node_with_key(&self.view(), &spki).is_some()
-            || sender.proof.key_id == authorities.keyring.active_key_id() && self.has_cluster_key(spki, sender);
-        if is_proven && authorities.consensus.is_sole_voter() {
-            authorities.proposer.barrier().await?;
-            let view = self.view();
-            if let Some(later) = promotion.filter(|promotion| authorities.has_ended_epoch(promotion)) {
-                if let Some(nodes) = self.introduced.get() {
-                    nodes.add(spki, sender);
-                }
-                authorities.proposer.left_behind(later).await;
-                return Ok(EnrolAnswer::LeftBehind);
-            }
-            if view.cluster.get(sender.node).is_none() && view.tables().promotion()?.as_ref() == promotion {
-                authorities.consensus.halt_as_forked(sender.node);
-            }
-        }
-        self.introduce(spki, sender)
     }
 
     pub(super) fn accept_introduction(

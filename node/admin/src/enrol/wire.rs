@@ -35,7 +35,7 @@ pub enum EnrolRequest {
     /// The receiver refuses if it still admits the sender. That shows that the receiver was cut off from the
     /// cluster too, and that its state is out of date.
     Return(Box<RejoinParams>),
-    /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
+    /// A notice that another node was promoted for disaster recovery, and continues the cluster without the
     /// receiver (see `docs/protocols.md#losing-the-majority`).
     Promoted(Box<Promotion>),
     /// Asks whether the receiver belongs to a cluster. The sender's TLS key must be that of the bootstrap secret.

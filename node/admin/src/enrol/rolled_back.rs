@@ -1,0 +1,40 @@
+//! Stops a sole voter that was restored from an old snapshot (see `docs/protocols.md#rolled-back-disks`).
+//!
+//! Such a node leads by itself, and knows no node that could check its log. So the voters introduce themselves to it.
+
+use flotilla_service::ServiceError;
+use flotilla_state::Promotion;
+
+use super::{EnrolAnswer, Enrolment, Introduction, node_with_key};
+
+impl Enrolment {
+    /// Answers the introduction of a voter that has a leader, and whose epoch `promotion` began.
+    ///
+    /// A majority of nodes that this node has never admitted, in its own epoch, shows that it has forgotten their
+    /// admission. In a later epoch, that majority has left it behind.
+    pub(super) async fn introduce_majority(
+        &self,
+        spki: [u8; 32],
+        sender: &Introduction,
+        promotion: Option<&Promotion>,
+    ) -> Result<EnrolAnswer, ServiceError> {
+        let authorities = &self.authorities;
+        let is_proven = node_with_key(&self.view(), &spki).is_some()
+            || sender.proof.key_id == authorities.keyring.active_key_id() && self.has_cluster_key(spki, sender);
+        if is_proven && authorities.consensus.is_sole_voter() {
+            authorities.proposer.barrier().await?;
+            let view = self.view();
+            if let Some(later) = promotion.filter(|promotion| authorities.has_ended_epoch(promotion)) {
+                if let Some(nodes) = self.introduced.get() {
+                    nodes.add(spki, sender);
+                }
+                authorities.proposer.left_behind(later).await;
+                return Ok(EnrolAnswer::LeftBehind);
+            }
+            if view.cluster.get(sender.node).is_none() && view.tables().promotion()?.as_ref() == promotion {
+                authorities.consensus.halt_as_forked(sender.node);
+            }
+        }
+        self.introduce(spki, sender)
+    }
+}
