@@ -6,6 +6,7 @@
 
 mod http;
 pub(crate) mod http_rotation;
+mod retired_keys;
 
 use std::{sync::Arc, time::Duration};
 

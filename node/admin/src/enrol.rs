@@ -146,8 +146,8 @@ impl Enrolment {
             }
             (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
             (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender),
-            (EnrolRequest::IntroduceMajority { promotion, sender }, _) => {
-                self.introduce_majority(proven.spki, &sender, promotion.as_deref()).await
+            (EnrolRequest::IntroduceMajority { promotion, sender, retired_keys }, _) => {
+                self.introduce_majority(proven.spki, &sender, promotion.as_deref(), &retired_keys).await
             }
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
             (EnrolRequest::PromotedAndIntroduce(promotion, sender), _) => {

@@ -18,6 +18,7 @@ mod registry_wide;
 mod remote;
 mod replication_filters;
 mod requester;
+mod retired_keys;
 mod secret_policy;
 mod signing_profile;
 mod stack;
@@ -47,6 +48,7 @@ pub use self::{
     remote::{Login, Remote, ReplicationAuthor},
     replication_filters::{ReplicationFilter, TagFilter},
     requester::Requester,
+    retired_keys::{RETIRED_KEYS_PURPOSE, RetiredKeys},
     secret_policy::SecretPolicy,
     signing_profile::{ProfileStatus, Revocation, SIGNING_KEY_PURPOSE, SigningProfile, Validity},
     stack::{Stack, StackResource},
@@ -101,6 +103,7 @@ pub enum Document {
     ReplicationAuthor(ReplicationAuthor),
     Migration(Migration),
     SigningProfile(SigningProfile),
+    RetiredKeys(RetiredKeys),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -142,6 +145,7 @@ pub enum Family {
     ReplicationAuthor,
     Migration,
     SigningProfile,
+    RetiredKeys,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -229,6 +233,7 @@ filed! {
     ReplicationAuthor => |_| "",
     Migration => |migration| &migration.id,
     SigningProfile => |profile| &profile.name,
+    RetiredKeys => |_| "",
 }
 
 impl Document {
@@ -272,6 +277,7 @@ impl Document {
             Self::ReplicationAuthor(held) => id(held),
             Self::Migration(held) => id(held),
             Self::SigningProfile(held) => id(held),
+            Self::RetiredKeys(held) => id(held),
         }
     }
 
@@ -287,6 +293,7 @@ impl Document {
             Self::SigningProfile(SigningProfile { status: ProfileStatus::Active(key), .. }) => {
                 Some((SIGNING_KEY_PURPOSE, key))
             }
+            Self::RetiredKeys(retired) => Some((RETIRED_KEYS_PURPOSE, &mut retired.proofs)),
             _ => None,
         }
     }
@@ -306,7 +313,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 36] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -342,6 +349,7 @@ impl Family {
         Self::ReplicationAuthor,
         Self::Migration,
         Self::SigningProfile,
+        Self::RetiredKeys,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -381,6 +389,7 @@ impl Family {
             Self::ReplicationAuthor => "author of the replication configuration",
             Self::Migration => "migration",
             Self::SigningProfile => "signing profile",
+            Self::RetiredKeys => "list of retired cluster keys",
         }
     }
 
@@ -399,6 +408,7 @@ impl Family {
             | Self::BackupHistory
             | Self::NextHttpAuthority
             | Self::ReplicationAuthor
+            | Self::RetiredKeys
             | Self::HttpAuthority => 1,
             // Replication rules can name no more destinations.
             Self::Remote => 25,

@@ -296,6 +296,11 @@ impl Meta {
         self.level >= 36
     }
 
+    /// Whether a rotation of the cluster key leaves a proof of the former key.
+    pub fn remembers_retired_keys(&self) -> bool {
+        self.level >= 37
+    }
+
     /// Whether a push can have an image signed again because its signatures cannot be read.
     pub fn renews_signatures(&self) -> bool {
         self.level >= 37

@@ -78,6 +78,8 @@ impl Refounding {
             // authority is created when a node first needs one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
             DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::NextHttpAuthority as u8)) => None,
+            // The new cluster has no node from the time of those keys.
+            DOCUMENTS if key.first() == Some(&(Family::RetiredKeys as u8)) => None,
             // A profile without its private key counts as canceled, so its signatures stay valid.
             DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::SigningProfile as u8)) => {
                 let mut record: DocumentRecord = decode_row(table, &row)?;

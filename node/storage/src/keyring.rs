@@ -354,6 +354,17 @@ impl Keyring {
         let keys = self.keys();
         let key_id = keys.active_key_id;
         let key = keys.get(key_id).expect("the active key was checked to be present when the file was read");
+        self.encrypt_with(key_id, key, purpose, plaintext)
+    }
+
+    /// Like [`Keyring::encrypt`], once with each key that is older than the active one.
+    pub fn encrypt_with_older_keys(&self, purpose: &str, plaintext: &[u8]) -> Vec<Encrypted> {
+        let keys = self.keys();
+        let older = keys.keys.iter().filter(|(id, _)| *id < keys.active_key_id);
+        older.map(|(id, key)| self.encrypt_with(*id, key, purpose, plaintext)).collect()
+    }
+
+    fn encrypt_with(&self, key_id: u32, key: &Secret, purpose: &str, plaintext: &[u8]) -> Encrypted {
         let nonce: [u8; NONCE_LEN] = self.host.entropy.bytes();
         let mut text = plaintext.to_vec();
         cipher(key, purpose)

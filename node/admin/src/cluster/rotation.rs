@@ -232,6 +232,7 @@ impl Rotation {
         }
         self.proposer.barrier().await?;
         reencrypted += self.reencrypt(permit, id).await?;
+        self.authorities.record_retired_keys().await?;
         let has_authority = self.view.load().cluster.trusted().next().is_some();
         if has_authority {
             self.make_room_for_authority(permit).await?;

@@ -232,6 +232,27 @@ async fn key_rotation_installs_the_new_key_and_drops_the_old_one_on_all_nodes() 
 }
 
 #[tokio::test]
+async fn a_retired_key_is_proven_only_to_a_node_that_still_uses_it() {
+    let hub = MemoryNetwork::default();
+    let one = Node::new(&hub, ONE, None).await;
+    let (caller, authorities, folder) = (operator(), &one.admin.authorities, tempfile::tempdir().unwrap());
+    let snapshot =
+        Keyring::open_or_import(&authorities.host, &folder.path().join("keyring"), None, &one.keyring.export())
+            .unwrap();
+    let restored = crate::Authorities { keyring: Arc::new(snapshot), ..authorities.clone() };
+    let other_purpose = one.keyring.encrypt("token", &[]);
+    for _ in 0..2 {
+        one.admin.rotation.rotate_key(permit(&caller)).await.unwrap();
+    }
+    let proofs = authorities.retired_key_proofs();
+    assert_eq!(proofs.len(), 2);
+    assert!(restored.is_own_key_retired(&proofs));
+    assert!(!restored.is_own_key_retired(&[other_purpose, proofs[1].clone()]));
+    assert!(!authorities.is_own_key_retired(&proofs));
+    assert_eq!(restored.retired_key_proofs(), [], "a retired key must not reveal the proofs");
+}
+
+#[tokio::test]
 async fn a_key_rotation_makes_room_for_its_authority() {
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;

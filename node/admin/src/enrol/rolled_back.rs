@@ -2,6 +2,7 @@
 //!
 //! Such a node leads by itself, and knows no node that could check its log. So the voters introduce themselves to it.
 
+use flotilla_registry::Encrypted;
 use flotilla_service::ServiceError;
 use flotilla_state::Promotion;
 
@@ -17,10 +18,12 @@ impl Enrolment {
         spki: [u8; 32],
         sender: &Introduction,
         promotion: Option<&Promotion>,
+        retired_keys: &[Encrypted],
     ) -> Result<EnrolAnswer, ServiceError> {
         let authorities = &self.authorities;
         let is_proven = node_with_key(&self.view(), &spki).is_some()
-            || sender.proof.key_id == authorities.keyring.active_key_id() && self.has_cluster_key(spki, sender);
+            || sender.proof.key_id == authorities.keyring.active_key_id() && self.has_cluster_key(spki, sender)
+            || authorities.is_own_key_retired(retired_keys);
         if is_proven && authorities.consensus.is_sole_voter() {
             authorities.proposer.barrier().await?;
             let view = self.view();

@@ -54,8 +54,9 @@ pub enum EnrolRequest {
     Reapply(Box<Reapplication>),
     /// Like `Promoted`, from a sender that may have joined after the promotion, so that the receiver does not know it.
     PromotedAndIntroduce(Box<Promotion>, Box<Introduction>),
-    /// Like `Introduce`, from a voter that has a leader. `promotion` began the sender's epoch.
-    IntroduceMajority { promotion: Option<Box<Promotion>>, sender: Box<Introduction> },
+    /// Like `Introduce`, from a voter that has a leader. `promotion` began the sender's epoch, and
+    /// `retired_keys` has a proof of each former cluster key.
+    IntroduceMajority { promotion: Option<Box<Promotion>>, sender: Box<Introduction>, retired_keys: Vec<Encrypted> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -427,6 +427,7 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::BucketUse
         | Family::BackupHistory
         | Family::NextHttpAuthority
+        | Family::RetiredKeys
         | Family::HttpAuthority => "ResourceNotFoundException",
     })
 }

@@ -68,7 +68,8 @@ async fn inquire(renewer: &CredentialRenewer, receiver: &SeedPeer) -> Result<(),
         Some(_) if consensus.is_isolated() => {}
         Some(_) => {
             let Ok(promotion) = consensus.view().load().tables().promotion() else { return Ok(()) };
-            let wrap = |sender| EnrolRequest::IntroduceMajority { promotion: promotion.map(Box::new), sender };
+            let (promotion, retired_keys) = (promotion.map(Box::new), renewer.authorities.retired_key_proofs());
+            let wrap = |sender| EnrolRequest::IntroduceMajority { promotion, sender, retired_keys };
             introducing::send(renewer, receiver, wrap).await?;
         }
     }

@@ -63,6 +63,7 @@ impl Op {
                 Family::ByteLimit => 14,
                 Family::Remote | Family::ReplicationAuthor | Family::Migration => 15,
                 Family::SigningProfile => 16,
+                Family::RetiredKeys => 37,
                 _ => 5,
             };
             let is_user_data = !matches!(

@@ -322,6 +322,9 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.operation(&receive_with_source());
     fixtures.operation(&Op::PlacedWithoutSpareCopies { node: NodeId(2), epoch: 3 });
     fixtures.operation(&renew_signatures());
+    let proofs = flotilla_registry::Encrypted { key_id: 1, bytes: vec![2] };
+    let retired = flotilla_registry::document::RetiredKeys { proofs };
+    fixtures.record("retired-keys", &Document::from(retired));
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }

@@ -112,7 +112,7 @@ async fn a_sole_voter_halts_for_a_majority_of_its_epoch_that_it_has_never_admitt
     let (world, other_cluster, key) = (World::new().await, World::new().await, NodeKey::generate().unwrap());
     let halts = async |keys_of: &World, node: NodeId, promotion: Option<Promotion>| {
         let sender = Introduction { node, ..keys_of.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap() };
-        assert!(world.enrolment.introduce_majority(key.pin(), &sender, promotion.as_ref()).await.is_err());
+        assert!(world.enrolment.introduce_majority(key.pin(), &sender, promotion.as_ref(), &[]).await.is_err());
         world.consensus.is_forked()
     };
     assert!(!halts(&other_cluster, NEWCOMER, None).await, "the sender lacks the cluster key");
@@ -122,7 +122,7 @@ async fn a_sole_voter_halts_for_a_majority_of_its_epoch_that_it_has_never_admitt
 
     let sender = other_cluster.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap();
     let (sender, later) = (Introduction { node: NEWCOMER, ..sender }, promotion_of(NEWCOMER, 2));
-    let answer = other_cluster.enrolment.introduce_majority(key.pin(), &sender, Some(&later)).await;
+    let answer = other_cluster.enrolment.introduce_majority(key.pin(), &sender, Some(&later), &[]).await;
     assert_eq!(answer.unwrap(), EnrolAnswer::LeftBehind);
     assert_eq!(other_cluster.consensus.restart_reason(), Some(RestartReason::LeftBehind { by: NEWCOMER }));
 }
