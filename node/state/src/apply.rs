@@ -284,7 +284,8 @@ impl Applier<'_, '_> {
             Op::PushBlob(push) => self.push_blob(*push),
             Op::PushImage(push) => self.push_and_sign(*push, None),
             Op::PushImageToSign { push, request } => self.push_and_sign(*push, Some(&request)),
-            Op::FinishSigning(finish) => self.finish_signing(*finish),
+            Op::FinishSigning(finish) => self.finish_signing(*finish, &[]),
+            Op::ReplaceSignatures { finish, unreadable } => self.finish_signing(*finish, &unreadable),
             Op::KeepSignatures(keep) => self.keep_signatures(*keep),
             Op::ReceiveImage { push, arrival } => self.receive_image(*push, &arrival, &arrival.history(), None),
             Op::ReceiveImageWithHistory { push, arrival, history } => {

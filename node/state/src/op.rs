@@ -531,4 +531,12 @@ pub enum Op {
         node: NodeId,
         epoch: u64,
     },
+
+    // The following operation needs level 37.
+    /// Like [`Op::FinishSigning`]. If signatures are stored, they replace the record's `unreadable` ones.
+    #[strum(serialize = "FinishSigning")]
+    ReplaceSignatures {
+        finish: Box<crate::FinishSigning>,
+        unreadable: Vec<Digest>,
+    },
 }

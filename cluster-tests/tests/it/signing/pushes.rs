@@ -144,7 +144,8 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
     }
     for _ in 0..2 {
         sign(2, 2);
-        let renewed = Vec::from_iter(envelopes().into_iter().filter(|blob| !lost.contains(blob)));
+        // The lost ones would fail every copy and backup of the image.
+        let renewed = envelopes();
         assert!(renewed.len() == 2 && renewed.iter().all(is_served), "{renewed:?}");
     }
 }

@@ -57,7 +57,9 @@ pub fn of(op: &Op) -> String {
         | Op::ReceiveImageWithHistory { push, .. }
         | Op::ReceiveImageWithSource { push, .. }
         | Op::PushImageToSign { push, .. } => tagged(&push.repository, push.tag.as_ref()),
-        Op::FinishSigning(finish) => format!("repository/{}@{}", finish.repository, finish.digest),
+        Op::FinishSigning(finish) | Op::ReplaceSignatures { finish, .. } => {
+            format!("repository/{}@{}", finish.repository, finish.digest)
+        }
         Op::ImportImage(import) | Op::ImportNewTag { import, .. } => {
             tagged(&import.repository, import.tag.as_ref().map(|update| &update.tag))
         }
@@ -104,7 +106,9 @@ pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),
         Op::Join(_) | Op::Rejoin { .. } => Some((Log::Changes, "flotilla:Join")),
-        Op::FinishSigning(finish) if finish.result.is_ok() => Some((Log::Changes, "signer:SignPayload")),
+        Op::FinishSigning(finish) | Op::ReplaceSignatures { finish, .. } if finish.result.is_ok() => {
+            Some((Log::Changes, "signer:SignPayload"))
+        }
         Op::PutAuthority(_) => Some((Log::Changes, "flotilla:RotateAuthority")),
         _ => None,
     }

@@ -99,15 +99,15 @@ impl ManagedSigning {
             result,
         };
         let outcome = match self.write(repository, incarnation, subject, record).await {
-            Ok(signed) => self.propose(finish(signed)).await,
+            Ok(signed) => self.propose(finish(signed), self.unreadable(repository, record).await?).await,
             Err(error) => Err(error),
         };
         let outcome = match outcome {
             Err(ServiceError::Refused(Refusal::Limit { .. })) => {
-                self.propose(finish(Err(SigningFailure::ImageQuota))).await
+                self.propose(finish(Err(SigningFailure::ImageQuota)), Vec::new()).await
             }
             Err(ServiceError::Refused(Refusal::OverLimit(_))) => {
-                self.propose(finish(Err(SigningFailure::ByteLimit))).await
+                self.propose(finish(Err(SigningFailure::ByteLimit)), Vec::new()).await
             }
             outcome => outcome,
         };
@@ -118,11 +118,28 @@ impl ManagedSigning {
         }
     }
 
-    async fn propose(&self, finish: FinishSigning) -> Result<(), ServiceError> {
+    /// Returns those of the record's signatures that new ones should replace.
+    async fn unreadable(&self, repository: &Name, record: &SigningRecord) -> Result<Vec<Digest>, ServiceError> {
+        let (may_replace, mut unreadable) = (self.push.view.load().meta.renews_signatures(), Vec::new());
+        for signature in &record.signatures {
+            if may_replace && !self.push.servable.is_readable(repository, signature).await? {
+                unreadable.push(*signature);
+            }
+        }
+        Ok(unreadable)
+    }
+
+    async fn propose(&self, finish: FinishSigning, unreadable: Vec<Digest>) -> Result<(), ServiceError> {
         if let FinishSigning { repository, digest, profile, result: Err(failure), .. } = &finish {
             tracing::warn!(%repository, %digest, profile, ?failure, "an image cannot be signed");
         }
-        self.push.proposer.propose_as_node(Op::FinishSigning(Box::new(finish))).await.map(drop)
+        let finish = Box::new(finish);
+        let op = if unreadable.is_empty() {
+            Op::FinishSigning(finish)
+        } else {
+            Op::ReplaceSignatures { finish, unreadable }
+        };
+        self.push.proposer.propose_as_node(op).await.map(drop)
     }
 
     /// Signs the image, and stores the blobs of the signatures.

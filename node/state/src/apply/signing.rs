@@ -4,6 +4,7 @@
 //! - A client's push of an image leaves a record for each profile that the rules name when the push is applied.
 //! - An image is in the queue exactly while one of its records waits.
 //! - Signatures are stored only by the operation that ends their record's wait.
+//! - An unreadable signature is deleted only by the operation that stores its replacement, made with the same key.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use flotilla_registry::{
     document::{DocumentId, DocumentType, Signing, SigningProfile},
 };
 
-use super::{Applier, OpError};
+use super::{Applier, OpError, deletion::Reach};
 use crate::{
     FinishSigning, Outcome, PushImage, SigningCounts, SigningFailure, SigningPermission, SigningRecord, SigningRequest,
     SigningState,
@@ -77,7 +78,7 @@ impl Applier<'_, '_> {
     }
 
     /// Stores a new record, unless the same version of the profile has signed the image or is about to.
-    /// The `unreadable` signatures are made again. They stay stored, because their nodes may return.
+    /// Signatures that are `unreadable` count as missing.
     fn begin_signing(
         &mut self,
         name: &Name,
@@ -88,7 +89,6 @@ impl Applier<'_, '_> {
         let statuses = self.tables().signing_statuses(name, digest)?;
         if let Some(mut old) = statuses.into_iter().find(|old| old.profile == new.profile) {
             if new.state == SigningState::Waiting && old.signatures.iter().any(|it| unreadable.contains(it)) {
-                old.superseded.extend(old.signatures.extract_if(.., |it| unreadable.contains(it)));
                 old.state = SigningState::Failed(SigningFailure::SignatureDeleted);
             }
             let is_same_key = old.version == new.version || new.version.is_empty();
@@ -105,7 +105,7 @@ impl Applier<'_, '_> {
     }
 
     /// Ends an image's wait for a profile, with its signatures or with a failure.
-    pub(super) fn finish_signing(&mut self, finish: FinishSigning) -> Result<Outcome, OpError> {
+    pub(super) fn finish_signing(&mut self, finish: FinishSigning, unreadable: &[Digest]) -> Result<Outcome, OpError> {
         let FinishSigning { repository: name, incarnation, digest, profile, version, result } = finish;
         self.check_incarnation(&name, incarnation)?;
         let is_awaited =
@@ -119,7 +119,7 @@ impl Applier<'_, '_> {
                 if !SigningFailure::unless_active(stored.as_ref()).is_ok_and(|stored| stored.version == version) {
                     return Err(Refusal::Moved.into());
                 }
-                self.store_signatures(&name, incarnation, &digest, &mut record, manifests)?;
+                self.store_signatures(&name, incarnation, &digest, &mut record, manifests, unreadable)?;
                 SigningState::Complete
             }
         };
@@ -127,7 +127,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Stores the signatures of the formats that the record lacks: all of them, or none.
+    /// Stores the signatures of the formats that the record lacks or has only in `unreadable`: all of them, or none.
     fn store_signatures(
         &mut self,
         name: &Name,
@@ -135,8 +135,11 @@ impl Applier<'_, '_> {
         image: &Digest,
         record: &mut SigningRecord,
         manifests: Vec<(Digest, Bytes)>,
+        unreadable: &[Digest],
     ) -> Result<(), OpError> {
-        let kept = self.tables().present_signatures(name, image, record)?;
+        let present = self.tables().present_signatures(name, image, record)?;
+        let (replaced, kept): (Vec<_>, Vec<_>) = present.into_iter().partition(|it| unreadable.contains(it));
+        let images = self.tables().pushed_images(name)?.saturating_sub(replaced.len() as u64);
         let mut formats = BTreeSet::new();
         for signature in &kept {
             formats.extend(self.tables().image(name, signature)?.map(|signature| signature.artifact_type));
@@ -152,13 +155,18 @@ impl Applier<'_, '_> {
                 continue;
             }
             self.check_content(name, &manifest)?;
-            self.check_quota(Quota::PushedImages, self.tables().pushed_images(name)? + pushes.len() as u64)?;
+            self.check_quota(Quota::PushedImages, images + pushes.len() as u64)?;
             blobs.extend(self.counted_blobs(name, &manifest)?);
             let (repository, media_type, bytes) = (name.clone(), manifest.media_type, Some(bytes));
             pushes.push(PushImage { repository, incarnation, tag: None, digest, media_type, len, bytes });
         }
         self.check_byte_limits(name, || self.with_sizes(blobs.iter().copied()))?;
 
+        // They would fail every copy and backup of the image. A remote can read its own, and needs them until the new
+        // ones arrive.
+        for signature in &replaced {
+            self.delete_by_digest(name, signature, Reach::Here)?;
+        }
         let former = std::mem::replace(&mut record.signatures, kept);
         for push in pushes {
             record.signatures.push(push.digest);

@@ -212,6 +212,7 @@ impl Op {
             Self::FollowImageDeletion { .. } | Self::FollowTagDeletion { .. } => (24, AllNodes, Disaster),
             Self::ReceiveImageWithSource { .. } => (31, AllNodes, Disaster),
             Self::PlacedWithoutSpareCopies { .. } => (35, OwnNode, Crash),
+            Self::ReplaceSignatures { .. } => (37, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

@@ -50,7 +50,7 @@ use self::{
     samples::*,
     scans::{scan_ops, scan_records},
     signature_fetches::{keep_signatures, signature_fetch_records},
-    signing::{renew_signatures, signing_ops, signing_records},
+    signing::{renew_signatures, replace_signatures, signing_ops, signing_records},
     signing_profiles::signing_profile_records,
     usage::usage_records,
 };
@@ -325,6 +325,7 @@ fn record_encodings_match_the_stored_fixtures() {
     let proofs = flotilla_registry::Encrypted { key_id: 1, bytes: vec![2] };
     let retired = flotilla_registry::document::RetiredKeys { proofs };
     fixtures.record("retired-keys", &Document::from(retired));
+    fixtures.operation(&replace_signatures());
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }

@@ -373,9 +373,22 @@ fn an_unreadable_signature_is_made_again_for_a_pusher_who_may_sign() {
     assert_eq!(states(&world), [Complete]);
     push(&mut world, renewing(true)).unwrap();
     assert_eq!(states(&world), [Waiting]);
-    finish(&mut world, "v1", 2).unwrap();
+    let replace = |world: &mut World, has_failed: bool| {
+        let Op::FinishSigning(mut finish) = world.finishing(APP, &app(), "v1", &signatures(&app(), 2)) else {
+            unreachable!()
+        };
+        if has_failed {
+            finish.result = Err(SigningFailure::Expired);
+        }
+        world.ok(Op::ReplaceSignatures { finish, unreadable: vec![lost] });
+    };
+    replace(&mut world, true);
+    assert_eq!(referrers(&world), 2, "a signature must stay until it has a replacement");
     push(&mut world, renewing(true)).unwrap();
-    assert_eq!((states(&world), referrers(&world)), (vec![Complete], 3));
+    world.replace_document(Quotas { limits: [("images-per-repository".into(), 3)].into() });
+    replace(&mut world, false);
+    push(&mut world, renewing(true)).unwrap();
+    assert_eq!((states(&world), referrers(&world)), (vec![Complete], 2));
     let managed = world.tables().managed_signatures(&name(APP), &app().digest).unwrap();
-    assert_eq!(managed, [kept, signatures(&app(), 2)[0].digest, lost]);
+    assert_eq!(managed, [kept, signatures(&app(), 2)[0].digest]);
 }

@@ -33,6 +33,12 @@ pub(super) fn renew_signatures() -> Op {
     }
 }
 
+pub(super) fn replace_signatures() -> Op {
+    let (profile, version, result) = ("p".into(), "v".into(), Ok(Vec::new()));
+    let finish = FinishSigning { repository: name("a"), incarnation: 1, digest: blob(1), profile, version, result };
+    Op::ReplaceSignatures { finish: Box::new(finish), unreadable: vec![blob(2)] }
+}
+
 pub(super) fn signing_records(fixtures: &mut Fixtures) {
     signing_ops().iter().for_each(|op| fixtures.operation(op));
     let record = SigningRecord {
