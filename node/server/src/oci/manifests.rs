@@ -29,6 +29,12 @@ pub(super) async fn get(
         Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await,
         None => app.services.pull.manifest(permit, target, reference).await,
     };
+    let pulled = match pulled {
+        Ok(attachment) if is_cosign(head) && reference.tag().is_some_and(|tag| tag.subject().is_some()) => {
+            Box::pin(app.services.pull.unless_lost(permit, target, reference, attachment)).await
+        }
+        pulled => pulled,
+    };
     let manifest = match reference.tag().filter(|tag| tag.as_str().ends_with(SIGNATURE_ENDING)) {
         Some(tag) if is_cosign(head) => {
             Box::pin(app.services.signing.add_to_tag(permit, &target.repository, tag, pulled)).await?

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use flotilla_base::ByteLen;
-use flotilla_oci::{Digest, Name, Reference};
+use flotilla_oci::{Digest, Manifest, Name, Reference};
 use flotilla_registry::cache_rule::Target;
 use flotilla_transfer::Availability;
 use serde_json::Value;
@@ -185,6 +185,25 @@ impl Pull {
             return Ok(());
         }
         Err(Failure::Absent.into_manifest_error(&target.repository, reference))
+    }
+
+    /// Passes on an attachment that a client may be about to extend, which it cannot do without the earlier layers.
+    ///
+    /// # Errors
+    /// As for a missing manifest, if those are all lost for good. The client then begins a new attachment.
+    pub async fn unless_lost(
+        &self,
+        _: Permit<'_>,
+        target: &Target,
+        reference: &Reference,
+        attachment: ServedManifest,
+    ) -> Result<ServedManifest, ServiceError> {
+        if let Ok(manifest) = Manifest::parse(None, &attachment.bytes)
+            && self.context.servable.has_lost_all_layers(target, &manifest).await?
+        {
+            return Err(Failure::Absent.into_manifest_error(&target.repository, reference));
+        }
+        Ok(attachment)
     }
 
     /// Returns whether content with unreachable blobs still counts as present. That is so for a client that may be

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::{Digest, Name};
+use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
     NodeState,
     cache_rule::{Origin, Target},
@@ -36,6 +36,20 @@ impl Servable {
             return Ok(false);
         }
         Ok(Box::pin(self.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
+    }
+
+    /// Returns whether all layers of `manifest` are lost, and no lost node could bring them back.
+    pub(crate) async fn has_lost_all_layers(&self, target: &Target, manifest: &Manifest) -> Result<bool, StoreError> {
+        let layers = manifest.blobs.get(1..).unwrap_or_default();
+        if layers.is_empty() || self.view.load().cluster.missing().next().is_some() {
+            return Ok(false);
+        }
+        for layer in layers {
+            if !self.is_unrecoverable(target, &layer.digest).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Waits for a node that has the blob to rejoin the cluster, and returns whether the blob became available.
