@@ -145,7 +145,7 @@ impl Enrolment {
                 self.rejoin(node, proven.spki, *params).await
             }
             (EnrolRequest::Resume(params), Some(node)) => self.resume(node, *params).await,
-            (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender),
+            (EnrolRequest::Introduce(sender), _) => self.introduce(proven.spki, &sender, &[]),
             (EnrolRequest::IntroduceMajority { promotion, sender, retired_keys }, _) => {
                 self.introduce_majority(proven.spki, &sender, promotion.as_deref(), &retired_keys).await
             }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_base::NodeId;
 use flotilla_peer::NodeKey;
-use flotilla_registry::Refusal;
+use flotilla_registry::{Encrypted, Refusal};
 use flotilla_service::ServiceError;
 use parking_lot::RwLock;
 
@@ -81,9 +81,14 @@ impl Enrolment {
     }
 
     /// Answers an introduction whose sender holds the key `spki`. A node that has a leader needs none.
-    pub(super) fn introduce(&self, spki: [u8; 32], sender: &Introduction) -> Result<EnrolAnswer, ServiceError> {
+    pub(super) fn introduce(
+        &self,
+        spki: [u8; 32],
+        sender: &Introduction,
+        retired_keys: &[Encrypted],
+    ) -> Result<EnrolAnswer, ServiceError> {
         match self.introduced.get().filter(|_| self.authorities.consensus.is_isolated()) {
-            Some(nodes) => self.accept_introduction(nodes, spki, sender),
+            Some(nodes) => self.accept_introduction(nodes, spki, sender, retired_keys),
             None => Err(ServiceError::Unavailable { retry_after: RETRY_AFTER }),
         }
     }
@@ -93,13 +98,17 @@ impl Enrolment {
         nodes: &IntroducedNodes,
         spki: [u8; 32],
         sender: &Introduction,
+        retired_keys: &[Encrypted],
     ) -> Result<EnrolAnswer, ServiceError> {
         let (view, node) = (self.view(), sender.node);
         let known = view.cluster.get(node);
         let is_member = match known {
             Some(known) => view.cluster.admits(node) && known.member.as_ref().is_some_and(|it| it.spki == spki),
             // An unknown node that joined earlier was removed, and the state has forgotten it.
-            None => sender.joined_at >= view.meta.time && self.has_cluster_key(spki, sender),
+            None => {
+                sender.joined_at >= view.meta.time
+                    && (self.has_cluster_key(spki, sender) || self.authorities.is_own_key_retired(retired_keys))
+            }
         };
         if !is_member {
             return Ok(EnrolAnswer::Unproven);

@@ -381,7 +381,8 @@ async fn an_introduction_needs_a_recorded_key_or_the_cluster_key() {
     let [key, other_key] = [(); 2].map(|()| NodeKey::generate().unwrap());
     admitted(world.join(&key, b"secret").await);
     let member = world.authorities.introduction(NEWCOMER, &key, vec!["moved.example:7000".into()]).unwrap();
-    let answer = |key: &NodeKey, sender: &Introduction| world.enrolment.accept_introduction(&nodes, key.pin(), sender);
+    let answer =
+        |key: &NodeKey, sender: &Introduction| world.enrolment.accept_introduction(&nodes, key.pin(), sender, &[]);
     let later = Introduction { node: NodeId(9), joined_at: Timestamp(u64::MAX), ..member.clone() };
     let foreign_proof = other_cluster.authorities.introduction(FOUNDER, &key, Vec::new()).unwrap().proof;
     for (key, sender) in [
@@ -393,7 +394,7 @@ async fn an_introduction_needs_a_recorded_key_or_the_cluster_key() {
         assert_eq!(answer(key, &sender).unwrap(), EnrolAnswer::Unproven, "{sender:?}");
     }
     world.enrolment.list_introductions_in(nodes.clone());
-    assert!(world.enrolment.introduce(key.pin(), &member).is_err(), "a node with a leader takes no introduction");
+    assert!(world.enrolment.introduce(key.pin(), &member, &[]).is_err(), "a node with a leader takes no introduction");
     assert_eq!(nodes.list(), []);
 
     assert_eq!(answer(&key, &member).unwrap(), EnrolAnswer::Introduced(None));

@@ -51,7 +51,7 @@ fn three_nodes_vote_again_after_a_replacement_although_a_home_node_has_never_ret
 
 #[test]
 fn a_promoted_node_that_is_restored_from_a_snapshot_rejoins_or_halts_but_leads_no_second_cluster() {
-    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
+    let mut cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "home"]).start();
     let (folder, snapshots) = (cluster.node(1).folder().to_owned(), tempfile::tempdir().unwrap());
     let take = |cluster: &Cluster, name: &str| {
         cluster.freeze(1);
@@ -67,14 +67,19 @@ fn a_promoted_node_that_is_restored_from_a_snapshot_rejoins_or_halts_but_leads_n
     promote_one_of(&cluster, &[1]);
     wait_for("the promotion", WAIT_TIMEOUT, || has_second_epoch(&cluster, 1));
     take(&cluster, "sole voter");
-    cluster.restart(0);
-    wait_for("the home node to lead", WAIT_TIMEOUT, || listed_by(&cluster, 1, "n1")["role"] == "LEADER");
+    // The snapshots know neither the new leader nor the key with which it would prove who it is.
+    remove(&cluster, 1, "n1");
+    let token = token(&cluster, 1);
+    let successor = cluster.newcomer(&token).1.start();
+    cluster.adopt(successor);
+    wait_for("the home node to lead", WAIT_TIMEOUT, || listed_by(&cluster, 1, "n3")["role"] == "LEADER");
+    cluster.aws(2).flotilla("RotateClusterKey", &json!({}));
 
     cluster.kill(1);
     restore("sole voter");
     let halting = Killed(cluster.spawn_again(1));
     wait_for("the node to halt", WAIT_TIMEOUT, || folder.join("raft/forked").exists());
-    assert!(cluster.aws(0).try_flotilla("CreateJoinToken", &json!({})).is_ok(), "the cluster must go on");
+    assert!(cluster.aws(2).try_flotilla("CreateJoinToken", &json!({})).is_ok(), "the cluster must go on");
     drop(halting);
     restore("learner");
     cluster.restart(1);
