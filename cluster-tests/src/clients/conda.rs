@@ -71,8 +71,15 @@ impl Cosign {
     /// Stores a signature of each image under the tag `sha256-DIGEST.sig`, as cosign 2 does.
     #[track_caller]
     pub fn sign_as_tag(&self, images: &[String]) {
+        run(&mut self.tag_signing(images));
+    }
+
+    /// Returns the command of [`Cosign::sign_as_tag`].
+    pub fn tag_signing(&self, images: &[String]) -> Command {
         let offline = ["--use-signing-config=false", "--new-bundle-format=false", "--tlog-upload=false"];
-        run(self.command(&["sign", "--yes", "--key=cosign.key"]).args(offline).args(images));
+        let mut command = self.command(&["sign", "--yes", "--key=cosign.key"]);
+        command.args(offline).args(images);
+        command
     }
 
     /// Returns the command that verifies the signature of `image`, whether it is stored as a referrer or under a tag.

@@ -5,6 +5,7 @@ use std::{fs, process::Command};
 use cluster_tests::{
     Content, Image,
     clients::{Cosign, Tool, installed, required, run},
+    process::files_below,
     wait_for,
 };
 use serde_json::json;
@@ -86,6 +87,32 @@ fn helm_oras_crane_and_buildx_publish_what_they_cannot_pull_until_it_is_signed()
     run(&mut line(crane, &format!("blob HOST/team/app@{}", file.digest())));
     site.aws().ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
     assert_refused(line(crane, "copy HOST/team/app:v2 HOST/other/app:v2"));
+}
+
+#[test]
+fn cosign_reports_no_unreadable_signature_as_made_and_signs_again_once_it_is_lost() {
+    let Some(cosign) = required(Cosign::with_new_key(), "cosign") else { return };
+    let mut site = Site::start(FIRST, 2, &[]);
+    cosign.log_in(site.host(), &site.aws().access_key_id, &site.aws().secret);
+    let (image, names) = (Image::oci(1, &[100]), [format!("{}/{APP}:v1", site.host())]);
+    site.push(APP, "v1", &image);
+    cosign.sign_as_tag(&names);
+    let signatures = site.client().get(&manifest_path(APP, &image.attachment_tag(".sig"))).json();
+    let lost = [&signatures["config"], &signatures["layers"][0]].map(|it| it["digest"].as_str().unwrap());
+    (0..2).for_each(|node| site.cluster.kill(node));
+    for file in (0..2).flat_map(|node| files_below(&site.cluster.node(node).folder().join("blobs/sealed"))) {
+        if lost.iter().any(|digest| file.ends_with(digest.replace(':', "-"))) {
+            fs::remove_file(file).unwrap();
+        }
+    }
+    site.cluster.restart(0);
+    let refused = cosign.tag_signing(&names).output().unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && said.contains("no reachable node"), "the absent node may have them: {said}");
+
+    site.cluster.restart(1);
+    wait_for("a new signature", WAIT_TIMEOUT, || cosign.tag_signing(&names).output().unwrap().status.success());
+    run(&mut cosign.verify(&names[0]));
 }
 
 #[test]

@@ -1,10 +1,10 @@
-use flotilla_oci::{Reference, SIGNATURE_ENDING};
+use flotilla_oci::{Reference, SIGNATURE_ENDING, Tag};
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Lookup, Permit, ServedPull};
+use flotilla_service::{Lookup, Permit, ServedManifest, ServedPull, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::{
-    Purpose,
+    OciError, Purpose,
     blobs::ReadFailure,
     lookup::is_cosign,
     reply::{self, ETag},
@@ -13,6 +13,29 @@ use crate::{
     AppState,
     http::{Body, RequestContext},
 };
+
+/// Adapts the answer for an attachment's tag to cosign, which reads it both to verify and to add a signature.
+async fn for_cosign(
+    app: &AppState,
+    permit: Permit<'_>,
+    target: &Target,
+    tag: &Tag,
+    mut pulled: Result<ServedManifest, ServiceError>,
+) -> Result<ServedManifest, ReadFailure> {
+    let (pull, signing) = (&app.services.pull, &app.services.signing);
+    if let Ok(attachment) = pulled {
+        pulled = pull.unless_lost(permit, target, &Reference::Tag(tag.clone()), attachment).await;
+    }
+    if tag.as_str().ends_with(SIGNATURE_ENDING) {
+        pulled = signing.add_to_tag(permit, &target.repository, tag, pulled).await;
+    }
+    let attachment = pulled?;
+    // cosign would find its own signature, upload nothing and report success.
+    if pull.lacks_all_layers(permit, &attachment).await? {
+        return Err(ReadFailure::Request(OciError::lost_layers()));
+    }
+    Ok(attachment)
+}
 
 /// Serves a manifest exactly as it is stored. `Accept` is ignored, because a converted manifest would have a different
 /// digest.
@@ -29,17 +52,9 @@ pub(super) async fn get(
         Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await,
         None => app.services.pull.manifest(permit, target, reference).await,
     };
-    let pulled = match pulled {
-        Ok(attachment) if is_cosign(head) && reference.tag().is_some_and(|tag| tag.subject().is_some()) => {
-            Box::pin(app.services.pull.unless_lost(permit, target, reference, attachment)).await
-        }
-        pulled => pulled,
-    };
-    let manifest = match reference.tag().filter(|tag| tag.as_str().ends_with(SIGNATURE_ENDING)) {
-        Some(tag) if is_cosign(head) => {
-            Box::pin(app.services.signing.add_to_tag(permit, &target.repository, tag, pulled)).await?
-        }
-        _ => pulled?,
+    let manifest = match reference.tag().filter(|tag| is_cosign(head) && tag.subject().is_some()) {
+        Some(tag) => Box::pin(for_cosign(app, permit, target, tag, pulled)).await?,
+        None => pulled?,
     };
     // skopeo compares the images of an index one by one, and may want only an intact one.
     if let Some(answer) = if_unreadable.filter(|_| head.method == Method::HEAD || !manifest.media_type.is_index()) {

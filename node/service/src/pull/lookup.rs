@@ -206,6 +206,15 @@ impl Pull {
         Ok(attachment)
     }
 
+    /// Returns whether no layer of an attachment can be read now.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn lacks_all_layers(&self, _: Permit<'_>, attachment: &ServedManifest) -> Result<bool, ServiceError> {
+        let Ok(manifest) = Manifest::parse(None, &attachment.bytes) else { return Ok(false) };
+        Ok(self.context.servable.lacks_all_layers(&manifest).await?)
+    }
+
     /// Returns whether content with unreachable blobs still counts as present. That is so for a client that may be
     /// pulling, if this node could not accept their upload anyway.
     async fn answers_as_pull(&self, lookup: Lookup) -> Result<bool, ServiceError> {

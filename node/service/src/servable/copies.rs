@@ -62,6 +62,18 @@ impl Servable {
         Ok(self.short_of(&Vec::from_iter(blobs), Availability::Readable).await?.is_empty())
     }
 
+    /// Returns whether `manifest` has layers, all of them pushed ones that cannot be read now.
+    pub(crate) async fn lacks_all_layers(&self, manifest: &Manifest) -> Result<bool, StoreError> {
+        for layer in manifest.blobs.iter().skip(1) {
+            if !self.is_durable(&layer.digest)?
+                || self.short_of(&[layer.digest], Availability::Readable).await?.is_empty()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(manifest.blobs.len() > 1)
+    }
+
     /// Returns whether the reachable nodes of `region` have those blobs of the `images` that the region must keep.
     pub(crate) async fn is_stored_in(&self, region: &str, repository: &Name, images: Walk) -> Result<bool, StoreError> {
         let mut required = Vec::new();
