@@ -73,7 +73,7 @@ fn an_image_that_trivy_cannot_check_is_reported_as_unsupported() {
 
 #[test]
 fn a_scan_that_exceeds_a_limit_or_crashes_says_so_and_pulls_go_on() {
-    let limits = "timeout_seconds = 15\nmax_memory = \"400 MiB\"\nmax_disk = \"64 MiB\"";
+    let limits = "max_memory = \"400 MiB\"\nmax_disk = \"64 MiB\"";
     let Some(fixture) = Fixture::start(1, limits) else { return };
     let debian = || images::debian("12.1", &[OLD_GLIBC]);
     let plain = images::with_old_glibc(1);
@@ -91,12 +91,10 @@ fn a_scan_that_exceeds_a_limit_or_crashes_says_so_and_pulls_go_on() {
 
     let many = Image::of_layers(4, vec![debian(), images::million_files()]);
     fixture.push("team/many", &many);
-    kill_process(fixture.running_trivy().1, Signal::STOP).unwrap();
+    let (_, trivy) = fixture.running_trivy();
+    kill_process(trivy, Signal::STOP).unwrap();
     pull(&client(fixture.cluster.node(0)), "team/plain", "latest", &plain);
-    assert_not_clean(&ended(&fixture.aws(), "team/many"), "FAILED", "did not finish within 15 s");
-    // A failed scan does not count for the daily limit.
-    fixture.aws().ecr("StartImageScan", &latest("team/many"));
-    kill_process(fixture.running_trivy().1, Signal::KILL).unwrap();
+    kill_process(trivy, Signal::KILL).unwrap();
     assert_not_clean(
         &ended(&fixture.aws(), "team/many"),
         "FAILED",
@@ -104,6 +102,22 @@ fn a_scan_that_exceeds_a_limit_or_crashes_says_so_and_pulls_go_on() {
     );
 
     assert_eq!(ids(&fixture.scan("team/after", &images::with_old_glibc(5))), ["CVE-2023-4911"]);
+    // A failed scan does not count for the daily limit.
+    fixture.aws().ecr("StartImageScan", &latest("team/many"));
+}
+
+/// Runs a script in Trivy's place, because a busy machine could make the real one miss any short limit.
+#[test]
+fn a_scanner_that_hangs_is_stopped_at_its_time_limit() {
+    let Some(trivy) = required(Trivy::find(), "trivy") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let script = folder.path().join("trivy");
+    fs::write(&script, "#!/bin/bash\nexec sleep 3600\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let config = format!("[scanning]\ntrivy = \"{}\"\ntimeout_seconds = 1", script.display());
+    let fixture = Fixture::start_with(trivy, 1, |builder| builder.config(&config));
+    wait_for("the node to give up", WAIT_TIMEOUT, || fixture.scanning(0)["scanners"][0]["problem"].is_string());
+    assert_not_clean(&fixture.scan("team/app", &images::with_old_glibc(1)), "FAILED", "did not finish within 1 s");
 }
 
 #[test]
