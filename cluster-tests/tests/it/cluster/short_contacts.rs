@@ -95,7 +95,7 @@ fn roll_back(cluster: &mut Cluster, nodes: [usize; 2]) {
 }
 
 #[test]
-fn a_node_returns_although_all_others_were_replaced_in_its_absence() {
+fn a_node_returns_although_all_others_and_the_cluster_key_were_replaced_in_its_absence() {
     let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "home"]);
     let mut cluster = builder.config("[raft]\nlost_after_seconds = 3").start();
     cluster.kill(1);
@@ -107,6 +107,7 @@ fn a_node_returns_although_all_others_were_replaced_in_its_absence() {
     });
     wait_for("the removal", WAIT_TIMEOUT, || cluster.aws(2).try_flotilla("RemoveNode", &json!({"node": "n1"})).is_ok());
     cluster.kill(0);
+    cluster.aws(2).flotilla("RotateClusterKey", &json!({}));
     cluster.restart(1);
     wait_for("a change through the returned node", WAIT_TIMEOUT, || {
         cluster.aws(1).try_ecr("CreateRepository", &json!({"repositoryName": "own/late"})).is_ok()
