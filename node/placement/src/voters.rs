@@ -17,7 +17,7 @@ pub enum NodeDisposition {
     Staying,
     /// An operator is removing the node, so the number of voters may shrink.
     Leaving,
-    /// The node was unreachable for too long. If it is a voter, it stays one until another node can replace it.
+    /// The node was unreachable for too long. If it is a voter, it stays one until the others are safer without it.
     Lost,
 }
 
@@ -56,6 +56,8 @@ pub fn voters_for(nodes: usize) -> usize {
 ///
 /// - A voter keeps its vote while it stays in the cluster, even if it is down. A voter that is missing from `nodes`
 ///   counts as leaving.
+/// - Lost voters keep their votes until others can take them, unless three running voters remain. Those survive a
+///   further failure by themselves, but not as three of five.
 /// - A new voter must be alive and nearly caught up with the log.
 /// - To spread the voters better over regions and zones, one voter at a time is replaced.
 /// - Nodes in disaster recovery regions become voters only if there are no other nodes. They then stay voters until
@@ -79,8 +81,7 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     let leaving = current.iter().filter(|node| disposition(node) == NodeDisposition::Leaving).count();
     let available = chosen.len() + newcomers.len();
     let target = round_down_to_odd(wanted.max(1)).min(round_down_to_odd(available));
-    // Keep the number of voters unless an operator is removing some of them. Nodes that are lost or down must not
-    // reduce it.
+    // Keep the number of voters unless an operator is removing some of them.
     let min_voters = if leaving == 0 { current.len() } else { round_down_to_odd(current.len() - leaving) };
     let min_voters = min_voters.min(round_down_to_odd(wanted.max(1)));
 
@@ -101,9 +102,13 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     if chosen.keys().eq(current) && (chosen.len() > 1 || !is_recovery_needed) {
         improve_spread(&mut chosen, &newcomers);
     }
+    // A lost node that answers is about to resume.
+    let is_safer_alone = chosen.len() == MIN_FAULT_TOLERANT_VOTERS
+        && chosen.values().all(|node| node.alive)
+        && lost.clone().filter_map(|node| nodes.get(node)).all(|node| !node.alive);
     let mut set: BTreeSet<NodeId> = chosen.into_keys().collect();
     for lost in lost {
-        if set.len() < min_voters {
+        if set.len() < min_voters && !is_safer_alone {
             set.insert(*lost);
         }
     }

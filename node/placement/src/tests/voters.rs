@@ -107,6 +107,23 @@ fn lost_voters_are_replaced_and_leaving_voters_are_removed() {
 }
 
 #[test]
+fn two_lost_voters_of_five_give_up_their_votes_until_they_return() {
+    let all = set(&[1, 2, 3, 4, 5]);
+    let with = |lost: &[u64], down: &[u64]| {
+        let of = |id| {
+            let disposition = if lost.contains(&id) { NodeDisposition::Lost } else { NodeDisposition::Staying };
+            VoterCandidate { alive: !down.contains(&id), disposition, ..node(id, &format!("z{id}")) }
+        };
+        Vec::from_iter((1..=5).map(of))
+    };
+    assert_eq!(converged_voters(&with(&[4, 5], &[4, 5]), all.clone()), set(&[1, 2, 3]));
+    assert_eq!(converged_voters(&with(&[], &[]), set(&[1, 2, 3])), all);
+    for (lost, down) in [(&[5][..], &[5][..]), (&[5], &[4, 5]), (&[4, 5], &[5]), (&[4, 5], &[3, 4, 5])] {
+        assert_eq!(converged_voters(&with(lost, down), all.clone()), all, "{lost:?} are lost, and {down:?} down");
+    }
+}
+
+#[test]
 fn a_region_for_disaster_recovery_does_not_vote() {
     let dr = |id| VoterCandidate { dr: true, region: "dr".into(), ..node(id, "x") };
     let nodes = [node(1, "a"), dr(2), dr(3), dr(4)];
@@ -222,7 +239,7 @@ fn a_majority_survives_losing_any_of_three_regions_or_the_non_home_one_of_two() 
 
 proptest! {
     #[test]
-    fn the_voter_set_converges_and_shrinks_only_on_request(
+    fn the_voter_set_converges_and_shrinks_only_on_request_or_to_three_running_nodes(
         facts in prop::collection::vec((0u8..3, 0u8..3, any::<bool>(), 0u64..200, 0u8..6, any::<bool>()), 1..9),
         wanted in prop::sample::select(vec![1usize, 3, 5]),
     ) {
@@ -241,7 +258,10 @@ proptest! {
             let leaving = set.iter().filter(|id| nodes[id.0 as usize - 1].disposition == NodeDisposition::Leaving).count();
             let left = set.len() - leaving;
             let least = if leaving == 0 { left } else { left - usize::from(left > 0 && left.is_multiple_of(2)) }.min(wanted);
-            prop_assert!(next.len() >= least, "{set:?} -> {next:?}");
+            let of = |id: &NodeId| &nodes[id.0 as usize - 1];
+            let is_gone = |id| !of(id).alive || of(id).disposition == NodeDisposition::Leaving;
+            let is_safer = next.len() == 3 && next.iter().all(|id| of(id).alive) && set.difference(&next).all(is_gone);
+            prop_assert!(next.len() >= least || is_safer, "{set:?} -> {next:?}");
             prop_assert!(!next.is_empty());
             if next == set {
                 break;
