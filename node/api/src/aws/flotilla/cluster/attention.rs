@@ -72,7 +72,9 @@ fn readiness(node: &ClusterNode, now: f64) -> Option<String> {
     let name = &node.node_name;
     match &node.report {
         // The warnings name an unreachable node already.
-        _ if node.suspect || node.maintenance_until.is_some_and(|until| until > now) => None,
+        _ if node.suspect => None,
+        // A maintenance excuses a stop, but not a node that runs without its blobs.
+        None if node.maintenance_until.is_some_and(|until| until > now) => None,
         None => Some(format!("node '{name}' did not answer in time, so it was not checked")),
         Some(report) => {
             (!report.ready && node.state != NodeState::Draining).then(|| format!("node '{name}' is not ready to serve"))
@@ -181,6 +183,9 @@ mod tests {
             "nodes": [node("a"), node("b")], "counts": {"repositories": 1}, "backups": {"lastGoodAt": 3.0 * DAY},
             "cluster": {}, "warnings": [],
         });
+        let mut unready_in_maintenance = node("b");
+        unready_in_maintenance["report"]["ready"] = json!(false);
+        unready_in_maintenance["maintenanceUntil"] = json!(11.0 * DAY);
         for (member, value, expected) in [
             ("/warnings", json!([]), None),
             ("/warnings", json!(["a fault"]), Some(Cluster)),
@@ -188,6 +193,7 @@ mod tests {
             ("/nodes/1/report", Value::Null, Some(Cluster)),
             ("/nodes/1/report/ready", json!(false), Some(Cluster)),
             ("/nodes/1", json!({"maintenanceUntil": 11.0 * DAY}), None),
+            ("/nodes/1", unready_in_maintenance, Some(Cluster)),
             ("/nodes/1/report/storage/usedBytes", json!(960), Some(Disks)),
             ("/nodes/1/report/storage", json!({"usedBytes": 0, "maxBytes": 0}), Some(Disks)),
             ("/nodes/1/zone", json!("a"), Some(Zones)),
