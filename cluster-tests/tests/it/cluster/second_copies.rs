@@ -121,6 +121,26 @@ fn a_node_that_resumes_is_ready_without_its_second_copies_while_no_neighbour_is(
 }
 
 #[test]
+fn one_of_two_restarted_nodes_that_wait_for_each_other_is_ready() {
+    let (mut cluster, image) = (two_nodes_that_repair_at(1024), Image::oci(658, &[MIB; 6]));
+    push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
+    for (node, layers) in image.layers().chunks(3).enumerate() {
+        cluster.kill(node);
+        layers.iter().for_each(|layer| fs::remove_file(blob_file_in(cluster.node(node).folder(), layer)).unwrap());
+    }
+    (0..2).for_each(|node| cluster.restart(node));
+    let readiness = || [0, 1].map(|node| cluster.client(node).get("/readyz"));
+    let mut ready_since = None;
+    wait_for("exactly one node to stay ready", WAIT_TIMEOUT, || {
+        let answers = readiness();
+        let is_settled = answers.iter().any(|it| it.status == 200)
+            && answers.iter().any(|it| it.body.ends_with(b"only one other node has\n"));
+        ready_since = ready_since.or_else(|| Some(Instant::now())).filter(|_| is_settled);
+        ready_since.is_some_and(|since| since.elapsed().as_secs() >= 3)
+    });
+}
+
+#[test]
 fn a_lost_node_that_resumes_without_a_restart_is_unready_until_it_has_its_second_copies() {
     let (cluster, pushed) = (two_nodes_that_repair_at(1 << 20), Image::oci(656, &[MIB; 6]));
     resume_without(&cluster, &pushed);

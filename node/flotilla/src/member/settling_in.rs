@@ -6,19 +6,10 @@
 //! that it has missed.
 
 mod mark;
+mod second_copies;
 mod voters;
 
-use std::{
-    collections::BTreeSet,
-    convert::Infallible,
-    future::pending,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, convert::Infallible, future::pending, path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_admin::{LocalNode, Reports};
 use flotilla_base::{LogIndex, NodeId};
@@ -26,9 +17,9 @@ use flotilla_consensus::Consensus;
 use flotilla_jobs::{OtherNodes, Replicas};
 use flotilla_peer::{Health, PeerRefusal};
 use flotilla_runtime::{Host, Published, Publisher};
-use flotilla_state::{Cluster, ClusterNode, View};
+use flotilla_state::{Cluster, ClusterNode};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 pub(crate) use self::mark::mark_if_empty;
 use crate::assemble::peer_port::Refusals;
@@ -36,12 +27,9 @@ use crate::assemble::peer_port::Refusals;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a waiting node looks at its neighbours: whether they serve, and whether they have room for copies.
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node that returns as lost or joining stays unready until it is back on the ring.
-const PLACEMENT_PATIENCE: Duration = Duration::from_secs(10);
 const JOINING: &str = "this node serves, but waits until it is active and the cluster has its voters";
 const VOTERS: &str = "this node serves, but the cluster could not spare another voter while some are silent";
 const COPYING: &str = "this node serves, but waits until the pushed blobs of its region have their copies";
-const SECOND_COPIES: &str = "this node serves, but waits for pushed blobs that only one other node has";
 const ISOLATED: &str = "this node serves, but is isolated and lacks pushed blobs that a silent node may have";
 const ROLLED_BACK: &str = "this node serves, but its disk was rolled back and it must join again";
 
@@ -121,66 +109,6 @@ impl SettlingIn {
         }
         while self.wait_after_resuming().await.is_some() {}
         pending().await
-    }
-
-    /// Waits until this node has been lost and has resumed, and then for its second copies. It stays ready unless a
-    /// neighbour was back before it and is ready, because its region has been serving. Returns `None` at shutdown.
-    async fn wait_after_resuming(&self) -> Option<()> {
-        let mut views = self.consensus.view();
-        let since = views.wait_until(|view| !self.is_on_ring(view)).await?.applied;
-        let mut has_neighbour = false;
-        let is_back = |view: &View| {
-            let is_back = self.is_on_ring(view);
-            if !is_back {
-                has_neighbour = self.neighbours(&view.cluster).any(ClusterNode::takes_part);
-            }
-            is_back
-        };
-        views.wait_until(is_back).await?;
-        let is_relieved = AtomicBool::new(has_neighbour);
-        let report = |must_wait: bool| {
-            self.local.set_settling_in((must_wait && is_relieved.load(Ordering::Relaxed)).then_some(SECOND_COPIES));
-        };
-        let ask_neighbours = async {
-            loop {
-                is_relieved.store(self.has_ready_neighbour(|_| true).await, Ordering::Relaxed);
-                sleep(NEIGHBOUR_CHECK_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = self.replicas.watch_second_copies(since, &self.health, report) => {}
-            () = ask_neighbours, if has_neighbour => {}
-        }
-        Some(())
-    }
-
-    fn is_on_ring(&self, view: &View) -> bool {
-        view.cluster.get(self.node).is_some_and(ClusterNode::takes_part)
-    }
-
-    /// Checks the blobs once this node has caught up and is on the ring, which says what it must keep. A node that is
-    /// isolated, or that the ring does not take, is ready meanwhile.
-    async fn wait_for_second_copies(&self, started_at: LogIndex) {
-        let mut caught_up = self.consensus.caught_up();
-        let report = |must_wait: bool| {
-            self.local.set_settling_in(must_wait.then_some(SECOND_COPIES));
-            self.local.set_checking_missed_blobs(false);
-        };
-        self.consensus.until_ready().await;
-        if !*caught_up.load() {
-            report(false);
-        }
-        if caught_up.wait_until(|caught_up| *caught_up).await.is_none() {
-            return;
-        }
-        let mut view = self.consensus.view();
-        let is_placed = |view: &View| self.is_on_ring(view);
-        if timeout(PLACEMENT_PATIENCE, view.wait_until(is_placed)).await.is_err() {
-            report(false);
-        }
-        if view.wait_until(is_placed).await.is_some() {
-            self.replicas.watch_second_copies(started_at, &self.health, report).await;
-        }
     }
 
     async fn wait_for_rollback(&self) {
