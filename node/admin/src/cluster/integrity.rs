@@ -157,13 +157,14 @@ impl Reports {
 }
 
 /// Returns warnings about damage that is not repaired.
-pub(super) fn warnings(nodes: &[NodeIntegrity]) -> Vec<String> {
+pub(super) fn warnings(nodes: &[NodeIntegrity], has_lost_nodes: bool) -> Vec<String> {
+    let first_remedy = if has_lost_nodes { "bring the lost nodes back, " } else { "" };
     let mut warnings = Vec::new();
     for NodeIntegrity { name, report, .. } in nodes {
         let Ok(IntegrityReport { unrecoverable, unrepaired, skipped, is_repairing, .. }) = report else { continue };
         if *unrecoverable > 0 {
             warnings.push(format!(
-                "node '{name}' finds no good copy of {}: push the images again, or restore a backup",
+                "node '{name}' finds no good copy of {}: {first_remedy}push the images again, or restore a backup",
                 count(*unrecoverable, "blob")
             ));
         }

@@ -67,7 +67,8 @@ impl Reports {
         let view = self.view.load();
         let membership = self.nodes.membership();
         let backups = BackupStatus::of(&view, self.host.clock.now());
-        let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity), unapplied].concat();
+        let damage = integrity::warnings(&integrity, view.cluster.missing().next().is_some());
+        let mut warnings = [self.warnings(&nodes, &membership), damage, unapplied].concat();
         let (key_access, broken_links) = tokio::join!(self.key_access(&nodes), self.broken_link_warnings(&nodes));
         warnings.extend(broken_links);
         warnings.extend(key_access.warnings(&nodes, self.node));

@@ -95,6 +95,10 @@ impl DamageLog {
         self.state.lock().open.contains_key(digest)
     }
 
+    pub(crate) fn is_unrecoverable(&self, digest: &Digest) -> bool {
+        self.state.lock().open.get(digest).is_some_and(|open| open.blob.state == CopyState::Unrecoverable)
+    }
+
     pub(crate) fn open_digests(&self) -> Vec<Digest> {
         self.state.lock().open.keys().copied().collect()
     }

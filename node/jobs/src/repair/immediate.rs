@@ -12,7 +12,7 @@ use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_runtime::{Backoff, panics};
-use flotilla_state::Placement;
+use flotilla_state::{Placement, View};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep_until},
@@ -75,12 +75,16 @@ impl Replicas {
     pub(crate) async fn run_immediate_repair(self: Arc<Self>) {
         let (mut schedule, mut running) = (Schedule::default(), JoinSet::new());
         let mut view = self.view.clone();
-        let mut seen = view.load().applied;
+        let (mut seen, mut epoch) = (view.load().applied, self.epoch());
         let mut node_returns = Box::pin(self.transfer.wait_for_node_recovery());
         let longest_wait = Duration::from_secs(self.config.every_seconds.max(1));
         loop {
             let (now, current) = (Instant::now(), view.load());
             let changed = current.recent_blobs.after(std::mem::replace(&mut seen, current.applied));
+            // A lost node that resumes was no suspect, and shows only in the ring.
+            if std::mem::replace(&mut epoch, current.cluster.map.epoch()) != epoch {
+                schedule.make_all_due(now);
+            }
             drop(current);
             let mut has_missed = changed.is_none() | self.damage.collect(self.transfer.blobs());
             for digest in changed.into_iter().flatten().chain(self.damage.take_unscheduled()) {
@@ -96,8 +100,10 @@ impl Replicas {
                 running.spawn(async move { (digest, failures, job.attempt(digest, failures).await) });
             }
             let next_at = schedule.next_at().filter(|_| running.len() < MAX_CONCURRENT_REPAIRS);
+            let has_news =
+                move |view: &View| view.recent_blobs.has_any_after(seen) || view.cluster.map.epoch() != epoch;
             tokio::select! {
-                changed = view.wait_until(|view| view.recent_blobs.has_any_after(seen)) => if changed.is_none() {
+                changed = view.wait_until(has_news) => if changed.is_none() {
                     return;
                 },
                 () = self.transfer.blobs().damage_found() => {}
@@ -153,6 +159,12 @@ impl Replicas {
         // record already lists those nodes. A spare copy is the exception, because it depends on the other regions too.
         if is_damaged || failures > 0 || missing.holders.is_empty() || missing.stand_in.is_some() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
+        }
+        // A blob that this node has missed in place of another region may be one of very many. The run decides whether
+        // it still needs a copy, and keeps within the room for those.
+        let is_own = missing.is_durable && missing.stand_in.is_none();
+        if !is_own && !missing.holders.is_empty() && self.damage.is_unrecoverable(&digest) {
+            return Ok(Some(CopyState::Discarded));
         }
         // If only other regions have the blob, leave the copying to the replication job and try again later. Copying it
         // here too would send it between regions twice, and would bypass that job's metrics.
