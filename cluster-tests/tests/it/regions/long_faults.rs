@@ -1,6 +1,7 @@
 //! Tests faults that outlast `raft.lost_after_seconds` or overlap, and what the cluster says of itself meanwhile.
 
 mod failback;
+mod lost_regions;
 mod readiness;
 mod recovery_regions;
 mod returning;

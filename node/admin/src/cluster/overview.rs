@@ -58,17 +58,18 @@ pub struct Overview {
 impl Reports {
     /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
-        let (nodes, integrity, bucket, unapplied) = tokio::join!(
+        let (nodes, integrity, bucket, unapplied, running) = tokio::join!(
             self.list_nodes(permit, false),
             self.collect_integrity_reports(false),
             self.bucket(),
-            self.config_warnings()
+            self.config_warnings(),
+            self.running_lost_nodes()
         );
         let view = self.view.load();
         let membership = self.nodes.membership();
         let backups = BackupStatus::of(&view, self.host.clock.now());
         let damage = integrity::warnings(&integrity, view.cluster.missing().next().is_some());
-        let mut warnings = [self.warnings(&nodes, &membership), damage, unapplied].concat();
+        let mut warnings = [self.warnings(&nodes, &membership, &running), damage, unapplied].concat();
         let (key_access, broken_links) = tokio::join!(self.key_access(&nodes), self.broken_link_warnings(&nodes));
         warnings.extend(broken_links);
         warnings.extend(key_access.warnings(&nodes, self.node));
@@ -100,7 +101,7 @@ impl Reports {
         }
     }
 
-    fn warnings(&self, nodes: &[NodeView], membership: &Membership) -> Vec<String> {
+    fn warnings(&self, nodes: &[NodeView], membership: &Membership, running: &BTreeSet<NodeId>) -> Vec<String> {
         let mut warnings = Vec::new();
         if membership.is_isolated {
             let text =
@@ -120,7 +121,10 @@ impl Reports {
         // `unmarked_warnings` reports a lost node whose place an ordinary node has taken.
         let is_namesake = |a: &NodeRecord, b: &NodeRecord| a.name == b.name && a.region == b.region;
         missing.retain(|lost| !cluster.present().any(|node| is_namesake(&node.record, &lost.record)));
-        warnings.extend(missing.iter().map(|node| missing_warning(&cluster, &node.record, may_rejoin)));
+        warnings.extend(missing.iter().map(|NodeView { record, .. }| match running.contains(&record.id) {
+            true => running_warning(record),
+            false => missing_warning(&cluster, record, may_rejoin),
+        }));
         warnings.extend(unmarked_warnings(&cluster));
         warnings.extend(empty_regions::warnings(&self.view.load()));
         warnings.extend(self.stopped_region_warnings(nodes));
@@ -228,6 +232,10 @@ fn leaderless_warning(node: &NodeView) -> Option<String> {
     let is_expected = node.suspect || node.halted.is_some() || node.record.state == NodeState::Joining;
     (silence >= ISOLATED_AFTER && !is_expected)
         .then(|| format!("node '{}' hears no leader: it gets no changes, and accepts none", node.record.name))
+}
+
+fn running_warning(NodeRecord { name, region, .. }: &NodeRecord) -> String {
+    format!("node '{name}' in '{region}' is lost, but runs: check its disk, its log and its link to the leader")
 }
 
 fn missing_warning(cluster: &Cluster, lost: &NodeRecord, may_rejoin: bool) -> String {

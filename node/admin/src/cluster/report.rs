@@ -1,7 +1,7 @@
 //! A node's status, and the report that it sends to the node that builds the cluster overview.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -11,7 +11,7 @@ use flotilla_consensus::{Consensus, ConsensusHealth, ConsensusStatus};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Clock, Host, Published};
 use flotilla_service::{DataKeys, NodeIdentity, Permit, ServiceError};
-use flotilla_state::View;
+use flotilla_state::{ClusterNode, View};
 use flotilla_storage::{BlobStore, BlobUsage, DiskHealth};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
@@ -186,6 +186,18 @@ impl Reports {
     pub async fn reports_of_neighbours(&self) -> BTreeMap<NodeId, NodeReport> {
         let others = self.own_region().await.into_iter().filter(|node| node.record.id != self.node);
         others.filter_map(|node| Some((node.record.id, node.report?.ok()?))).collect()
+    }
+
+    /// Returns the lost nodes that answer. A full disk or a cut to the leader makes a node lost too.
+    pub(super) async fn running_lost_nodes(&self) -> BTreeSet<NodeId> {
+        let (cluster, mut calls) = (self.view.load().cluster.clone(), JoinSet::new());
+        for node in cluster.missing().map(ClusterNode::id).filter(|node| cluster.may_resume(*node)) {
+            let (peers, is_self) = (self.peers.clone(), node == self.node);
+            calls.spawn(
+                async move { (is_self || peers.call::<GetNodeReport>(node, &()).await.is_ok()).then_some(node) },
+            );
+        }
+        calls.join_all().await.into_iter().flatten().collect()
     }
 
     async fn own_region(&self) -> Vec<NodeView> {

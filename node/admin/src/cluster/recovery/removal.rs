@@ -63,6 +63,9 @@ impl DisasterRecovery {
         let remedy = match node.record.state {
             NodeState::Joining if !node.suspect => "drain it once it is active. To give them up, first stop it",
             NodeState::Draining if !node.suspect => "wait for the other nodes. To give them up, first stop it",
+            NodeState::Lost if self.reports.running_lost_nodes().await.contains(&found.id()) => {
+                "it is lost, but runs, so check its disk and its links. To give them up, first stop it"
+            }
             _ if node.suspect && !node.drained && expected_until > Some(self.host.clock.now()) => &format!(
                 "start it and drain it. If it is gone for good, first run `flotilla node maintenance {name} --end`"
             ),
