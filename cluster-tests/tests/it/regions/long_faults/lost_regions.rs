@@ -15,8 +15,13 @@ use crate::support::{
 fn with_image_far_away(home: usize, seed: u64) -> Cluster {
     let regions = [&["home", "home"][..home], &["dr", "dr"]].concat();
     let config = format!("{SOON_LOST}\n[repair]\nbytes_per_second = 1024");
-    let builder = Builder::new(crate::FLOTILLA, regions.len()).regions(&regions).config(&config).shaped(seed);
-    let cluster = start_accepting_pushes(builder);
+    let builder = Builder::new(crate::FLOTILLA, home).regions(&regions).config(&config).shaped(seed);
+    let mut cluster = start_accepting_pushes(builder);
+    for _ in 0..2 {
+        let token = cluster.token(&json!({}));
+        let far = cluster.newcomer(&token).1.start();
+        cluster.adopt(far);
+    }
     wait_for("ready nodes", WAIT_TIMEOUT, || (0..cluster.len()).all(|node| is_ready(&cluster.client(node))));
     push::image(&push::root(&cluster, home), OWN, "v1", &Image::oci(seed, &[MIB; 4]));
     cluster
