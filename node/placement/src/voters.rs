@@ -56,8 +56,8 @@ pub fn voters_for(nodes: usize) -> usize {
 ///
 /// - A voter keeps its vote while it stays in the cluster, even if it is down. A voter that is missing from `nodes`
 ///   counts as leaving.
-/// - Lost voters keep their votes until others can take them, unless three running voters remain. Those survive a
-///   further failure by themselves, but not as three of five.
+/// - Lost voters keep their votes until others can take them, unless three running voters of one region remain.
+///   Those survive a further failure by themselves, but not as three of five.
 /// - A new voter must be alive and nearly caught up with the log.
 /// - To spread the voters better over regions and zones, one voter at a time is replaced.
 /// - Nodes in disaster recovery regions become voters only if there are no other nodes. They then stay voters until
@@ -102,9 +102,11 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     if chosen.keys().eq(current) && (chosen.len() > 1 || !is_recovery_needed) {
         improve_spread(&mut chosen, &newcomers);
     }
-    // A lost node that answers is about to resume.
+    // A lost node that answers is about to resume. Voters of several regions keep the lost ones, which may be cut off
+    // from the leader alone, and would be needed if its region failed.
     let is_safer_alone = chosen.len() == MIN_FAULT_TOLERANT_VOTERS
         && chosen.values().all(|node| node.alive)
+        && BTreeSet::from_iter(chosen.values().map(|node| &node.region)).len() == 1
         && lost.clone().filter_map(|node| nodes.get(node)).all(|node| !node.alive);
     let mut set: BTreeSet<NodeId> = chosen.into_keys().collect();
     for lost in lost {

@@ -118,6 +118,9 @@ fn two_lost_voters_of_five_give_up_their_votes_until_they_return() {
     };
     assert_eq!(converged_voters(&with(&[4, 5], &[4, 5]), all.clone()), set(&[1, 2, 3]));
     assert_eq!(converged_voters(&with(&[], &[]), set(&[1, 2, 3])), all);
+    let mut with_tiebreaker = with(&[4, 5], &[4, 5]);
+    with_tiebreaker[2].region = "third".into();
+    assert_eq!(converged_voters(&with_tiebreaker, all.clone()), all);
     for (lost, down) in [(&[5][..], &[5][..]), (&[5], &[4, 5]), (&[4, 5], &[5]), (&[4, 5], &[3, 4, 5])] {
         assert_eq!(converged_voters(&with(lost, down), all.clone()), all, "{lost:?} are lost, and {down:?} down");
     }
