@@ -308,6 +308,9 @@ impl<'a> FillTask<'a> {
 
     /// Opens the partial file for writing. Returns `None` if the blob is already complete.
     async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
+        if !self.core.may_store_foreign(&self.fill.digest, len).await.map_err(|error| self.on_store_error(error))? {
+            return Err(FillError::PassThrough(PassThroughReason::DiskFull));
+        }
         let begun = match self.core.blobs.claim(&self.fill.digest, len).await {
             Ok(Begun::Empty(writer)) => Ok(writer),
             // The earlier bytes may come from another host, so they prove nothing.

@@ -1,5 +1,6 @@
-//! Keeps another region's blobs below this node's high watermark when they are sent here: as the second copy of a push
-//! whose own neighbours are away or full, or by a draining neighbour. Otherwise this region's own pushes would end too.
+//! Keeps another region's blobs below this node's high watermark while it cannot evict them. They come as the second
+//! copy of a push whose own neighbours are away or full, from a draining neighbour, or with a pull. Otherwise this
+//! region's own pushes would end too.
 //!
 //! The repair job budgets the copies that this node fetches by itself, and makes room for them here.
 
@@ -11,7 +12,8 @@ use flotilla_state::ClusterNode;
 use flotilla_storage::{EvictionGoal, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
-use crate::{Transfer, cluster::replica_requirement::is_recovery_region, stands_in};
+use super::handover::COPIES_FOR_EVICTION;
+use crate::{Transfer, cluster::replica_requirement::is_recovery_region, core::Core, stands_in};
 
 const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
@@ -52,25 +54,14 @@ impl Transfer {
     /// Fails on a disk error.
     pub async fn make_room_below_high_watermark(&self, len: ByteLen) -> Result<bool, StorageError> {
         let (blobs, began) = (&self.core.blobs, Instant::now());
-        let (watermarks, capacity) = (blobs.watermarks(), blobs.usage().max.0.max(1));
-        let share = u8::try_from(len.0.saturating_mul(100).div_ceil(capacity)).unwrap_or(u8::MAX);
-        let Some(percent) = watermarks.high_percent.checked_sub(share) else { return Ok(false) };
-        let (goal, time_limit) = (EvictionGoal::Percent(percent.min(watermarks.low_percent)), EVICTION_TIME_LIMIT);
+        let Some(goal) = self.core.goal_with_room_for(len) else { return Ok(false) };
         let mut has_evicted = false;
         while !blobs.fits_below_high_watermark(len).await? {
             // Pushed blobs can go only after their keepers have verified their copies.
             if std::mem::replace(&mut has_evicted, true) && !blobs.wait_for_room(began).await {
                 return Ok(false);
             }
-            blobs
-                .evict(EvictionRequest {
-                    goal,
-                    selection: None,
-                    is_dry_run: false,
-                    prefers_used_once: false,
-                    time_limit,
-                })
-                .await?;
+            self.core.evict_to(goal).await?;
         }
         Ok(true)
     }
@@ -82,5 +73,48 @@ impl Transfer {
         !cluster.is_in_region(sender)
             && !is_recovery_region(&nodes.map, cluster.region(&nodes.map))
             && others.any(|node| nodes.map.region_of(sender) == Some(&node.record.region))
+    }
+}
+
+impl Core {
+    /// Returns whether a fill may store the blob. It waits for no other node, because a client may be waiting.
+    pub(crate) async fn may_store_foreign(&self, digest: &Digest, len: ByteLen) -> Result<bool, StorageError> {
+        if !self.is_pinned_by_outage(digest) || self.blobs.fits_below_high_watermark(len).await? {
+            return Ok(true);
+        }
+        let Some(goal) = self.goal_with_room_for(len) else { return Ok(false) };
+        self.evict_to(goal).await?;
+        self.blobs.fits_below_high_watermark(len).await
+    }
+
+    /// Returns whether the blob belongs to other regions, whose absent nodes leave too few to permit an eviction here.
+    fn is_pinned_by_outage(&self, digest: &Digest) -> bool {
+        let view = self.cluster.view.load();
+        let (nodes, region) = (&view.cluster, self.cluster.region(&view.cluster.map));
+        let Some(record) = view.tables().blob(digest).ok().flatten() else { return false };
+        if record.homes.is_empty() || record.homes.iter().any(|home| home == region) {
+            return false;
+        }
+        let is_at_home = |node: &&ClusterNode| record.homes.contains(&node.record.region);
+        let (silent, answering): (Vec<_>, Vec<_>) =
+            nodes.active(None).filter(is_at_home).partition(|node| self.cluster.is_suspect(node.id()));
+        answering.len() < COPIES_FOR_EVICTION
+            && (!silent.is_empty() || nodes.missing().any(|node| is_at_home(&node)))
+            && !is_recovery_region(&nodes.map, region)
+            && record.intact_object().is_none()
+    }
+
+    /// Returns how far to evict for `len` more bytes below the high watermark, or `None` if they can never fit.
+    fn goal_with_room_for(&self, len: ByteLen) -> Option<EvictionGoal> {
+        let (watermarks, capacity) = (self.blobs.watermarks(), self.blobs.usage().max.0.max(1));
+        let share = u8::try_from(len.0.saturating_mul(100).div_ceil(capacity)).unwrap_or(u8::MAX);
+        Some(EvictionGoal::Percent(watermarks.high_percent.checked_sub(share)?.min(watermarks.low_percent)))
+    }
+
+    async fn evict_to(&self, goal: EvictionGoal) -> Result<(), StorageError> {
+        let time_limit = EVICTION_TIME_LIMIT;
+        let request =
+            EvictionRequest { goal, selection: None, is_dry_run: false, prefers_used_once: false, time_limit };
+        self.blobs.evict(request).await.map(drop)
     }
 }

@@ -44,7 +44,7 @@ const BATCH_SIZE: usize = 64;
 ///
 /// Requiring all copies would be too strict. One node that is down would then stop eviction in other regions, and their
 /// disks would fill up.
-const COPIES_FOR_EVICTION: usize = 2;
+pub(super) const COPIES_FOR_EVICTION: usize = 2;
 /// A short delay before queued blobs are verified, which avoids a race with eviction.
 ///
 /// Eviction queues a blob for verification, and then marks it as "not evictable". A successful verification clears that

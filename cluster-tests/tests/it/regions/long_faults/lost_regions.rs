@@ -3,10 +3,10 @@
 use cluster_tests::{Cluster, Image, cluster::Builder, wait_for};
 use serde_json::json;
 
-use super::{OWN, SOON_LOST, is_ready};
+use super::{OWN, SOON_LOST, is_ready, listed};
 use crate::support::{
     cluster::wait_until_lost,
-    common::{MIB, WAIT_TIMEOUT},
+    common::{MIB, WAIT_TIMEOUT, pull},
     damage::start_accepting_pushes,
     push,
 };
@@ -54,4 +54,22 @@ fn a_lost_node_that_still_runs_is_not_removed_with_the_last_copies() {
     wait_for("a warning that says so", WAIT_TIMEOUT, || {
         asked.flotilla("GetStatus", &json!({}))["warnings"].to_string().contains("is lost, but runs")
     });
+}
+
+#[test]
+fn pulls_from_a_region_with_one_node_left_leave_room_for_pushes() {
+    let builder = Builder::new(crate::FLOTILLA, 1).regions(&["home", "dr", "dr"]);
+    let mut cluster = start_accepting_pushes(builder.env("FLOTILLA_STORAGE_MAX_BYTES", "10 MiB"));
+    for _ in 0..2 {
+        let token = cluster.token(&json!({}));
+        let far = cluster.newcomer(&token).1.env("FLOTILLA_STORAGE_MAX_BYTES", "1 GiB").start();
+        cluster.adopt(far);
+    }
+    wait_for("ready nodes", WAIT_TIMEOUT, || (0..3).all(|node| is_ready(&cluster.client(node))));
+    let image = Image::oci(932, &[MIB / 2; 24]);
+    push::image(&push::root(&cluster, 1), OWN, "far", &image);
+    cluster.kill(2);
+    wait_for("a suspect", WAIT_TIMEOUT, || listed(&cluster, "n3")["suspect"] == true);
+    pull(&push::root(&cluster, 0), OWN, "far", &image);
+    push::image(&push::root(&cluster, 0), OWN, "near", &Image::oci(933, &[MIB * 5 / 8]));
 }
