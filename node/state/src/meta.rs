@@ -301,6 +301,11 @@ impl Meta {
         self.level >= 37
     }
 
+    /// Whether all regions keep the blobs of a new signature.
+    pub(crate) fn spreads_signatures(&self) -> bool {
+        self.level >= 37
+    }
+
     /// Whether a push can have an image signed again because its signatures cannot be read.
     pub fn renews_signatures(&self) -> bool {
         self.level >= 37

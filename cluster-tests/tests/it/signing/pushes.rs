@@ -7,7 +7,9 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use cluster_tests::{Client, Image, aws::Aws, cluster::Builder, process::files_below, wait_for, wait_for_some};
+use cluster_tests::{
+    Client, Content, Image, aws::Aws, cluster::Builder, process::files_below, wait_for, wait_for_some,
+};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -79,12 +81,26 @@ fn a_burst_of_pushes_is_signed_exactly_once_although_the_signing_leader_is_kille
 }
 
 #[test]
-fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
+fn a_signature_reaches_every_region_and_relies_on_no_lost_blob() {
     let builder = Builder::new(crate::FLOTILLA, 3).regions(&["home", "home", "far"]);
     let cluster = builder.config("[replication]\nbandwidth = 65536").start();
     let (aws, far) = (cluster.aws(2), push::root(&cluster, 2));
     aws.ecr("CreateRepository", &json!({"repositoryName": APP}));
     aws.sign_pushes(&aws.create_signing_profile("release"), &["team/*"]);
+    let files = |node: usize, blob: &Value| {
+        let name = blob["digest"].as_str().unwrap().replace(':', "-");
+        let all = files_below(&cluster.node(node).folder().join("blobs/sealed")).into_iter();
+        Vec::from_iter(all.filter(|file| file.ends_with(&name)))
+    };
+    let subject = Image::oci(8, &[100]);
+    let payload = Content::from_bytes("a team's own signature");
+    let own = Image::with_typed_layer("application/vnd.dev.cosign.simplesigning.v1+json", payload.clone());
+    wait_for("a push", WAIT_TIMEOUT, || {
+        push::try_image(&push::root(&cluster, 0), APP, &subject.attachment_tag(".sig"), &own)
+    });
+    wait_for("the signature to reach the other region", WAIT_TIMEOUT, || {
+        !files(2, &json!({"digest": payload.digest()})).is_empty()
+    });
     // This image keeps the region's replication queue busy for longer than the test may take.
     let to = json!([{"region": "far", "registryId": "000000000000"}]);
     let rule = json!({"destinations": to, "repositoryFilters": [{"filter": "big", "filterType": "PREFIX_MATCH"}]});
@@ -100,27 +116,13 @@ fn a_signature_reaches_the_region_of_its_image_and_relies_on_no_lost_blob() {
         let signature = referrers(&far, image.digest()).remove(0);
         far.get(&manifest_path(APP, signature["digest"].as_str().unwrap())).json()
     };
-    let files = |node: usize, blob: &Value| {
-        let name = blob["digest"].as_str().unwrap().replace(':', "-");
-        let all = files_below(&cluster.node(node).folder().join("blobs/sealed")).into_iter();
-        Vec::from_iter(all.filter(|file| file.ends_with(&name)))
-    };
     let first = sign(2, 1);
     wait_for("the signature to reach the image's region", WAIT_TIMEOUT, || {
         (0..3).all(|node| [&first["config"], &first["layers"][0]].iter().all(|blob| !files(node, blob).is_empty()))
     });
 
     let signature = sign(0, 3);
-    // containerd sends the layers first, and then skips a manifest that it finds.
-    let image = Image::oci(3, &[100]);
-    image.blobs.iter().for_each(|blob| push::blob(&far, APP, blob));
-    let containerd = push::signed_in(cluster.node(2).client(), &aws);
-    let lookup =
-        containerd.with("Accept", &format!("{}, */*", image.media_type)).head(&manifest_path(APP, image.digest()));
-    let was_signed_there = !files(2, &signature["layers"][0]).is_empty();
-    assert!(lookup.status == 404 || was_signed_there, "the push would leave the signatures behind");
-    let pushed_twice = sign(2, 3);
-    assert!(!files(2, &pushed_twice["layers"][0]).is_empty(), "a signature must follow its image to a second region");
+    wait_for("the signature to reach the other region", WAIT_TIMEOUT, || !files(2, &signature["layers"][0]).is_empty());
 
     (0..3).flat_map(|node| files(node, &first["config"])).for_each(|file| fs::remove_file(file).unwrap());
     let second = sign(2, 2);

@@ -1,14 +1,19 @@
 //! Keeps the signatures that follow an image for as long as that image. `tables/following.rs` says which those are.
 
-use flotilla_base::store::StoreError;
+use std::collections::BTreeSet;
+
+use flotilla_base::{ByteLen, store::StoreError};
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::Refusal;
+use flotilla_registry::{NodeState, Refusal};
 
 use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size};
 use crate::{
     DueImage, FetchedSignatures, KeepSignatures, MAX_BLOBS, Outcome,
     format::{SIGNATURE_FETCHES, digest_key},
 };
+
+/// Maximum size of a signature's blob that all regions keep. Anyone who pushes can call a layer a signature.
+const MAX_SPREAD_LEN: ByteLen = ByteLen::mib(1);
 
 impl Applier<'_, '_> {
     pub(super) fn keep_signatures(&mut self, keep: KeepSignatures) -> Result<Outcome, OpError> {
@@ -22,17 +27,38 @@ impl Applier<'_, '_> {
                 return Err(Refusal::Unlinked { repository: name, digests: vec![*digest] }.into());
             }
         }
+        let digests = Vec::from_iter(blobs.iter().map(|(digest, _)| *digest));
         for (digest, copies) in blobs {
             self.change_blob(&digest, |blob| {
                 blob.add_home(&home);
                 add_copies(&mut blob.placement, copies);
             })?;
         }
+        self.spread_signature(digests)?;
         if is_complete {
             let fetched = FetchedSignatures { at: self.meta.time, is_partial };
             self.put(SIGNATURE_FETCHES, digest_key(&name, &image), &fetched)?;
         }
         Ok(Outcome::Done)
+    }
+
+    /// Makes every region keep the blobs of a signature. A gate needs them wherever the image is stored or cached,
+    /// even in a region that is cut off. Recovery regions keep them anyway.
+    pub(super) fn spread_signature(&mut self, blobs: impl IntoIterator<Item = Digest>) -> Result<(), StoreError> {
+        if !self.meta.spreads_signatures() {
+            return Ok(());
+        }
+        let nodes = self.tables().cluster_nodes()?.into_values().filter(|node| {
+            node.record.state != NodeState::Removed && node.member.as_ref().is_some_and(|it| it.weight > 0 && !it.dr)
+        });
+        let regions = BTreeSet::from_iter(nodes.map(|node| node.record.region));
+        for digest in blobs {
+            let is_small = |len: ByteLen| len <= MAX_SPREAD_LEN;
+            if self.tables().blob(&digest)?.is_some_and(|it| !it.homes.is_empty() && it.size.is_some_and(is_small)) {
+                self.change_blob(&digest, |blob| regions.iter().for_each(|region| blob.add_home(region)))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the stored image that `signature` follows.

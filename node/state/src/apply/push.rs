@@ -109,6 +109,9 @@ impl Applier<'_, '_> {
         let known = image.is_some() && !is_new_tag && !restores;
         self.record_image(&name, digest, &manifest, &bytes, Provenance::Pushed)?;
         self.drop_parts(&digest)?;
+        if manifest.holds_signatures() {
+            self.spread_signature(distinct(&manifest.blobs))?;
+        }
         let is_new = image.is_none_or(|image| image.provenance == Provenance::Cached);
         if self.meta.compares_remotes()
             && tag.is_none()
