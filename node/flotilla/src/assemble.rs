@@ -320,7 +320,7 @@ pub async fn assemble(
         if let Some(file) = &config.cluster.bootstrap_secret_file {
             admin.joining.set_bootstrap_secret_file(file.clone());
             let seeds = [config.cluster.seeds.as_slice(), &config.cluster.join].concat();
-            foreign_seeds::watch(host, &seeds, file, consensus.view(), &admin.reports);
+            foreign_seeds::watch(host, &seeds, file, &consensus, &admin.reports);
         }
         admin.enrolment.list_introductions_in(port.introduced());
         port.quic().set_enrol_handler(admin.enrolment.clone());

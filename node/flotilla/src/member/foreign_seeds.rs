@@ -12,6 +12,7 @@ use std::{
 
 use flotilla_admin::Reports;
 use flotilla_base::causes;
+use flotilla_consensus::Consensus;
 use flotilla_peer::{BootstrapSecret, IdentityError, enrol, fingerprint};
 use flotilla_runtime::{Host, Period, Periodic, Published};
 use flotilla_state::View;
@@ -27,16 +28,18 @@ struct SeedCheck {
     seeds: Vec<String>,
     secret_file: PathBuf,
     view: Published<View>,
+    caught_up: Published<bool>,
     reports: Arc<Reports>,
 }
 
 /// Spawns the job that checks `seeds`, if there are any.
-pub(crate) fn watch(host: &Host, seeds: &[String], secret_file: &Path, view: Published<View>, reports: &Arc<Reports>) {
+pub(crate) fn watch(host: &Host, seeds: &[String], secret_file: &Path, consensus: &Consensus, reports: &Arc<Reports>) {
     if seeds.is_empty() {
         return;
     }
     let (seeds, secret_file, reports) = (seeds.to_vec(), secret_file.to_owned(), reports.clone());
-    let check = Arc::new(SeedCheck { host: host.clone(), seeds, secret_file, view, reports });
+    let (view, caught_up) = (consensus.view(), consensus.caught_up());
+    let check = Arc::new(SeedCheck { host: host.clone(), seeds, secret_file, view, caught_up, reports });
     host.tasks.spawn_job("seed check", check, |check| async move {
         check.host.tasks.drain().unless_begun(check.run()).await;
     });
@@ -44,7 +47,8 @@ pub(crate) fn watch(host: &Host, seeds: &[String], secret_file: &Path, view: Pub
 
 impl SeedCheck {
     async fn run(&self) {
-        // A joining node knows no authority until it has the state.
+        // An outdated state lacks the newer authorities and members.
+        let _ = self.caught_up.clone().wait_until(|caught_up| *caught_up).await;
         let _ = self.view.clone().wait_until(|view| view.cluster.trusted().next().is_some()).await;
         let mut job = Periodic::begin(&self.host, "seed_check", Period::of(INTERVAL));
         loop {
