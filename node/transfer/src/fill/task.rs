@@ -112,6 +112,8 @@ type Stopped<'a> = Pin<&'a mut (dyn Future<Output = StopReason> + Send)>;
 
 struct FillTask<'a> {
     core: &'a Core,
+    /// Whether a push or the repair has asked for this copy, and so has judged its room.
+    is_admitted: bool,
     fill: &'a Fill,
     plan: Plan,
     began: Instant,
@@ -154,6 +156,7 @@ impl<'a> FillTask<'a> {
         Self {
             core,
             fill,
+            is_admitted: matches!(role, FillRole::Replica(_)),
             plan: Plan::new(role, fill.proof_origin.is_some()),
             began: Instant::now(),
             lease: None,
@@ -308,7 +311,9 @@ impl<'a> FillTask<'a> {
 
     /// Opens the partial file for writing. Returns `None` if the blob is already complete.
     async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
-        if !self.core.may_store_foreign(&self.fill.digest, len).await.map_err(|error| self.on_store_error(error))? {
+        if !self.is_admitted
+            && !self.core.may_store_foreign(&self.fill.digest, len).await.map_err(|error| self.on_store_error(error))?
+        {
             return Err(FillError::PassThrough(PassThroughReason::DiskFull));
         }
         let begun = match self.core.blobs.claim(&self.fill.digest, len).await {
