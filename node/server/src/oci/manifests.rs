@@ -31,7 +31,7 @@ async fn for_cosign(
     }
     let attachment = pulled?;
     // cosign would find its own signature, upload nothing and report success.
-    if pull.lacks_all_layers(permit, &attachment).await? {
+    if pull.lacks_all_layers(permit, target, &attachment).await? {
         return Err(ReadFailure::Request(OciError::lost_layers()));
     }
     Ok(attachment)

@@ -206,13 +206,18 @@ impl Pull {
         Ok(attachment)
     }
 
-    /// Returns whether no layer of an attachment can be read now.
+    /// Returns whether no layer of an attachment can be read now, and no upstream could send one.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub async fn lacks_all_layers(&self, _: Permit<'_>, attachment: &ServedManifest) -> Result<bool, ServiceError> {
+    pub async fn lacks_all_layers(
+        &self,
+        _: Permit<'_>,
+        target: &Target,
+        attachment: &ServedManifest,
+    ) -> Result<bool, ServiceError> {
         let Ok(manifest) = Manifest::parse(None, &attachment.bytes) else { return Ok(false) };
-        Ok(self.context.servable.lacks_all_layers(&manifest).await?)
+        Ok(target.origin.is_none() && self.context.servable.lacks_all_layers(&manifest).await?)
     }
 
     /// Returns whether content with unreachable blobs still counts as present. That is so for a client that may be
