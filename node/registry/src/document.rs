@@ -293,7 +293,7 @@ impl Document {
             Self::SigningProfile(SigningProfile { status: ProfileStatus::Active(key), .. }) => {
                 Some((SIGNING_KEY_PURPOSE, key))
             }
-            Self::RetiredKeys(retired) => Some((RETIRED_KEYS_PURPOSE, &mut retired.proofs)),
+            // A rotation writes `RetiredKeys` anew, which works even if their key was lost.
             _ => None,
         }
     }
