@@ -8,7 +8,7 @@ use super::admission::copy;
 use crate::support::{
     cluster::wait_until_lost,
     common::{MIB, WAIT_TIMEOUT},
-    damage::{blob_file_in, is_intact, start_accepting_pushes},
+    damage::{blob_file_in, is_intact, start_accepting_pushes, wait_for_copies},
     push,
 };
 
@@ -121,9 +121,13 @@ fn a_node_that_resumes_is_ready_without_its_second_copies_while_no_neighbour_is(
 }
 
 #[test]
-fn one_of_two_restarted_nodes_that_wait_for_each_other_is_ready() {
-    let (mut cluster, image) = (two_nodes_that_repair_at(1024), Image::oci(658, &[MIB; 6]));
+fn one_node_of_a_region_that_returns_in_part_is_ready() {
+    let builder = Builder::new(crate::FLOTILLA, 3).config("[repair]\nbytes_per_second = 1024\nconcurrent = 1");
+    let (mut cluster, image) = (start_accepting_pushes(builder), Image::oci(658, &[MIB; 6]));
+    (1..3).for_each(|node| wait_until_settled_in(&cluster, node));
     push::image(&push::root(&cluster, 0), "own/app", "v1", &image);
+    image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    cluster.kill(2);
     for (node, layers) in image.layers().chunks(3).enumerate() {
         cluster.kill(node);
         layers.iter().for_each(|layer| fs::remove_file(blob_file_in(cluster.node(node).folder(), layer)).unwrap());

@@ -110,7 +110,13 @@ impl SettlingIn {
             let is_away = node.record.state.is_gone() || !reports.is_empty() && !serves(node, &health);
             reports.contains_key(&node.id()) || is_away || has_stepped_in
         };
-        let is_needed = !neighbours.is_empty() && neighbours.iter().all(is_out) && reports.values().all(|it| !it.ready);
+        // Beside a ready node, a disruption budget would let a sole neighbour go, which may have the only copies.
+        let is_harmless = match neighbours[..] {
+            [] => false,
+            [only] => only.record.state.is_gone(),
+            _ => true,
+        };
+        let is_needed = is_harmless && neighbours.iter().all(is_out) && reports.values().all(|it| !it.ready);
         is_needed.then(|| reports.keys().filter(|node| **node < self.node).count())
     }
 }
