@@ -11,6 +11,7 @@ use flotilla_transfer::Refetch;
 use tokio::time::Instant;
 
 use super::{DisasterRecovery, PAGE_SIZE};
+use crate::cluster::report::GetNodeReport;
 
 /// How long a removal looks for last copies.
 const SEARCH_TIME: Duration = Duration::from_secs(10);
@@ -63,7 +64,8 @@ impl DisasterRecovery {
         let remedy = match node.record.state {
             NodeState::Joining if !node.suspect => "drain it once it is active. To give them up, first stop it",
             NodeState::Draining if !node.suspect => "wait for the other nodes. To give them up, first stop it",
-            NodeState::Lost if self.reports.running_lost_nodes().await.contains(&found.id()) => {
+            // It may resume at any moment, and then still count as silent.
+            NodeState::Lost | NodeState::Joining if self.is_running(found.id()).await => {
                 "it is lost, but runs, so check its disk and its links. To give them up, first stop it"
             }
             _ if node.suspect && !node.drained && expected_until > Some(self.host.clock.now()) => &format!(
@@ -87,6 +89,11 @@ impl DisasterRecovery {
         }
         let advice = format!("run `flotilla dr status` to see whether '{name}' had the last copies of pushed blobs");
         (!last_copies.is_complete).then_some(advice)
+    }
+
+    /// Asks twice, because one late answer must not cost the last copies.
+    async fn is_running(&self, node: NodeId) -> bool {
+        self.consensus.is_answering(node).await || self.reports.peers.call::<GetNodeReport>(node, &()).await.is_ok()
     }
 
     async fn find_last_copies(&self, node: NodeId) -> Result<LastCopies, StoreError> {
