@@ -6,6 +6,7 @@ mod catching_up;
 mod leader_candidates;
 mod plan;
 mod profile_check;
+mod reach;
 mod recovery_quorum;
 
 use std::{
@@ -18,11 +19,13 @@ use flotilla_base::{NodeId, causes};
 use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::Published;
 use flotilla_state::{ClusterNode, MAX_UNSETTLED_EPOCHS, Op, View};
-use leader_candidates::LeaderCandidates;
+use leader_candidates::{LeaderCandidates, is_fit_to_lead};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
 pub(crate) use plan::{MembershipSnapshot, MembershipStep, NodeInfo, plan};
 use profile_check::ProfileCheck;
+use reach::Reach;
+pub(crate) use reach::reached_by;
 use recovery_quorum::RecoveryQuorum;
 use tokio::{
     sync::{mpsc, watch},
@@ -83,6 +86,7 @@ struct LeaderState {
     catching_up: CatchingUp,
     profile_check: ProfileCheck,
     leader_candidates: LeaderCandidates,
+    reach: Reach,
     recovery_quorum: RecoveryQuorum,
 }
 
@@ -101,6 +105,7 @@ impl LeaderState {
             catching_up: CatchingUp::default(),
             profile_check,
             leader_candidates,
+            reach: Reach::default(),
             recovery_quorum,
         }
     }
@@ -213,7 +218,9 @@ impl MembershipManager {
         }
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
-            MembershipStep::StepDown(_) => leader_state.last_hand_over = Some(Instant::now()),
+            MembershipStep::StepDown(_) | MembershipStep::ReachMoreThrough(_) => {
+                leader_state.last_hand_over = Some(Instant::now());
+            }
             // Prevent an immediate retry if the hand-over of leadership fails. After this reset, a node must again stay
             // healthy for a while before it can be chosen as the new leader.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
@@ -244,8 +251,7 @@ impl MembershipManager {
             |node: NodeId| node == own || self.contacts.silent_for(node, leader_state.since) <= self.alive_within;
         let alive: BTreeMap<NodeId, bool> = group.iter().map(|node| (*node, answers(*node))).collect();
         leader_state.update_silence(&alive);
-        let health = self.leader_client.writer.health.load();
-        leader_state.leader_candidates.observe(&alive, &health, self.leader_client.writer.clock.now(), Instant::now());
+        let wider_leaders = self.observe_successors(view, &voters, &alive, leader_state);
         // `now` decides whether a node's maintenance period has ended. Use this node's clock if it agrees with the
         // other nodes' clocks. The time in the replicated state is only a fallback: it stands still while too many
         // nodes are down, so a maintenance period might never end.
@@ -275,7 +281,8 @@ impl MembershipManager {
         let left_by_failover = left_by_failover(view);
         let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
-            let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after);
+            let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after)
+                && !leader_state.reach.is_heard_by_others_alone(id);
             let member = node.member.as_ref();
             let region = recovery.sync.then_some(node.record.region.as_str());
             let is_frozen = recovery.requires_dr_regions()
@@ -318,6 +325,7 @@ impl MembershipManager {
             group,
             may_hand_over: leader_state.last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_RETRY_DELAY),
             leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
+            wider_leaders,
             nodes,
             desired: view.cluster.voters.clone(),
             // Each change of the hash ring moves blobs, so only `MAX_UNSETTLED_EPOCHS` changes may be unfinished at
@@ -326,6 +334,26 @@ impl MembershipManager {
             is_ring_busy: !view.meta.settles_by_region() && view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }
+    }
+
+    /// Tracks the nodes that could lead instead of this one, and returns those that reach more nodes.
+    fn observe_successors(
+        &self,
+        view: &View,
+        voters: &[BTreeSet<NodeId>],
+        alive: &BTreeMap<NodeId, bool>,
+        leader_state: &mut LeaderState,
+    ) -> BTreeSet<NodeId> {
+        let (LeaderState { reach, leader_candidates, .. }, writer) = (leader_state, &self.leader_client.writer);
+        let (health, clock) = (writer.health.load(), writer.clock.now());
+        let is_asked = |node: NodeId| {
+            node != writer.node && !health.is_suspect(node) && voters.iter().any(|voters| voters.contains(&node))
+        };
+        reach.ask(&self.leader_client.peers, view.cluster.present().filter(|node| is_asked(node.id())));
+        reach.observe(writer.node, &health);
+        let connected = alive.iter().map(|(node, is_alive)| (*node, *is_alive && !reach.is_behind(*node))).collect();
+        leader_candidates.observe(&connected, &health, clock, Instant::now());
+        reach.voters_ahead().filter(|voter| is_fit_to_lead(&health, *voter, clock)).collect()
     }
 
     async fn execute(&self, step: MembershipStep) {
@@ -350,7 +378,9 @@ impl MembershipManager {
             MembershipStep::SetDesiredVoters { set, base_version } => {
                 return self.propose(Op::DesiredVoters { set, base_version }).await;
             }
-            MembershipStep::StepDown(successors) | MembershipStep::HandOverTo(successors) => {
+            MembershipStep::StepDown(successors)
+            | MembershipStep::HandOverTo(successors)
+            | MembershipStep::ReachMoreThrough(successors) => {
                 // The next check shows whether the hand-over worked.
                 self.leader_client.hand_over_to(&successors).await;
                 return;

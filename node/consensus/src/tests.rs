@@ -1,3 +1,4 @@
+mod broken_links;
 mod clock_jumps;
 mod cluster;
 mod crash;

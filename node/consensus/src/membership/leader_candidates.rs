@@ -19,21 +19,24 @@ const MIN_ELIGIBLE_TIME: Duration = Duration::from_secs(300);
 /// better location. A node closer than this is practically in the same place.
 const MIN_RTT: Duration = Duration::from_millis(10);
 
+/// Returns whether `node` would keep the leadership. One that is stopping or has a wrong clock would give it up again.
+pub(super) fn is_fit_to_lead(health: &Health, node: NodeId, clock: Timestamp) -> bool {
+    let theirs = clock_of(health, node, clock);
+    health.get(node).is_some_and(|peer| !peer.suspect && !peer.sample.draining)
+        && theirs.is_some_and(|theirs| theirs.since(clock).max(clock.since(theirs)) <= MAX_CLOCK_SKEW)
+}
+
 /// The nodes that are eligible to lead, each with the time since which it has been eligible.
 #[derive(Default)]
 pub(crate) struct LeaderCandidates(BTreeMap<NodeId, Instant>);
 
 impl LeaderCandidates {
-    /// Updates the eligible nodes. `alive` says which members answer this node, and `clock` is this node's wall-clock
-    /// time.
+    /// Updates the eligible nodes. `alive` says which members answer this node and reach as many as it does. `clock` is
+    /// this node's wall-clock time.
     pub(crate) fn observe(&mut self, alive: &BTreeMap<NodeId, bool>, health: &Health, clock: Timestamp, now: Instant) {
         let is_eligible = |node: NodeId| {
-            let peer = health.get(node).filter(|peer| !peer.suspect && !peer.sample.draining);
-            let is_far = peer.and_then(|peer| peer.rtt).is_some_and(|rtt| rtt >= MIN_RTT);
-            // Exclude a node whose clock is wrong. A leader with a wrong clock gives up its leadership, so choosing it
-            // would be pointless.
-            let theirs = clock_of(health, node, clock);
-            is_far && theirs.is_some_and(|theirs| theirs.since(clock).max(clock.since(theirs)) <= MAX_CLOCK_SKEW)
+            let is_far = health.get(node).and_then(|peer| peer.rtt).is_some_and(|rtt| rtt >= MIN_RTT);
+            is_far && is_fit_to_lead(health, node, clock)
         };
         let eligible: BTreeSet<NodeId> =
             alive.iter().filter(|(node, is_alive)| **is_alive && is_eligible(**node)).map(|(node, _)| *node).collect();

@@ -18,6 +18,8 @@ pub(crate) struct MembershipSnapshot {
     /// The nodes to which this leader may hand over. They have been healthy for long enough, and are some distance
     /// away. A handover is meant to move the leader to a better location, so a nearby node would gain almost nothing.
     pub leader_candidates: BTreeSet<NodeId>,
+    /// The voters that reach all the nodes that this one does, and others too.
+    pub wider_leaders: BTreeSet<NodeId>,
     pub nodes: Vec<NodeInfo>,
     pub desired: DesiredVoters,
     /// Whether too many changes of the hash ring are unfinished, because their blobs are still being moved. Joining
@@ -67,6 +69,8 @@ pub(crate) enum MembershipStep {
     StepDown(BTreeSet<NodeId>),
     /// Hand over leadership to one of these nodes, which are better placed to lead.
     HandOverTo(BTreeSet<NodeId>),
+    /// Hand over leadership to one of these nodes, which reach nodes that this one does not.
+    ReachMoreThrough(BTreeSet<NodeId>),
     /// Change the voters to this set.
     ChangeVoters(BTreeSet<NodeId>),
     /// Remove these nodes from the Raft group.
@@ -91,8 +95,15 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     if let Some(to) = snapshot.raise_to {
         return Some(MembershipStep::RaiseLevel(to));
     }
-    // The state keeps the ring's last node, so asking for its loss would block the step that activates another.
     let active = || present().filter(|node| node.state == NodeState::Active);
+    let is_caught_up = |node: &NodeInfo| node.lag.is_some_and(|lag| lag < MAX_VOTER_LAG);
+    let wider =
+        active().filter(|node| snapshot.wider_leaders.contains(&node.node) && node.is_alive && is_caught_up(node));
+    let wider: BTreeSet<NodeId> = wider.map(|node| node.node).filter(|node| voters.contains(node)).collect();
+    if !wider.is_empty() && snapshot.may_hand_over {
+        return Some(MembershipStep::ReachMoreThrough(wider));
+    }
+    // The state keeps the ring's last node, so asking for its loss would block the step that activates another.
     let is_last = |node: &NodeInfo| node.state == NodeState::Active && active().count() == 1;
     if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own && !is_last(node)) {
         return Some(MembershipStep::MarkLost(node.node));
@@ -134,7 +145,6 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     }
     // Activate a joining node only when none of the steps above is needed. Activation may be refused, and trying it
     // first would then block those steps.
-    let is_caught_up = |node: &NodeInfo| node.lag.is_some_and(|lag| lag < MAX_VOTER_LAG);
     let is_ready = |node: &NodeInfo| node.is_alive && is_caught_up(node) && !node.must_wait;
     let joins = |node: &&NodeInfo| node.state == NodeState::Joining && is_ready(node) && !snapshot.is_ring_busy;
     if let Some(node) = present().find(joins) {
@@ -211,6 +221,7 @@ mod tests {
             group: nodes.iter().map(|node| node.node).collect(),
             may_hand_over: true,
             leader_candidates: BTreeSet::new(),
+            wider_leaders: BTreeSet::new(),
             desired: DesiredVoters { version: 4, set: ids(voters) },
             nodes,
             is_ring_busy: false,

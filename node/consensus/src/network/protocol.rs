@@ -1,7 +1,7 @@
 //! The messages between the members of the Raft group. Their type numbers (`Kind`) start at 0x0101. All are encoded
 //! with Flotilla's codec, including those that carry openraft's types.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{
@@ -88,6 +88,11 @@ protocol!(
 protocol!(
     /// Asks how far the receiver has come, if it is catching up. Release 0.3.0 does not understand this message.
     AskProgress = 0x0114, Control, Duration::from_secs(1), () => Option<CatchUpProgress>, after_seen false
+);
+
+protocol!(
+    /// Asks which nodes answer the receiver's pings. Release 0.3.0 does not understand this message.
+    ListReached = 0x0116, Control, Duration::from_secs(2), () => BTreeSet<NodeId>, after_seen false
 );
 
 protocol!(

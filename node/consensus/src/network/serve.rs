@@ -1,6 +1,9 @@
 //! Handles the other members' requests.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use flotilla_base::{Epoch, LogIndex, NodeId, causes};
 use flotilla_peer::{Answer, Fault, FaultKind, Peer, Router, Serve};
@@ -16,11 +19,12 @@ use crate::{
     CatchUpProgress, Consensus,
     catch_up::progress::IncomingSnapshot,
     log_check::LogReport,
+    membership::reached_by,
     network::protocol::{
         Append, AppendResponse, AskProgress, AskPromise, Ballot, CaughtUp, CompareLogs, FetchState, FollowedLeader,
-        HasLeaderContact, HasRejoined, HashAt, Install, NeedsPromise, Obey, PreVote, PromiseRequest, PromiseResponse,
-        Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease, ReturnPromise, SnapshotHeader,
-        StateDiffers, TakeOver, Vote,
+        HasLeaderContact, HasRejoined, HashAt, Install, ListReached, NeedsPromise, Obey, PreVote, PromiseRequest,
+        PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease, ReturnPromise,
+        SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
     proposal::writer::WriteError,
@@ -42,6 +46,7 @@ impl Consensus {
             .mount::<CaughtUp>(self)
             .mount::<Obey>(self)
             .mount::<AskProgress>(self)
+            .mount::<ListReached>(self)
             .mount::<TakeOver>(self)
             .mount::<HashAt>(self)
             .mount::<StateDiffers>(self)
@@ -264,6 +269,12 @@ impl Serve<Obey> for Consensus {
 impl Serve<AskProgress> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<CatchUpProgress>>, Fault> {
         Ok(Answer::head(self.catch_up.progress()))
+    }
+}
+
+impl Serve<ListReached> for Consensus {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<BTreeSet<NodeId>>, Fault> {
+        Ok(Answer::head(reached_by(self.node, &self.peers_health.load())))
     }
 }
 

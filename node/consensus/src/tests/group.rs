@@ -33,6 +33,8 @@ pub struct Group {
     /// The round-trip time that the failure detectors report between any two nodes. `None` means not measured.
     pub rtt: Option<Duration>,
     health: BTreeMap<NodeId, Arc<Publisher<Health>>>,
+    /// The pairs of nodes that [`Group::break_links`] has parted, in both orders.
+    broken_links: BTreeSet<(NodeId, NodeId)>,
     snapshot_ms: Arc<AtomicU64>,
     entry_us_per_byte: Arc<AtomicU64>,
     forwarded: Arc<AtomicU64>,
@@ -57,6 +59,7 @@ impl Group {
             hosts: BTreeMap::new(),
             rtt: None,
             health: BTreeMap::new(),
+            broken_links: BTreeSet::new(),
             snapshot_ms: Arc::default(),
             entry_us_per_byte: Arc::default(),
             forwarded: Arc::default(),
@@ -199,6 +202,19 @@ impl Group {
         }
     }
 
+    /// Cuts the links between two sets of nodes, and lets their failure detectors notice it.
+    pub fn break_links(&mut self, near: &[u64], far: &[u64]) {
+        for (near, far) in near.iter().flat_map(|near| far.iter().map(|far| (id(*near), id(*far)))) {
+            self.hub.cut(near, far);
+            self.broken_links.extend([(near, far), (far, near)]);
+        }
+    }
+
+    pub fn mend_links(&mut self) {
+        self.hub.heal();
+        self.broken_links.clear();
+    }
+
     /// Makes the failure detector of `node` suspect `suspects`, until the next call of [`Group::publish_health`].
     pub fn suspect(&self, node: NodeId, suspects: &BTreeSet<NodeId>) {
         let peers = suspects.iter().map(|other| (*other, PeerHealth { suspect: true, ..PeerHealth::default() }));
@@ -237,7 +253,8 @@ impl Group {
                 let ConsensusStatus { leader, leader_heard, .. } = self.nodes[other].status();
                 let leader_heard_ms = u64::try_from(leader_heard.as_millis()).unwrap();
                 let sample = HealthSample { clock, leader, leader_heard_ms, ..HealthSample::default() };
-                (*other, PeerHealth { last_heard: now, rtt: self.rtt, sample, ..PeerHealth::default() })
+                let suspect = self.broken_links.contains(&(*node, *other));
+                (*other, PeerHealth { suspect, last_heard: now, rtt: self.rtt, sample, ..PeerHealth::default() })
             });
             publisher.publish(Health::new(peers.collect()));
         }
