@@ -3,8 +3,6 @@
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 
-use super::copy_check::MIN_COPIES;
-
 /// A blob that the hash ring assigns to this node, but that is not on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingBlob {
@@ -31,20 +29,13 @@ pub(crate) struct MissingBlob {
     pub is_missed_by_region: bool,
 }
 
-/// Describes how a region keeps a blob whose homes have too few nodes.
+/// This node's part in keeping a blob whose homes have too few nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StandIn {
-    /// Whether this node must keep a copy. The region's other owners merely cache the blob.
-    pub is_keeper: bool,
-    /// Whether a home waits for a node that is lost, joining or draining.
-    pub is_temporary: bool,
-}
-
-impl StandIn {
-    /// Returns whether one more copy than those on `holders` would be a spare one.
-    pub(crate) fn is_spare_beside(self, holders: &[NodeId]) -> bool {
-        self.is_temporary || holders.len() >= MIN_COPIES
-    }
+pub(crate) enum StandIn {
+    /// This node must keep a spare copy.
+    Keeper,
+    /// This node merely caches the blob.
+    Cache,
 }
 
 /// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
@@ -79,7 +70,7 @@ pub(crate) enum RepairAction {
 impl MissingBlob {
     /// Returns whether this node must keep the blob, but only as far as its room for another region's blobs goes.
     pub(crate) fn is_spare(&self) -> bool {
-        self.stand_in.is_some_and(|it| it.is_keeper && it.is_spare_beside(&self.holders))
+        self.stand_in == Some(StandIn::Keeper)
     }
 
     pub(crate) fn is_endangered(&self) -> bool {
@@ -95,7 +86,7 @@ impl MissingBlob {
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
             // The last tier comes late enough to find the blob on the neighbour that keeps it.
-            _ if self.stand_in.is_some_and(|it| !it.is_keeper) => RepairAction::Copy(Tier::Cached),
+            _ if self.stand_in == Some(StandIn::Cache) => RepairAction::Copy(Tier::Cached),
             _ if self.is_endangered() => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),

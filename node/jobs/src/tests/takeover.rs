@@ -175,20 +175,31 @@ async fn second_copies_get_the_room_first_however_a_node_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_instead_of_filling_another_region_and_a_removal_does_not() {
+async fn neither_a_drain_nor_a_removal_fills_another_region() {
     let (fleet, _, small) = beside_small_region(&[20; 2]).await;
     assert!(!is_drained_in_time(&fleet, N2).await);
     assert_eq!(stored(&fleet, &small), [16; 2]);
     fleet.kill(N2);
     fleet.set_state(N2, NodeState::Removed);
-    tokio::time::sleep(Duration::from_secs(120)).await;
-    assert!(stored(&fleet, &small).iter().all(|blobs| *blobs > 16), "the removal must start a run");
-    // A blob counts twice while it is being published, so a run may leave the last room to the next one.
-    until("the disks must fill", async || {
+    for _ in 0..3 {
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert_eq!(stored(&fleet, &small), [18; 2]);
         small.iter().for_each(|node| fleet.node(*node).job.run_now());
-        stored(&fleet, &small) == [20; 2]
-    })
-    .await;
+    }
+    assert!(small.iter().all(|node| fleet.node(*node).job.progress().load().phase.lacks_room()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_node_does_not_fill_a_smaller_region_that_joins() {
+    let mut fleet = Fleet::founded(RepairConfig::default()).await;
+    fleet.add_durable_blobs(N1, 40).await;
+    for node in FAR {
+        fleet.set_capacity(node, ByteLen(10 * LEN));
+        fleet.join_in("far", node).await;
+        fleet.wait_until_settled().await;
+    }
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert!(stored(&fleet, &FAR).iter().all(|blobs| (8..=9).contains(blobs)), "{:?}", stored(&fleet, &FAR));
 }
 
 #[tokio::test(start_paused = true)]
@@ -203,7 +214,7 @@ async fn further_copies_give_way_to_the_second_copies_of_pushes() {
 
 #[tokio::test(start_paused = true)]
 async fn pushes_beside_an_absent_node_stop_at_the_high_watermark_of_another_region() {
-    for (state, expected) in [(NodeState::Active, 90), (NodeState::Lost, 90), (NodeState::Removed, 100)] {
+    for state in [NodeState::Active, NodeState::Lost, NodeState::Removed] {
         let (mut fleet, _, small) = beside_small_region(&[100]).await;
         fleet.kill(N2);
         fleet.set_state(N2, state);
@@ -214,7 +225,7 @@ async fn pushes_beside_an_absent_node_stop_at_the_high_watermark_of_another_regi
         for digest in fleet.add_cached_blobs(N1, 110).await {
             push_if_copied(&fleet, digest).await;
         }
-        assert_eq!(stored(&fleet, &small), [expected], "{state:?}");
+        assert_eq!(stored(&fleet, &small), [90], "{state:?}");
         for digest in &cached {
             assert!(fleet.holders(digest).await.is_empty(), "{state:?}: cached blobs must give way");
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
+use flotilla_registry::NodeRecord;
 use flotilla_state::ClusterNode;
 use flotilla_storage::{EvictionGoal, EvictionRequest, StorageError};
 use tokio::time::Instant;
@@ -66,20 +67,20 @@ impl Transfer {
         Ok(true)
     }
 
-    /// Returns whether `sender` has a neighbour of its own for second copies, and this node need not keep its blobs.
+    /// Returns whether `sender` has or had a neighbour for its second copies, and this node need not keep its blobs.
     fn replaces_neighbour_of(&self, sender: NodeId) -> bool {
         let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
-        let mut others = nodes.present().chain(nodes.missing()).filter(|node| node.id() != sender);
+        let Some(NodeRecord { name, region, .. }) = nodes.get(sender).map(|node| &node.record) else { return false };
         !cluster.is_in_region(sender)
             && !is_recovery_region(&nodes.map, cluster.region(&nodes.map))
-            && others.any(|node| nodes.map.region_of(sender) == Some(&node.record.region))
+            && nodes.nodes.values().any(|node| node.record.region == *region && node.record.name != *name)
     }
 }
 
 impl Core {
     /// Returns whether a fill may store the blob. It waits for no other node, because a client may be waiting.
     pub(crate) async fn may_store_foreign(&self, digest: &Digest, len: ByteLen) -> Result<bool, StorageError> {
-        if !self.is_pinned_by_outage(digest) || self.blobs.fits_below_high_watermark(len).await? {
+        if !self.is_pinned_by_its_homes(digest) || self.blobs.fits_below_high_watermark(len).await? {
             return Ok(true);
         }
         let Some(goal) = self.goal_with_room_for(len) else { return Ok(false) };
@@ -87,19 +88,16 @@ impl Core {
         self.blobs.fits_below_high_watermark(len).await
     }
 
-    /// Returns whether the blob belongs to other regions, whose absent nodes leave too few to permit an eviction here.
-    fn is_pinned_by_outage(&self, digest: &Digest) -> bool {
+    /// Returns whether the blob belongs to other regions, in which too few nodes answer to permit an eviction here.
+    fn is_pinned_by_its_homes(&self, digest: &Digest) -> bool {
         let view = self.cluster.view.load();
         let (nodes, region) = (&view.cluster, self.cluster.region(&view.cluster.map));
         let Some(record) = view.tables().blob(digest).ok().flatten() else { return false };
         if record.homes.is_empty() || record.homes.iter().any(|home| home == region) {
             return false;
         }
-        let is_at_home = |node: &&ClusterNode| record.homes.contains(&node.record.region);
-        let (silent, answering): (Vec<_>, Vec<_>) =
-            nodes.active(None).filter(is_at_home).partition(|node| self.cluster.is_suspect(node.id()));
-        answering.len() < COPIES_FOR_EVICTION
-            && (!silent.is_empty() || nodes.missing().any(|node| is_at_home(&node)))
+        let at_home = nodes.active(None).filter(|node| record.homes.contains(&node.record.region));
+        at_home.filter(|node| !self.cluster.is_suspect(node.id())).count() < COPIES_FOR_EVICTION
             && !is_recovery_region(&nodes.map, region)
             && record.intact_object().is_none()
     }
