@@ -1,4 +1,4 @@
-//! What the cluster remembers of its former keys.
+//! Defines the document that proves which keys the cluster had before its rotations.
 
 use serde::{Deserialize, Serialize};
 

@@ -111,12 +111,13 @@ impl SettlingIn {
             reports.contains_key(&node.id()) || is_away || has_stepped_in
         };
         // Beside a ready node, a disruption budget would let a sole neighbour go, which may have the only copies.
-        let is_harmless = match neighbours[..] {
+        let endangers_no_sole_neighbour = match neighbours[..] {
             [] => false,
             [only] => only.record.state.is_gone(),
             _ => true,
         };
-        let is_needed = is_harmless && neighbours.iter().all(is_out) && reports.values().all(|it| !it.ready);
+        let is_needed =
+            endangers_no_sole_neighbour && neighbours.iter().all(is_out) && reports.values().all(|it| !it.ready);
         is_needed.then(|| reports.keys().filter(|node| **node < self.node).count())
     }
 }
