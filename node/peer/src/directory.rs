@@ -40,6 +40,9 @@ pub trait Directory: Send + Sync + 'static {
     /// Returns the node's entry, or `None` if this node does not know the id.
     fn lookup(&self, node: NodeId) -> Option<DirectoryEntry>;
 
+    /// Returns whether the key belongs to a member, or to a lost node that may still return, under any id.
+    fn expects_key(&self, spki: &[u8; 32]) -> bool;
+
     /// Catches up with the cluster's log, because an unknown node has connected and may have just joined. This is
     /// called at most once a second, and cancelled after 2 s.
     fn refresh(&self) -> BoxFuture<'_, ()>;

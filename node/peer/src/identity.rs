@@ -30,6 +30,8 @@ pub(crate) use trust::{TrustStore, UnverifiedCertificate, VerifiedCertificate};
 
 /// The ALPN for requests between members.
 pub(crate) const PEER_ALPN: &[u8] = b"flotilla-peer/1";
+/// The ALPN for the reads of [`Class::ByKey`](crate::Class::ByKey).
+pub(crate) const BY_KEY_ALPN: &[u8] = b"flotilla-by-key/1";
 /// The ALPN for joining a cluster or renewing a certificate.
 pub(crate) const JOIN_ALPN: &[u8] = b"flotilla-join/1";
 

@@ -67,7 +67,7 @@ impl PeerMetrics {
         for reason in PeerRefusal::labels() {
             drop(metrics.refusals.0.get_or_create(&ReasonLabels { reason }));
         }
-        for class in Class::ALL {
+        for class in Class::BY_ID {
             for labels in [Direction::In, Direction::Out].map(|direction| TrafficLabels::new(class, direction)) {
                 drop(metrics.connections.get_or_create(&labels));
                 drop(metrics.exchanges.get_or_create(&labels));
@@ -84,7 +84,7 @@ impl PeerMetrics {
         );
         registry.register(
             "flotilla_peer_connections",
-            "Open connections to other nodes, by class (`raft`, `control`, `bulk`) and direction (`in`, `out`)",
+            "Open connections to other nodes, by class (`raft`, `control`, `bulk`, `by_key`) and direction (`in`, `out`)",
             metrics.connections.clone(),
         );
         registry.register(
@@ -133,7 +133,7 @@ impl PeerMetrics {
     /// packets, which must be passed as `lost_before` in the next call for that connection.
     pub(crate) fn observe_path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
         // The peer's other connections open on demand, and may lose packets before they are first observed.
-        for class in Class::ALL {
+        for class in Class::BY_ID {
             drop(self.lost_packets.get_or_create(&PathLabels { peer: peer.to_string(), class: class.label() }));
         }
         let labels = PathLabels { peer: peer.to_string(), class: class.label() };

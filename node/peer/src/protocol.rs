@@ -17,16 +17,21 @@ pub enum Class {
     Raft,
     Control,
     Bulk,
+    /// Reaches the machine with the node's recorded key, under whichever id it runs. Only reads may use this class,
+    /// because the two sides may belong to different cluster epochs.
+    ByKey,
 }
 
 impl Class {
-    pub(crate) const ALL: [Self; 3] = [Self::Raft, Self::Control, Self::Bulk];
+    /// The classes whose connections need both nodes to know each other by their ids.
+    pub(crate) const BY_ID: [Self; 3] = [Self::Raft, Self::Control, Self::Bulk];
 
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Raft => "raft",
             Self::Control => "control",
             Self::Bulk => "bulk",
+            Self::ByKey => "by_key",
         }
     }
 }

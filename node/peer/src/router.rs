@@ -6,7 +6,7 @@ use flotilla_runtime::{BoxFuture, ByteStream, Published};
 use flotilla_state::View;
 use tokio::time::timeout;
 
-use crate::{Fault, FaultKind, Kind, Peer, Protocol, Request, Response, Serve};
+use crate::{Class, Fault, FaultKind, Kind, Peer, Protocol, Request, Response, Serve};
 
 /// The format version of the typed part (the head) of requests and responses.
 pub(crate) const FORMAT: u8 = 1;
@@ -24,7 +24,13 @@ type Handler = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Respons
 /// Dispatches each incoming request to the handler of its protocol.
 pub struct Router {
     view: Published<View>,
-    mounted: BTreeMap<Kind, (Handler, bool)>,
+    mounted: BTreeMap<Kind, Mounted>,
+}
+
+struct Mounted {
+    handler: Handler,
+    class: Class,
+    after_seen: bool,
 }
 
 impl Router {
@@ -39,7 +45,7 @@ impl Router {
     #[must_use]
     pub fn mount<P: Protocol>(mut self, server: &Arc<impl Serve<P>>) -> Self {
         let server = server.clone();
-        let mounted: Handler = Box::new(move |from, head, body| {
+        let handler: Handler = Box::new(move |from, head, body| {
             let server = server.clone();
             Box::pin(async move {
                 let malformed = |error: codec::CodecError| Fault::new(FaultKind::Malformed, error.to_string());
@@ -49,16 +55,21 @@ impl Router {
                 Ok((head.into(), answer.body))
             })
         });
-        let taken = self.mounted.insert(P::KIND, (mounted, P::AFTER_SEEN));
+        let taken = self.mounted.insert(P::KIND, Mounted { handler, class: P::CLASS, after_seen: P::AFTER_SEEN });
         assert!(taken.is_none(), "two protocols share {:?}", P::KIND);
         self
     }
 
     /// Handles one request. This is cancel safe if the handler is.
     pub async fn dispatch(&self, from: Peer, request: Request) -> Response {
-        let Some((mounted, after_seen)) = self.mounted.get(&request.kind) else {
+        let is_by_key = request.class == Class::ByKey;
+        let mounted = self.mounted.get(&request.kind).filter(|mounted| !is_by_key || mounted.class == Class::ByKey);
+        let Some(Mounted { handler, after_seen, .. }) = mounted else {
             return Err(Fault::new(FaultKind::UnknownProtocol, format!("{:?}", request.kind)));
         };
+        if is_by_key {
+            return handler(from, request.head, request.body).await;
+        }
         let view = self.view.load();
         let own = view.seen();
         // Reject a caller that a disaster recovery has excluded from the cluster. Each recovery raises a counter, the
@@ -77,7 +88,7 @@ impl Router {
         if *after_seen && own.index < request.seen.index {
             self.catch_up(request.seen.index).await?;
         }
-        mounted(from, request.head, request.body).await
+        handler(from, request.head, request.body).await
     }
 
     async fn catch_up(&self, index: LogIndex) -> Result<(), Fault> {

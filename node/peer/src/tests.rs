@@ -3,6 +3,7 @@ mod fixtures;
 mod admission;
 mod bench;
 mod bodies;
+mod by_key;
 mod enrolment;
 mod exchanges;
 mod failure_detection;

@@ -1,5 +1,6 @@
 //! Finds the nodes that store a blob, chooses the one to read from, and grants leases.
 
+pub(crate) mod by_key;
 pub(crate) mod failure_reason;
 pub(crate) mod frames;
 pub(crate) mod have;
@@ -35,6 +36,7 @@ pub(crate) use survey::SurveyScope;
 use tokio::{sync::watch, time::Instant};
 
 use self::{
+    by_key::CopiesByKey,
     holder_hints::HolderHints,
     lease_table::LeaseTable,
     protocol::{Attach, AttachRequest, ClaimAnswer, ClaimRequest},
@@ -83,6 +85,7 @@ pub(crate) struct ClusterHandle {
     pub view: Published<View>,
     lease_table: Arc<Mutex<LeaseTable>>,
     hints: HolderHints,
+    copies_by_key: CopiesByKey,
     pub children: Children,
     /// The blob bytes that this node has received so far, from other nodes and from upstreams.
     pub received: Arc<AtomicU64>,
@@ -111,7 +114,19 @@ impl ClusterHandle {
         let members = LeaseTable::new(node, Instant::now(), view.load().cluster.map.clone());
         let (lease_table, shutdown_guards) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
         let (hints, children, received) = (HolderHints::default(), Children::default(), Arc::default());
-        Self { node, host, peers, health, view, lease_table, hints, children, received, shutdown_guards }
+        Self {
+            node,
+            host,
+            peers,
+            health,
+            view,
+            lease_table,
+            hints,
+            copies_by_key: CopiesByKey::default(),
+            children,
+            received,
+            shutdown_guards,
+        }
     }
 
     pub(crate) fn shutdown_guard(&self) -> ShutdownGuard {

@@ -21,6 +21,7 @@ use crate::{
     },
     cluster::{
         ClusterHandle,
+        by_key::{HaveByKey, WantByKey},
         lease::MajorityLease,
         protocol,
         protocol::{Attach, Claim, Release},
@@ -205,7 +206,7 @@ impl Transfer {
             .mount::<ReadFeed>(self);
         let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
         let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self).mount::<DoubtObject>(self);
-        let router = router.mount::<CountAsReused>(self);
+        let router = router.mount::<CountAsReused>(self).mount::<HaveByKey>(self).mount::<WantByKey>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

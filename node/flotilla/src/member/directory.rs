@@ -77,6 +77,12 @@ impl Directory for MemberDirectory {
         })
     }
 
+    fn expects_key(&self, spki: &[u8; 32]) -> bool {
+        let view = self.view.load();
+        let mut expected = view.cluster.present().chain(view.cluster.missing());
+        node_with_key(&view, spki).is_some_and(|owner| expected.any(|node| node.id() == owner))
+    }
+
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(consensus) = self.consensus.get().and_then(Weak::upgrade) {

@@ -25,7 +25,9 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use super::{IdentityError, JOIN_ALPN, NodeIdentity, NodeKey, PEER_ALPN, TrustStore, fingerprint, spki_pin};
+use super::{
+    BY_KEY_ALPN, IdentityError, JOIN_ALPN, NodeIdentity, NodeKey, PEER_ALPN, TrustStore, fingerprint, spki_pin,
+};
 use crate::{PeerRefusal, metrics::RefusalCounter};
 
 fn provider() -> Arc<CryptoProvider> {
@@ -38,7 +40,7 @@ fn provider() -> Arc<CryptoProvider> {
 /// Returns the server configuration for both members and joining nodes. In the handshake, the client only proves that
 /// it owns a key. That key is compared with the node records afterwards.
 pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, IdentityError> {
-    server((identity.chain(), identity.private_key()), &[PEER_ALPN, JOIN_ALPN])
+    server((identity.chain(), identity.private_key()), &[PEER_ALPN, BY_KEY_ALPN, JOIN_ALPN])
 }
 
 /// Returns the server configuration for a node that belongs to no cluster yet.

@@ -3,18 +3,19 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use quinn::{Connection, Endpoint, Incoming, VarInt, crypto::rustls::HandshakeData};
+use quinn::{Connection, Endpoint, Incoming, VarInt};
 use tokio::{task::JoinSet, time::timeout};
 use tracing::Instrument;
 
 use super::{
+    admission::{is_by_key, speaks},
     greet::GreetingError,
     handshake_limiter::{HalfOpen, HandshakeDecision},
     serve,
     shared::QuicShared,
 };
 use crate::{
-    PeerRefusal, enrol,
+    Class, PeerRefusal, enrol,
     identity::{JOIN_ALPN, VerifiedCertificate},
 };
 
@@ -70,7 +71,7 @@ async fn handle_connection(shared: &Arc<QuicShared>, incoming: Incoming, half_op
         Ok(Err(error)) => return shared.refusal_log.handshake_failed(from, &error),
         Err(_) => return record_refusal(shared, from, PeerRefusal::Silent),
     };
-    if is_enrolment(&connection) {
+    if speaks(&connection, JOIN_ALPN) {
         drop(half_open);
         // Raise the receive window so that the client can send the largest request without waiting.
         connection.set_receive_window(VarInt::from_u32(ENROLMENT_WINDOW));
@@ -103,11 +104,6 @@ fn record_refusal(shared: &QuicShared, from: IpAddr, refusal: PeerRefusal) {
     shared.refusal_log.refused(from, refusal, "its handshake did not finish in time");
 }
 
-fn is_enrolment(connection: &Connection) -> bool {
-    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.and_then(|data| data.protocol).is_some_and(|protocol| protocol == JOIN_ALPN)
-}
-
 async fn admit_and_greet(
     shared: &QuicShared,
     connection: &Connection,
@@ -118,6 +114,7 @@ async fn admit_and_greet(
         return Err(GreetingError::Refused(PeerRefusal::WrongNode));
     }
     let hello = shared.accept_greeting(connection, context, &proof).await?;
-    let admitted = serve::AdmittedPeer { node: proof.node, boot: hello.boot, class: hello.class.into() };
+    let class = if is_by_key(connection) { Class::ByKey } else { hello.class.into() };
+    let admitted = serve::AdmittedPeer { node: proof.node, boot: hello.boot, class };
     Ok((proof, admitted))
 }

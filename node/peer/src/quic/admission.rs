@@ -1,17 +1,20 @@
 //! Decides after the TLS handshake whether to admit a peer. Its key must be the one that the cluster has recorded for a
 //! current member.
+//!
+//! A connection [by key](crate::Class::ByKey) needs only a valid certificate for an expected key. Its refusal is always
+//! `Unknown`, because a node acts on being called lost or removed, and the other side's state may be void.
 
 use std::{any::Any, time::Duration};
 
 use flotilla_base::NodeId;
-use quinn::Connection;
+use quinn::{Connection, crypto::rustls::HandshakeData};
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout};
 
 use super::{serve::CLOSE_REDIAL, shared::QuicShared};
 use crate::{
     PeerRefusal, ProvenIdentity,
-    identity::{UnverifiedCertificate, VerifiedCertificate},
+    identity::{BY_KEY_ALPN, UnverifiedCertificate, VerifiedCertificate},
 };
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,6 +25,16 @@ pub(crate) fn peer_certificate(connection: &Connection) -> Option<CertificateDer
     let identity: Box<dyn Any> = connection.peer_identity()?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()
+}
+
+/// Returns whether the handshake has agreed on the protocol `alpn`.
+pub(super) fn speaks(connection: &Connection, alpn: &[u8]) -> bool {
+    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    data.and_then(|data| data.protocol).is_some_and(|protocol| protocol == alpn)
+}
+
+pub(super) fn is_by_key(connection: &Connection) -> bool {
+    speaks(connection, BY_KEY_ALPN)
 }
 
 impl QuicShared {
@@ -45,6 +58,10 @@ impl QuicShared {
         }
     }
 
+    fn expects_key(&self, proof: &VerifiedCertificate) -> bool {
+        self.context.get().is_some_and(|context| context.directory.expects_key(&proof.spki))
+    }
+
     /// Closes the connection if the peer is no longer a member or its certificate has expired. Returns whether the
     /// connection stays open.
     pub(super) fn recheck_admission(&self, connection: &Connection, proof: &VerifiedCertificate) -> bool {
@@ -55,6 +72,13 @@ impl QuicShared {
             return false;
         }
         match self.check_record(proof.node, proof.spki) {
+            Err(_) if is_by_key(connection) => {
+                let is_expected = self.expects_key(proof);
+                if !is_expected {
+                    self.refuse_connection(connection, PeerRefusal::Unknown);
+                }
+                is_expected
+            }
             // Disconnect only if the state says that the peer has left or has another key. An unknown peer stays
             // connected, because it may be a new member. Installing a snapshot can briefly put this node's state back
             // to before that member joined.
@@ -89,6 +113,10 @@ impl QuicShared {
     /// with the Raft log and checks once more before refusing the peer.
     pub(super) async fn admit(&self, connection: &Connection) -> Result<VerifiedCertificate, PeerRefusal> {
         let certificate = peer_certificate(connection).ok_or(PeerRefusal::NoCertificate)?;
+        if is_by_key(connection) {
+            let proof = self.credentials().trust.check(&certificate)?;
+            return if self.expects_key(&proof) { Ok(proof) } else { Err(PeerRefusal::Unknown) };
+        }
         match self.check_certificate(&certificate) {
             Err(PeerRefusal::Unknown) if self.may_refresh() => {
                 if let Some(context) = self.context.get() {

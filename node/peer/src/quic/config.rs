@@ -82,7 +82,9 @@ impl ConnectionLimits {
         match class {
             Class::Raft => Self { stream_window: 2 << 20, connection_window: 4 << 20, max_streams: 32 },
             Class::Control => Self { stream_window: 2 << 20, connection_window: 4 << 20, max_streams: 96 },
-            Class::Bulk => Self { stream_window: 16 << 20, connection_window: 64 << 20, max_streams: 128 },
+            Class::Bulk | Class::ByKey => {
+                Self { stream_window: 16 << 20, connection_window: 64 << 20, max_streams: 128 }
+            }
         }
     }
 }
@@ -221,6 +223,6 @@ mod tests {
 
     #[test]
     fn a_peer_may_open_256_streams_in_total() {
-        assert_eq!(Class::ALL.map(|class| ConnectionLimits::for_class(class).max_streams).iter().sum::<u32>(), 256);
+        assert_eq!(Class::BY_ID.map(|class| ConnectionLimits::for_class(class).max_streams).iter().sum::<u32>(), 256);
     }
 }

@@ -15,7 +15,7 @@ use super::{
     link::DialError,
     shared::{ClusterContext, QuicShared},
 };
-use crate::{Class, PeerRefusal, identity::VerifiedCertificate};
+use crate::{Class, Departure, PeerRefusal, identity::VerifiedCertificate};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the handshake and greeting, per address.
@@ -45,7 +45,12 @@ pub(super) async fn dial(shared: &QuicShared, node: NodeId, class: Class) -> Res
         return Err(DialError::new("it is this node itself"));
     }
     let known = context.directory.lookup(node).ok_or_else(|| DialError::new("it is not a member of the cluster"))?;
-    if let Some(gone) = known.gone {
+    let is_by_key = class == Class::ByKey;
+    // A machine with another id answers this node's pings with a refusal. Dialling a silent one would only waste time.
+    if is_by_key && known.gone.is_none() && !shared.link(node, Class::Control).was_refused() {
+        return Err(DialError::new("no machine at its address has refused its id"));
+    }
+    if let Some(gone) = known.gone.filter(|gone| !(is_by_key && *gone == Departure::Lost)) {
         let refusal = PeerRefusal::from(gone);
         return Err(DialError::refused(refusal.to_string(), refusal));
     }
@@ -95,8 +100,12 @@ async fn attempt(
     // If the connection is closed during the handshake, do not conclude that the peer refused this node. Anyone who saw
     // the first packet could have forged the close message.
     let connection = connecting.await.map_err(|error| DialError::new(format!("{address}: {error}")))?;
+    let is_wanted = |proof: &VerifiedCertificate| match class {
+        Class::ByKey => context.directory.lookup(node).is_some_and(|known| known.spki == proof.spki),
+        _ => proof.node == node,
+    };
     let proof = match shared.admit(&connection).await {
-        Ok(proof) if proof.node == node => proof,
+        Ok(proof) if is_wanted(&proof) => proof,
         Ok(_) => return Err(shared.refuse_connection(&connection, PeerRefusal::WrongNode)),
         Err(refusal) => return Err(shared.refuse_connection(&connection, refusal)),
     };

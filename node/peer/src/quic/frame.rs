@@ -82,7 +82,7 @@ impl From<crate::Class> for WireClass {
         match class {
             crate::Class::Raft => Self::Raft,
             crate::Class::Control => Self::Control,
-            crate::Class::Bulk => Self::Bulk,
+            crate::Class::Bulk | crate::Class::ByKey => Self::Bulk,
         }
     }
 }

@@ -5,6 +5,7 @@ use flotilla_runtime::BoxFuture;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream};
 
 use super::{
+    admission::is_by_key,
     body::SendHalf,
     frame::{self, FrameError, Hello},
     shared::{ClusterContext, QuicShared},
@@ -52,12 +53,17 @@ impl QuicShared {
     /// those in the peer's certificate.
     fn check_hello(
         &self,
+        connection: &Connection,
         context: &ClusterContext,
         proof: &VerifiedCertificate,
         hello: &Hello,
     ) -> Result<(), GreetingError> {
         if hello.node != proof.node || hello.cluster != proof.cluster {
             return Err(GreetingError::Refused(PeerRefusal::Malformed));
+        }
+        // Such a peer's log may belong to another history, and it takes no part in Raft here.
+        if is_by_key(connection) {
+            return Ok(());
         }
         context.greeting.check(Peer { node: proof.node }, &hello.payload).map_err(GreetingError::Refused)
     }
@@ -82,7 +88,7 @@ impl QuicShared {
             }
             Err(error) => return Err(error.into()),
         };
-        self.check_hello(context, proof, &theirs)?;
+        self.check_hello(connection, context, proof, &theirs)?;
         Ok(theirs)
     }
 
@@ -96,7 +102,7 @@ impl QuicShared {
     ) -> Result<Hello, GreetingError> {
         let (send, mut recv): (SendStream, RecvStream) = connection.accept_bi().await?;
         let theirs = frame::read_hello(&mut recv).await?;
-        self.check_hello(context, proof, &theirs)?;
+        self.check_hello(connection, context, proof, &theirs)?;
         self.send_hello(send, context, theirs.class.into()).await?;
         Ok(theirs)
     }

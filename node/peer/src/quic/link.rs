@@ -2,7 +2,13 @@
 //! dial continues even if the request that triggered it is cancelled. A connection that is no longer used
 //! is closed, and the next request dials again.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::Backoff;
@@ -30,6 +36,7 @@ pub(super) struct Link {
     pub(super) class: Class,
     state: watch::Sender<LinkState>,
     usage: Mutex<Usage>,
+    was_refused: AtomicBool,
 }
 
 struct Usage {
@@ -64,7 +71,12 @@ pub(super) struct DialError {
 impl Link {
     pub(super) fn new(node: NodeId, class: Class) -> Self {
         let usage = Mutex::new(Usage { running_exchanges: 0, last_ended: Instant::now() });
-        Self { node, class, state: watch::Sender::new(LinkState::Idle), usage }
+        Self { node, class, state: watch::Sender::new(LinkState::Idle), usage, was_refused: AtomicBool::new(false) }
+    }
+
+    /// Returns whether the last dial ended with a refusal by either side.
+    pub(super) fn was_refused(&self) -> bool {
+        self.was_refused.load(Ordering::Relaxed)
     }
 
     /// Counts an exchange as running. Call this before [`Link::connection`].
@@ -136,6 +148,7 @@ impl Link {
             dialed = dial::dial(shared, self.node, self.class) => dialed,
             () = shared.closing.cancelled() => Err(DialError { reason: "this node is stopping".to_owned(), refusal: None }),
         };
+        self.was_refused.store(dialed.as_ref().is_err_and(|error| error.refusal.is_some()), Ordering::Relaxed);
         let (connection, boot, proof) = match dialed {
             Ok(dialed) => dialed,
             Err(dial_error) => {

@@ -52,7 +52,7 @@ pub(super) async fn serve(
     if let Some(before) = before {
         before.connection.close(CLOSE_REPLACED, b"a newer connection took its place");
     }
-    for class in Class::ALL {
+    for class in Class::BY_ID {
         shared.link(peer.node, class).peer_started(peer.boot);
     }
     let open = shared.metrics.connections(peer.class, Direction::In);

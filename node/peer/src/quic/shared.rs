@@ -22,7 +22,7 @@ use super::{
 use crate::{
     Class, Directory, Enrol, Greeting, IdentityError, NodeIdentity, PeerMetrics, Router,
     enrol::JoinRateLimiter,
-    identity::{TrustStore, client_config, server_config},
+    identity::{BY_KEY_ALPN, TrustStore, client_config, server_config},
 };
 
 /// Maximum number of queued notifications about closed connections. Further ones are dropped. That is harmless, because
@@ -66,6 +66,7 @@ pub(super) struct TlsCredentials {
     pub(super) identity: NodeIdentity,
     pub(super) trust: Arc<TrustStore>,
     client: Arc<QuicClientConfig>,
+    client_by_key: Arc<QuicClientConfig>,
     server: ServerConfig,
 }
 
@@ -78,8 +79,11 @@ impl TlsCredentials {
     ) -> Result<Self, IdentityError> {
         let trust = Arc::new(identity.trust(host));
         let tls = client_config(&identity, trust.clone(), metrics.refusals.clone())?;
-        let client =
-            Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"));
+        let mut tls_by_key = tls.clone();
+        tls_by_key.alpn_protocols = vec![BY_KEY_ALPN.to_vec()];
+        let [client, client_by_key] = [tls, tls_by_key].map(|tls| {
+            Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"))
+        });
         let tls = server_config(&identity)?;
         let tls = QuicServerConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
@@ -90,7 +94,7 @@ impl TlsCredentials {
             .incoming_buffer_size_total(super::handshake_limiter::MAX_TOTAL_QUEUED_BYTES);
         // Connection migration is disabled. A node whose address changes dials again.
         server.migration(false);
-        Ok(Self { identity, trust, client, server })
+        Ok(Self { identity, trust, client, client_by_key, server })
     }
 }
 
@@ -125,7 +129,9 @@ impl QuicShared {
     }
 
     pub(super) fn client_config(&self, class: Class, peer: SocketAddr) -> ClientConfig {
-        let mut config = ClientConfig::new(self.credentials().client.clone());
+        let credentials = self.credentials();
+        let tls = if class == Class::ByKey { &credentials.client_by_key } else { &credentials.client };
+        let mut config = ClientConfig::new(tls.clone());
         config.transport_config(self.config.transport(Some(class), Some(peer)));
         config
     }

@@ -36,7 +36,7 @@ pub(super) async fn run(shared: Arc<QuicShared>) {
 fn recheck(shared: &QuicShared) {
     let nodes = shared.context.get().map_or(0, |context| context.view.load().cluster.present().count());
     for link in &shared.links() {
-        if nodes > FULL_MESH_MAX_NODES {
+        if nodes > FULL_MESH_MAX_NODES || link.class == Class::ByKey {
             link.close_if_unused_for(MAX_UNUSED_TIME);
         }
         if let Some((connection, proof)) = link.open() {

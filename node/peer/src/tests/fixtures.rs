@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::{
-    Answer, Class, ClusterAuthority, Directory, DirectoryEntry, EmptyGreeting, Enrol, Fault, Greeting, Kind,
+    Answer, Class, ClusterAuthority, Departure, Directory, DirectoryEntry, EmptyGreeting, Enrol, Fault, Greeting, Kind,
     NodeIdentity, NodeKey, Peer, PeerConfig, PeerMetrics, PeerRefusal, Peers, Protocol, Quic, QuicParts, Router, Serve,
 };
 
@@ -48,6 +48,10 @@ impl Members {
 impl Directory for Members {
     fn lookup(&self, node: NodeId) -> Option<DirectoryEntry> {
         self.0.lock().unwrap().get(&node).cloned()
+    }
+
+    fn expects_key(&self, spki: &[u8; 32]) -> bool {
+        self.0.lock().unwrap().values().any(|known| known.spki == *spki && known.gone != Some(Departure::Removed))
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
@@ -139,7 +143,11 @@ impl World {
         let peers = Peers::new(quic.clone(), view.clone());
         let (dropped, drops) = mpsc::channel(16);
         let echo = Arc::new(Echo { node: id, dropped, drops: tokio::sync::Mutex::new(drops) });
-        let router = Router::new(view).mount::<Say>(&echo).mount::<BodyProtocol>(&echo).mount::<Hang>(&echo);
+        let router = Router::new(view)
+            .mount::<Say>(&echo)
+            .mount::<BodyProtocol>(&echo)
+            .mount::<Hang>(&echo)
+            .mount::<AskId>(&echo);
         peers.serve(Arc::new(router));
         Node { id, quic, peers, metrics, echo, _publisher: publisher }
     }
@@ -201,6 +209,8 @@ pub(super) struct Say;
 pub(super) struct BodyProtocol;
 /// A test protocol that never responds. The server reports when the request arrives and when it is cancelled.
 pub(super) struct Hang;
+/// A test protocol that reaches a node by its key, and returns its id.
+pub(super) struct AskId;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum BodyRequest {
@@ -254,6 +264,13 @@ macro_rules! protocol {
 protocol!(Say, 0x7001, Control, String, String);
 protocol!(BodyProtocol, 0x7002, Bulk, BodyRequest, Vec<u8>);
 protocol!(Hang, 0x7003, Control, (), ());
+protocol!(AskId, 0x7004, ByKey, (), NodeId);
+
+impl Serve<AskId> for Echo {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<NodeId>, Fault> {
+        Ok(Answer::head(self.node))
+    }
+}
 
 impl Serve<Say> for Echo {
     async fn serve(self: Arc<Self>, from: Peer, text: String, _: ByteStream) -> Result<Answer<String>, Fault> {

@@ -93,6 +93,9 @@ impl ClusterHandle {
             return holders;
         };
         holders.extend(self.holders_among(&rest, digest).await);
+        if !holders.iter().any(Holder::is_complete) && self.was_stored(digest) {
+            holders.extend(Box::pin(self.holder_by_key(digest)).await);
+        }
         holders.sort_by_key(|holder| !holder.is_complete());
         holders
     }

@@ -23,6 +23,7 @@ use tokio::time::{error::Elapsed, timeout};
 
 use super::{
     ClusterHandle,
+    by_key::WantByKey,
     failure_reason::FailureReason,
     frames::{BlobHead, End, Frame, FrameError, FrameReader},
     protocol::{Want, WantRequest},
@@ -112,7 +113,10 @@ impl ClusterHandle {
     /// # Errors
     /// Fails if the node is unreachable or does not serve the blob.
     pub(crate) async fn want(&self, node: NodeId, request: &WantRequest) -> Result<PeerDownload, PeerDownloadError> {
-        let answer = timeout(self.idle_timeout(node), self.peers.call::<Want>(node, request)).await;
+        let answer = match self.must_go_by_key(node, request) {
+            true => timeout(self.idle_timeout(node), self.peers.call::<WantByKey>(node, request)).await,
+            false => timeout(self.idle_timeout(node), self.peers.call::<Want>(node, request)).await,
+        };
         self.read_head(node, request, answer).await
     }
 
@@ -126,6 +130,9 @@ impl ClusterHandle {
         request: &WantRequest,
         options: RelayOptions,
     ) -> Result<PeerDownload, PeerDownloadError> {
+        if self.must_go_by_key(node, request) {
+            return self.want(node, request).await;
+        }
         let (is_join, message) = (matches!(options.step, Step::Join { .. }), (request.clone(), options));
         match timeout(self.idle_timeout(node), self.peers.call::<Relay>(node, &message)).await {
             Ok(Err(error)) if error.fault() == Some(FaultKind::UnknownProtocol) => match is_join {

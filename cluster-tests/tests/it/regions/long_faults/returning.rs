@@ -11,7 +11,7 @@ use crate::{
     support::{
         cluster::{assert_served, cluster_with_hub, wait_until_lost},
         common::{APP, DOCKER_HUB, WAIT_TIMEOUT, create_rule, pull},
-        damage::start_accepting_pushes,
+        damage::{blob_file, start_accepting_pushes, wait_for_copies},
         push,
         runbook::run_on_node,
     },
@@ -193,6 +193,40 @@ fn a_node_that_is_restarted_during_its_rejoin_acknowledges_nothing() {
     assert!(created.is_err(), "the node has acknowledged a change that the cluster will not keep");
     cluster.restart(1);
     wait_for("the node to rejoin", WAIT_TIMEOUT, || epoch(&cluster, 0) == Some(2));
+}
+
+#[test]
+fn neighbours_share_their_blobs_while_only_one_of_them_has_rejoined() {
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr", "home"]));
+    let token = cluster.token(&json!({}));
+    let neighbour = cluster.newcomer(&token).1.start();
+    cluster.adopt(neighbour);
+    let image = Image::oci(912, &[1000, 2000]);
+    push::image(&push::root(&cluster, 0), OWN, "v1", &image);
+    image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+    wait_for("the manifest", WAIT_TIMEOUT, || is_recovery_safe(&cluster, 1) == Some(true));
+    [0, 2].into_iter().for_each(|node| cluster.kill(node));
+    wait_for("a promotion", WAIT_TIMEOUT, || {
+        let _ = run_on_node(&cluster, 1, "flotilla dr promote --yes --data /var/lib/flotilla");
+        epoch(&cluster, 1) == Some(2)
+    });
+    cluster.restart(0);
+    wait_for("the first node to rejoin", WAIT_TIMEOUT, || listed_by(&cluster, 1, "n1")["state"] == "ACTIVE");
+    [0, 1].into_iter().for_each(|node| cluster.kill(node));
+
+    // Each node lacks one layer, as in a region with more nodes than copies.
+    for (node, blob) in [0, 2].into_iter().zip(image.blobs.iter().rev()) {
+        fs::remove_file(blob_file(&cluster, node, blob)).unwrap();
+    }
+    [0, 2].into_iter().for_each(|node| cluster.restart(node));
+    for node in [0, 2] {
+        let client = push::root(&cluster, node);
+        wait_for("all layers", WAIT_TIMEOUT, || {
+            image.blobs.iter().all(|blob| client.get(&format!("/v2/{OWN}/blobs/{}", blob.digest())).status == 200)
+        });
+        assert_served(&client, OWN, "v1", &image);
+    }
+    assert_eq!([0, 2].map(|node| epoch(&cluster, node)), [Some(2), Some(1)]);
 }
 
 #[test]
