@@ -88,6 +88,10 @@ impl CopyCounts {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
+    pub(crate) fn set_left(&mut self, left: Self) {
+        (self.blobs, self.bytes) = (self.moved_blobs + left.blobs, self.moved_bytes.saturating_add(left.bytes));
+    }
+
     pub(crate) fn moved(&mut self, bytes: u64) {
         self.moved_blobs += 1;
         self.moved_bytes = self.moved_bytes.saturating_add(bytes);

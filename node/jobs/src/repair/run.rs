@@ -125,6 +125,9 @@ impl Replicas {
         if let Some(error) = walk.unrecorded {
             return Err(error);
         }
+        if !tiers.is_empty() {
+            self.count_what_is_left(&mut walk).await?;
+        }
         let shortage = has_left_out.then_some(StopReason::NoSpareRoom);
         let progress = self.progress().load();
         let is_incomplete = progress.failed_blobs > 0 || progress.unreachable_blobs > 0;
@@ -216,12 +219,7 @@ impl Replicas {
                     // This blob must come from another region, and a separate task makes those slow copies. Here it is
                     // only counted as remaining work.
                     RepairAction::CopyThrottled => {
-                        let may_be_left_out = if missing.is_durable {
-                            self.is_third_copy(&missing) && self.lacks_room_for(&missing)
-                        } else {
-                            !self.transfer.has_room_for_copy(missing.len).await?
-                        };
-                        if may_be_left_out {
+                        if self.may_be_left_out(&missing).await? {
                             continue;
                         }
                         *has_left_out |= self.lacks_room_for(&missing);
@@ -242,6 +240,41 @@ impl Replicas {
         self.publish_counts(&progress);
         tiers.sort_unstable();
         Ok(tiers)
+    }
+
+    /// Returns whether the blob finds no room here, and needs none.
+    async fn may_be_left_out(&self, missing: &MissingBlob) -> Result<bool, RunError> {
+        Ok(match missing.is_durable {
+            true => self.is_third_copy(missing) && self.lacks_room_for(missing),
+            false => !self.transfer.has_room_for_copy(missing.len).await?,
+        })
+    }
+
+    /// Corrects the counts after the copying. A counted blob may have come another way, or have changed its tier.
+    async fn count_what_is_left(&self, walk: &mut Walk) -> Result<(), RunError> {
+        let RepairProgress { repair, rebalance, .. } = *self.progress().load();
+        if repair.blobs_left() + rebalance.blobs_left() == 0 {
+            return Ok(());
+        }
+        let mut left = RepairProgress::default();
+        walk.rewind();
+        while let Some(page) = self.next_missing(walk).await? {
+            for missing in page {
+                if missing.action() == RepairAction::HoldersUnreachable {
+                    // The silence of its holders must not look like progress.
+                    return Ok(());
+                }
+                let is_due = matches!(missing.action(), RepairAction::Copy(_) | RepairAction::CopyThrottled);
+                if is_due && !self.may_be_left_out(&missing).await? {
+                    counts_for(&mut left, &missing).add(missing.len.0);
+                }
+            }
+        }
+        self.update_progress(|progress| {
+            progress.repair.set_left(left.repair);
+            progress.rebalance.set_left(left.rebalance);
+        });
+        Ok(())
     }
 
     fn publish_counts(&self, counted: &RepairProgress) {

@@ -151,6 +151,16 @@ async fn the_last_node_of_a_larger_region_is_not_drained_while_its_blobs_find_no
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_copy_counts_as_lacking_once_all_are_made() {
+    let (fleet, _, small) = lose_node_beside_small_region(&[200; 3]).await;
+    assert_eq!(stored(&fleet, &small), [60; 3]);
+    for node in small {
+        let progress = fleet.node(node).job.progress().load();
+        assert_eq!([progress.repair, progress.rebalance].map(|counts| counts.blobs_left()), [0, 0], "{progress:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_region_head_stores_no_spare_copy_for_a_neighbour_with_more_room() {
     let (fleet, _, small) = lose_node_beside_small_region(&[10, 100]).await;
     assert_eq!(stored(&fleet, &small), [9, 60]);
