@@ -19,7 +19,7 @@ const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::f
 
 /// Puts this node into maintenance, unless it is the only node or an operator has already set a longer window.
 pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
-    let (view, until) = (consensus.view().load(), host.clock.now().plus(MAINTENANCE_WINDOW));
+    let (view, until) = (consensus.view().load(), cautious_time(host, consensus).plus(MAINTENANCE_WINDOW));
     if view.cluster.present().count() <= 1
         || maintenance_until(&view, node).is_some_and(|maintenance_until| maintenance_until >= until)
     {
@@ -63,6 +63,16 @@ pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
             () = drain.begun() => {}
         }
     });
+}
+
+/// Returns the time on this node's clock, but none that is later than the cluster's. A clock that is ahead would excuse
+/// the node for too long, and its window would pass for an operator's once the clock is corrected.
+fn cautious_time(host: &Host, consensus: &Consensus) -> Timestamp {
+    let now = host.clock.now();
+    match consensus.status().clock_offset_ms {
+        Some(offset) => Timestamp(now.0.saturating_sub(u64::try_from(offset).unwrap_or(0))),
+        None => now.min(consensus.view().load().meta.time),
+    }
 }
 
 fn maintenance_until(view: &View, node: NodeId) -> Option<Timestamp> {
