@@ -19,7 +19,7 @@ use flotilla_registry::document::Recovery;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{Promotion, View};
-use flotilla_transfer::{Transfer, uses_bucket};
+use flotilla_transfer::{Refetch, Transfer, uses_bucket};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -67,7 +67,7 @@ pub struct RecoveryStatus {
     pub promotion: Option<Promotion>,
     /// The regions, ordered by name.
     pub regions: Vec<RegionStatus>,
-    /// Number of blobs that were checked. Only durable blobs, which must be kept permanently, are checked.
+    /// Number of blobs that were checked. Those are the durable ones, and cached ones that cannot be fetched again.
     pub blobs: u64,
     /// Number of checked blobs that neither a reachable node nor the bucket has.
     pub missing_blobs: u64,
@@ -321,23 +321,32 @@ impl DisasterRecovery {
         survey.answering.retain(|node| regions.contains_key(node) || *node == self.node.node);
         let keys = self.reports.key_access(nodes).await;
         survey.answering.retain(|node| !keys.unheard.contains(node));
-        let mut samples = BTreeMap::<&str, (u64, Vec<_>)>::new();
+        let (mut samples, refetch) = (BTreeMap::<&str, (u64, Vec<_>)>::new(), Refetch::default());
         loop {
             let page = view.tables().blobs_page(survey.after.as_ref(), PAGE_SIZE)?;
             survey.after = page.last().map(|(digest, _)| *digest);
             // Yield explicitly, so as not to starve other tasks. A page with only cached blobs causes no request and so
             // never awaits, and there may be a million such blobs.
             tokio::task::yield_now().await;
-            let durable = page.iter().filter(|(_, record)| record.is_durable() && !record.condemned);
-            let (durable, has_object): (Vec<_>, Vec<_>) = durable
-                .map(|(digest, record)| ((*digest, record.size), view.bucket().and(record.intact_object()).is_some()))
-                .unzip();
-            survey.blobs += durable.len() as u64;
-            let holders = self.transfer.census(&mut survey.answering, &durable).await;
+            let mut kept = Vec::new();
+            for (digest, record) in page.iter().filter(|(_, record)| !record.condemned) {
+                // Without a leader no region is safe anyway, and a promotion may be waiting.
+                if record.is_durable() || deadline.is_some() && refetch.is_irreplaceable(view, digest, record)? {
+                    kept.push((digest, record));
+                }
+            }
+            let asked = Vec::from_iter(kept.iter().map(|(digest, record)| (**digest, record.size)));
+            let holders = self.transfer.census(&mut survey.answering, &asked).await;
             for (node, region) in regions.iter().filter(|(node, _)| holders.iter().any(|all| all.contains(node))) {
                 survey.counted.entry((*region).to_owned()).or_default().insert(*node);
             }
-            for (((digest, len), has_object), holders) in durable.iter().zip(has_object).zip(holders) {
+            for ((digest, record), holders) in kept.into_iter().zip(holders) {
+                // A cached blob may have been evicted, or never fetched, while it still had an upstream.
+                if !record.is_durable() && holders.is_empty() {
+                    continue;
+                }
+                survey.blobs += 1;
+                let (len, has_object) = (record.size, view.bucket().and(record.intact_object()).is_some());
                 if holders.is_empty() && has_object {
                     survey.bucket_only += 1;
                 } else if holders.is_empty() {

@@ -1,10 +1,13 @@
 //! Tests troubles that cause no failed request, so that only a warning or a metric can reveal them.
 
-use cluster_tests::{Cluster, cluster::Builder, wait_for};
+use cluster_tests::{Cluster, Image, Upstream, clients::required, cluster::Builder, wait_for};
 use serde_json::json;
 
 use super::{listed, warnings};
-use crate::support::common::WAIT_TIMEOUT;
+use crate::support::{
+    cluster::cluster_with_hub,
+    common::{APP, DOCKER_HUB, WAIT_TIMEOUT, create_rule, find_faketime, pull},
+};
 
 #[test]
 fn a_crash_is_reported_after_the_restart_and_a_clean_stop_is_not() {
@@ -37,11 +40,45 @@ fn a_replication_rule_is_reported_while_its_region_has_no_nodes() {
 }
 
 #[test]
+fn a_region_is_not_safe_without_the_cached_images_that_cannot_be_fetched_again() {
+    let (hub, image) = (Upstream::start(), Image::oci(913, &[1000]));
+    hub.put("library/app", "latest", &image);
+    let cluster = cluster_with_hub(&hub, 2).regions(&["home", "far"]).start();
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    pull(&cluster.client(0), APP, "latest", &image);
+    let is_far_region_safe = || cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][0]["safe"] == true;
+    wait_for("a safe region", WAIT_TIMEOUT, is_far_region_safe);
+    cluster.node(0).run(&["rule", "update", "docker-hub", "--offline"]);
+    let far = &cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][0];
+    assert_eq!([&far["region"], &far["blobsBehind"]], [&json!("far"), &json!(image.blobs.len())]);
+    pull(&cluster.client(1), APP, "latest", &image);
+    wait_for("a safe region", WAIT_TIMEOUT, is_far_region_safe);
+}
+
+#[test]
 fn a_drain_warns_of_a_single_vote_although_recovery_nodes_remain() {
     let cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "dr"]).start();
     wait_for("an active recovery node", WAIT_TIMEOUT, || listed(&cluster, "n4")["state"] == "ACTIVE");
     let answer = cluster.aws(0).flotilla("DrainNode", &json!({"node": "n3"}));
     assert!(answer["warnings"].to_string().contains("the only vote"), "{answer}");
+}
+
+#[test]
+fn a_stop_with_a_wrong_clock_excuses_no_later_crash() {
+    let Some(faketime) = required(find_faketime(), "libfaketime") else { return };
+    let mut cluster = Builder::new(crate::FLOTILLA, 3).start();
+    cluster.node_mut(2).set_env("LD_PRELOAD", faketime.to_str().unwrap());
+    for option in ["NO_FAKE_STAT", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"] {
+        cluster.node_mut(2).set_env(option, "1");
+    }
+    for clock in ["+10d", "+0"] {
+        assert!(cluster.node_mut(2).terminate().success());
+        cluster.node_mut(2).set_env("FAKETIME", clock);
+        cluster.restart(2);
+        wait_for("the excuse to end", WAIT_TIMEOUT, || listed(&cluster, "n3")["maintenanceUntil"].is_null());
+    }
+    cluster.kill(2);
+    wait_for("a warning", WAIT_TIMEOUT, || warnings(&cluster).contains("'n3' is unreachable"));
 }
 
 #[test]
