@@ -68,6 +68,7 @@ pub use records::{NoRecords, Records};
 pub use replicas::{
     availability::Availability,
     eviction_policy::EvictionPolicy,
+    foreign_room::has_had_two_nodes,
     handover::{Handovers, StayingCopies},
     holdings::Holdings,
     refetch::Refetch,

@@ -7,7 +7,7 @@ pub(crate) mod census;
 pub(crate) mod copy;
 pub(crate) mod disaster_recovery;
 pub(crate) mod eviction_policy;
-mod foreign_room;
+pub(crate) mod foreign_room;
 pub(crate) mod handover;
 pub(crate) mod holdings;
 pub(crate) mod refetch;

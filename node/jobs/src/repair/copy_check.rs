@@ -15,7 +15,10 @@ use flotilla_state::{Cluster, ClusterNode, Placement, View};
 use flotilla_transfer::{BucketStanding, OBJECT_PATIENCE, keepers};
 use tokio::time::sleep;
 
-use super::walk::{PAGE_SIZE, is_needed};
+use super::{
+    plan::StandIn,
+    walk::{PAGE_SIZE, is_needed},
+};
 use crate::{Replicas, run_error::RunError};
 
 /// The number of copies that survives the loss of the next node.
@@ -136,7 +139,7 @@ impl Replicas {
         let has_older_node = answering.iter().any(|node| *node != self.node && is_near(*node) && is_established(node));
         let is_full = self.progress().load().phase.lacks_room();
         let (full, mut judged, mut has_room_left) = (others.full.load(), Vec::new(), true);
-        for (Kept { digest, len, keepers, place, is_spare }, holders) in kept.into_iter().zip(holders) {
+        for (Kept { digest, len, keepers, place, stand_in }, holders) in kept.into_iter().zip(holders) {
             let count = |is_counted: &dyn Fn(NodeId) -> bool| Count {
                 held: holders.iter().filter(|node| is_counted(**node)).count(),
                 reachable: keepers.iter().filter(|node| is_counted(**node) && answering.contains(node)).count(),
@@ -162,7 +165,9 @@ impl Replicas {
                 Copies::Enough
             } else if holders.is_empty() {
                 if_not_found.unwrap_or(Copies::Enough)
-            } else if is_spare && (!is_last_copy || !is_at_risk_here && finds_no_room()) {
+            } else if stand_in.is_some_and(|it| it.is_spare_beside(&holders))
+                && (!is_last_copy || !is_at_risk_here && finds_no_room())
+            {
                 Copies::Enough
             } else if is_last_copy && has_room_left && is_uninvolved && finds_no_room() {
                 // The full keepers would never end the wait. After one failure, this count tries no further blob.
@@ -221,7 +226,7 @@ impl Replicas {
             len,
             keepers: on_disks,
             place,
-            is_spare: self.stand_in(view, digest, &record).is_some(),
+            stand_in: self.stand_in(view, digest, &record),
         }))
     }
 }
@@ -247,8 +252,7 @@ struct Kept {
     /// The nodes that must keep it, in all regions.
     keepers: Vec<NodeId>,
     place: Place,
-    /// Whether this region keeps the blob in place of its homes.
-    is_spare: bool,
+    stand_in: Option<StandIn>,
 }
 
 /// Says where a region keeps a blob.

@@ -3,6 +3,8 @@
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 
+use super::copy_check::MIN_COPIES;
+
 /// A blob that the hash ring assigns to this node, but that is not on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingBlob {
@@ -29,13 +31,20 @@ pub(crate) struct MissingBlob {
     pub is_missed_by_region: bool,
 }
 
-/// This node's part in keeping a blob whose homes have too few nodes.
+/// Describes how a region keeps a blob whose homes have too few nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StandIn {
-    /// This node must keep a spare copy.
-    Keeper,
-    /// This node merely caches the blob.
-    Cache,
+pub(crate) struct StandIn {
+    /// Whether this node must keep a copy. The region's other owners merely cache the blob.
+    pub is_keeper: bool,
+    /// Whether a home has had two nodes, or waits for one. A home that always had one node must rely on other regions.
+    pub has_home_shrunk: bool,
+}
+
+impl StandIn {
+    /// Returns whether one more copy than those on `holders` would be a spare one.
+    pub(crate) fn is_spare_beside(self, holders: &[NodeId]) -> bool {
+        self.has_home_shrunk || holders.len() >= MIN_COPIES
+    }
 }
 
 /// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
@@ -70,7 +79,7 @@ pub(crate) enum RepairAction {
 impl MissingBlob {
     /// Returns whether this node must keep the blob, but only as far as its room for another region's blobs goes.
     pub(crate) fn is_spare(&self) -> bool {
-        self.stand_in == Some(StandIn::Keeper)
+        self.stand_in.is_some_and(|it| it.is_keeper && it.is_spare_beside(&self.holders))
     }
 
     pub(crate) fn is_endangered(&self) -> bool {
@@ -86,7 +95,7 @@ impl MissingBlob {
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
             // The last tier comes late enough to find the blob on the neighbour that keeps it.
-            _ if self.stand_in == Some(StandIn::Cache) => RepairAction::Copy(Tier::Cached),
+            _ if self.stand_in.is_some_and(|it| !it.is_keeper) => RepairAction::Copy(Tier::Cached),
             _ if self.is_endangered() => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),

@@ -1,8 +1,8 @@
 //! Limits the room that a node gives to the blobs of another region, which has fewer than two nodes left. Without the
 //! limit, one node that leaves a large region would fill every smaller one, and end its pushes.
 //!
-//! These *spare* copies stay below the low watermark, or below the high one if the blob would have one copy without
-//! them.
+//! A copy is *spare* if the blob has two others, or its home has shrunk. Spare copies stay below the low watermark, or
+//! below the high one if the blob would have one copy without them.
 //!
 //! They hold up no change of the ring. A node that lacks one which a leaving node may have says so in its report, and
 //! each draining node must then [check its own blobs](super::hand_over).
@@ -11,8 +11,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
+use flotilla_registry::NodeState;
 use flotilla_state::{BlobRecord, View};
-use flotilla_transfer::{keepers_in, stands_in};
+use flotilla_transfer::{has_had_two_nodes, keepers_in, stands_in};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -61,10 +62,14 @@ impl Drop for Admission {
 impl Replicas {
     /// Returns `None` unless this region keeps the blob in place of its homes.
     pub(super) fn stand_in(&self, view: &View, digest: &Digest, record: &BlobRecord) -> Option<StandIn> {
-        let map = &view.cluster.map;
+        let (cluster, map) = (&view.cluster, &view.cluster.map);
         let region = map.region_of(self.node).filter(|region| stands_in(map, view.bucket(), region, record))?;
-        let is_keeper = keepers_in(map, view.bucket(), region, digest, record).contains(&self.node);
-        Some(if is_keeper { StandIn::Keeper } else { StandIn::Cache })
+        let mut awaited = cluster.missing().chain(cluster.present().filter(|it| it.record.state != NodeState::Active));
+        Some(StandIn {
+            is_keeper: keepers_in(map, view.bucket(), region, digest, record).contains(&self.node),
+            has_home_shrunk: record.homes.iter().any(|home| has_had_two_nodes(cluster, home))
+                || awaited.any(|node| record.homes.contains(&node.record.region)),
+        })
     }
 
     /// Works out how many bytes of spare copies fit below the watermarks, beside this node's other durable blobs.

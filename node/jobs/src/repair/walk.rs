@@ -16,10 +16,7 @@ use flotilla_transfer::{
 };
 
 use crate::{
-    repair::{
-        plan::{MissingBlob, StandIn},
-        replicas::Replicas,
-    },
+    repair::{plan::MissingBlob, replicas::Replicas},
     run_error::RunError,
 };
 
@@ -172,7 +169,7 @@ impl Replicas {
         let is_owner = map.owners(region, blob_key(&digest), copies).contains(self.node);
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
         let (has_object, stand_in) = (record.intact_object().is_some(), self.stand_in(&view, &digest, record));
-        let is_durable = is_durable && stand_in != Some(StandIn::Cache);
+        let is_durable = is_durable && stand_in.is_none_or(|it| it.is_keeper);
         // Once this process has had its whole share, the replication queue accounts for all that its region lacks.
         let is_filling = self.filled_epoch.load(Ordering::Relaxed) != map.epoch();
         let is_missed_by_region = is_durable && is_filling && stand_in.is_none();

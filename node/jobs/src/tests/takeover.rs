@@ -200,16 +200,20 @@ async fn neither_a_drain_nor_a_removal_fills_another_region() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_node_does_not_fill_a_smaller_region_that_joins() {
+async fn the_second_copies_of_a_region_that_always_had_one_node_may_pass_the_high_watermark() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
-    fleet.add_durable_blobs(N1, 40).await;
-    for node in FAR {
-        fleet.set_capacity(node, ByteLen(10 * LEN));
-        fleet.join_in("far", node).await;
-        fleet.wait_until_settled().await;
+    fleet.set_capacity(FAR[0], ByteLen(64 * LEN));
+    fleet.join_in("far", FAR[0]).await;
+    fleet.wait_until_settled().await;
+    for digest in fleet.add_cached_blobs(N1, 60).await {
+        assert!(push_if_copied(&fleet, digest).await);
+        fleet.node(FAR[0]).blobs.remove(&digest).await.unwrap();
     }
-    tokio::time::sleep(Duration::from_secs(120)).await;
-    assert!(stored(&fleet, &FAR).iter().all(|blobs| (8..=9).contains(blobs)), "{:?}", stored(&fleet, &FAR));
+    until("the repair must restore every second copy", async || {
+        fleet.node(FAR[0]).job.run_now();
+        stored(&fleet, &FAR[..1]) == [60]
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
-use flotilla_registry::NodeRecord;
-use flotilla_state::ClusterNode;
+use flotilla_state::{Cluster, ClusterNode};
 use flotilla_storage::{EvictionGoal, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
@@ -17,6 +16,12 @@ use super::handover::COPIES_FOR_EVICTION;
 use crate::{Transfer, cluster::replica_requirement::is_recovery_region, core::Core, stands_in};
 
 const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(2);
+
+/// Returns whether nodes of different names have ever belonged to `region`.
+pub fn has_had_two_nodes(cluster: &Cluster, region: &str) -> bool {
+    let mut names = cluster.nodes.values().filter(|node| node.record.region == region).map(|node| &node.record.name);
+    names.next().is_some_and(|first| names.any(|name| name != first))
+}
 
 impl Transfer {
     /// Returns whether this node takes `len` bytes of a second copy from `sender`. Copies that another region should
@@ -70,10 +75,9 @@ impl Transfer {
     /// Returns whether `sender` has or had a neighbour for its second copies, and this node need not keep its blobs.
     fn replaces_neighbour_of(&self, sender: NodeId) -> bool {
         let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
-        let Some(NodeRecord { name, region, .. }) = nodes.get(sender).map(|node| &node.record) else { return false };
         !cluster.is_in_region(sender)
             && !is_recovery_region(&nodes.map, cluster.region(&nodes.map))
-            && nodes.nodes.values().any(|node| node.record.region == *region && node.record.name != *name)
+            && nodes.get(sender).is_some_and(|sender| has_had_two_nodes(&nodes, &sender.record.region))
     }
 }
 
