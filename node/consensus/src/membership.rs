@@ -77,7 +77,7 @@ struct LeaderState {
     /// The time since which all nodes have supported a higher level than the current one.
     upgradable_since: Option<Instant>,
     last_hand_over: Option<Instant>,
-    /// How long each unresponsive member has been silent. Only time during which this node was checking counts.
+    /// How long no voter has heard each unresponsive member. Only time during which this node was checking counts.
     /// Otherwise a leader that was suspended for an hour would think that the others had been silent for an hour.
     silent: BTreeMap<NodeId, Duration>,
     /// The time before which each member owes no answer, because its first entries or a snapshot are on their way.
@@ -281,8 +281,7 @@ impl MembershipManager {
         let left_by_failover = left_by_failover(view);
         let recorded = view.cluster.nodes.values().filter(counts).map(|node| {
             let id = node.id();
-            let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after)
-                && !leader_state.reach.is_heard_by_others_alone(id);
+            let is_overdue = leader_state.silent.get(&id).is_some_and(|silent| *silent >= self.lost_after);
             let member = node.member.as_ref();
             let region = recovery.sync.then_some(node.record.region.as_str());
             let is_frozen = recovery.requires_dr_regions()
@@ -344,13 +343,16 @@ impl MembershipManager {
         alive: &BTreeMap<NodeId, bool>,
         leader_state: &mut LeaderState,
     ) -> BTreeSet<NodeId> {
-        let (LeaderState { reach, leader_candidates, .. }, writer) = (leader_state, &self.leader_client.writer);
+        let (LeaderState { reach, leader_candidates, silent, .. }, writer) = (leader_state, &self.leader_client.writer);
         let (health, clock) = (writer.health.load(), writer.clock.now());
         let is_asked = |node: NodeId| {
             node != writer.node && !health.is_suspect(node) && voters.iter().any(|voters| voters.contains(&node))
         };
         reach.ask(&self.leader_client.peers, view.cluster.present().filter(|node| is_asked(node.id())));
         reach.observe(writer.node, &health);
+        for (_, silence) in silent.iter_mut().filter(|(node, _)| reach.is_heard_by_others_alone(**node)) {
+            *silence = Duration::ZERO;
+        }
         let connected = alive.iter().map(|(node, is_alive)| (*node, *is_alive && !reach.is_behind(*node))).collect();
         leader_candidates.observe(&connected, &health, clock, Instant::now());
         reach.voters_ahead().filter(|voter| is_fit_to_lead(&health, *voter, clock)).collect()

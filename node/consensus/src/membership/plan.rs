@@ -150,8 +150,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     if let Some(node) = present().find(joins) {
         return Some(MembershipStep::Activate(node.node));
     }
-    // Do not move leadership while the membership is changing.
-    if target != *voters || present().any(|node| node.state == NodeState::Joining) {
+    // Leadership stays while the membership is changing. A new leader would also count a node's silence from zero.
+    if target != *voters || present().any(|node| node.state == NodeState::Joining || !node.is_alive) {
         return None;
     }
     let better = better_leaders(&candidates, voters, snapshot.own);
@@ -372,6 +372,9 @@ mod tests {
         assert_eq!(plan(&abroad), None, "the leader must stay while there is no candidate");
         abroad.leader_candidates = ids(&[3]);
         assert_eq!(plan(&abroad), Some(MembershipStep::HandOverTo(ids(&[3]))));
+        abroad.nodes[1].is_alive = false;
+        assert_eq!(plan(&abroad), None, "the leader must stay until a silent node is back or lost");
+        abroad.nodes[1].is_alive = true;
         let joins = NodeInfo { state: NodeState::Joining, lag: None, ..node(4) };
         abroad.nodes.push(joins);
         abroad.group.insert(NodeId(4));

@@ -69,7 +69,9 @@ async fn a_node_that_some_voter_hears_is_not_lost() {
     assert_eq!((group.leader().await.status().term, active_nodes(&group).await), (term, 5));
 
     group.break_links(&[2], &[3, 4, 5]);
-    group.advance_seconds(2 * LOST_AFTER_SECONDS).await;
+    group.advance_seconds(LOST_AFTER_SECONDS / 2).await;
+    assert_eq!(active_nodes(&group).await, 5, "the silence begins when the last voter stops hearing the node");
+    group.advance_seconds(LOST_AFTER_SECONDS).await;
     assert_eq!(active_nodes(&group).await, 4);
 }
 
