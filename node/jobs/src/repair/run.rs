@@ -260,8 +260,8 @@ impl Replicas {
         walk.rewind();
         while let Some(page) = self.next_missing(walk).await? {
             for missing in page {
-                if missing.action() == RepairAction::HoldersUnreachable {
-                    // The silence of its holders must not look like progress.
+                if matches!(missing.action(), RepairAction::HoldersUnreachable | RepairAction::Lost) {
+                    // The silence or loss of its holders must not look like progress.
                     return Ok(());
                 }
                 let is_due = matches!(missing.action(), RepairAction::Copy(_) | RepairAction::CopyThrottled);
