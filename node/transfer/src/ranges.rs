@@ -263,7 +263,12 @@ impl Core {
             return nodes;
         }
         let holders = self.cluster.holders(digest).await;
-        let nodes: Vec<_> = holders.iter().filter(|holder| holder.is_complete()).map(|holder| holder.node).collect();
+        let nodes: Vec<_> = holders
+            .iter()
+            .filter(|holder| holder.is_complete())
+            .map(|holder| holder.node)
+            .filter(|node| !self.cluster.was_found_by_key(*node, digest))
+            .collect();
         self.ranges.holders.put(*digest, nodes.clone(), SHARE_FOR);
         nodes
     }

@@ -111,6 +111,10 @@ impl ClusterHandle {
 
     /// Returns whether `request` must reach `node` by its key.
     pub(super) fn must_go_by_key(&self, node: NodeId, request: &WantRequest) -> bool {
-        !request.mode.is_bound_to_origin() && self.copies_by_key.0.get(&(node, request.digest)).is_some()
+        !request.mode.is_bound_to_origin() && self.was_found_by_key(node, &request.digest)
+    }
+
+    pub(crate) fn was_found_by_key(&self, node: NodeId, digest: &Digest) -> bool {
+        self.copies_by_key.0.get(&(node, *digest)).is_some()
     }
 }
