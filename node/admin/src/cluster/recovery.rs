@@ -341,8 +341,9 @@ impl DisasterRecovery {
                 survey.counted.entry((*region).to_owned()).or_default().insert(*node);
             }
             for ((digest, record), holders) in kept.into_iter().zip(holders) {
-                // A cached blob may have been evicted, or never fetched, while it still had an upstream.
-                if !record.is_durable() && holders.is_empty() {
+                // A cached blob may have been evicted while it had an upstream. Only all nodes together can tell.
+                if !record.is_durable() && holders.is_empty() && regions.keys().all(|it| survey.answering.contains(it))
+                {
                     continue;
                 }
                 survey.blobs += 1;

@@ -43,16 +43,19 @@ fn a_replication_rule_is_reported_while_its_region_has_no_nodes() {
 fn a_region_is_not_safe_without_the_cached_images_that_cannot_be_fetched_again() {
     let (hub, image) = (Upstream::start(), Image::oci(913, &[1000]));
     hub.put("library/app", "latest", &image);
-    let cluster = cluster_with_hub(&hub, 2).regions(&["home", "far"]).start();
+    let mut cluster = cluster_with_hub(&hub, 2).regions(&["home", "far"]).start();
     create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
-    pull(&cluster.client(0), APP, "latest", &image);
-    let is_far_region_safe = || cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][0]["safe"] == true;
-    wait_for("a safe region", WAIT_TIMEOUT, is_far_region_safe);
-    cluster.node(0).run(&["rule", "update", "docker-hub", "--offline"]);
-    let far = &cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][0];
-    assert_eq!([&far["region"], &far["blobsBehind"]], [&json!("far"), &json!(image.blobs.len())]);
     pull(&cluster.client(1), APP, "latest", &image);
-    wait_for("a safe region", WAIT_TIMEOUT, is_far_region_safe);
+    let home = |cluster: &Cluster| cluster.aws(0).flotilla("GetRecoveryStatus", &json!({}))["regions"][1].clone();
+    wait_for("a safe region", WAIT_TIMEOUT, || home(&cluster)["safe"] == true);
+    cluster.node(0).run(&["rule", "update", "docker-hub", "--offline"]);
+    assert_eq!(home(&cluster)["blobsBehind"], image.blobs.len());
+    cluster.kill(1);
+    assert_eq!(home(&cluster)["blobsBehind"], image.blobs.len(), "silent holders must not count as an eviction");
+    cluster.restart(1);
+    wait_for("the node's return", WAIT_TIMEOUT, || listed(&cluster, "n2")["suspect"] == false);
+    pull(&cluster.client(0), APP, "latest", &image);
+    wait_for("a safe region", WAIT_TIMEOUT, || home(&cluster)["safe"] == true);
 }
 
 #[test]
