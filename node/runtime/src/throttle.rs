@@ -13,6 +13,16 @@ pub struct Throttle {
 /// Limits the burst after an idle period. The throttle saves up unused allowance for at most this long.
 const BURST: Duration = Duration::from_secs(1);
 
+/// Returns reserved time when it is dropped. A job that often starts afresh would otherwise pile up a debt.
+struct UnusedTime<'a>(&'a Throttle, Duration);
+
+impl Drop for UnusedTime<'_> {
+    fn drop(&mut self) {
+        let mut free_at = self.0.free_at.lock();
+        *free_at = free_at.checked_sub(self.1).unwrap_or(*free_at);
+    }
+}
+
 impl Throttle {
     /// Creates a throttle. A rate of zero is treated as one byte per second.
     pub fn new(bytes_per_second: ByteLen) -> Self {
@@ -22,8 +32,7 @@ impl Throttle {
     /// Counts `bytes` against the rate, and returns the time at which their transfer may start. That is when all bytes
     /// reserved earlier have had their share of time.
     pub fn reserve(&self, bytes: u64) -> Instant {
-        let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
-        let now = Instant::now();
+        let (cost, now) = (self.cost(bytes), Instant::now());
         let earliest = now.checked_sub(BURST).unwrap_or(now);
         let mut free_at = self.free_at.lock();
         let at = (*free_at).max(earliest);
@@ -31,9 +40,15 @@ impl Throttle {
         at
     }
 
-    /// Waits until `bytes` may be transferred. They count against the rate even if the future is cancelled.
+    fn cost(&self, bytes: u64) -> Duration {
+        Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second)
+    }
+
+    /// Waits until `bytes` may be transferred. Cancel safe: a cancelled call gives its bytes back.
     pub async fn acquire(&self, bytes: u64) {
-        sleep_until(self.reserve(bytes)).await;
+        let (at, mut unused) = (self.reserve(bytes), UnusedTime(self, self.cost(bytes)));
+        sleep_until(at).await;
+        unused.1 = Duration::ZERO;
     }
 
     /// Records that `bytes` have already been transferred, so that later transfers are delayed to keep the rate. Does
@@ -75,6 +90,17 @@ mod tests {
             throttle.wait_until_free().await;
         }
         assert!(began.elapsed() >= Duration::from_secs(30), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_waits_delay_no_later_transfer() {
+        let (throttle, began) = (Throttle::new(ByteLen(1_000)), Instant::now());
+        throttle.acquire(10_000).await;
+        for _ in 0..5 {
+            assert!(tokio::time::timeout(Duration::from_secs(1), throttle.acquire(10_000)).await.is_err());
+        }
+        throttle.acquire(10_000).await;
+        assert_eq!(began.elapsed().as_secs(), 10);
     }
 
     #[tokio::test(start_paused = true)]
