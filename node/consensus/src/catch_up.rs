@@ -26,7 +26,7 @@ use tokio::{
 
 use self::progress::{CatchUpProgress, IncomingSnapshot, LOG_INTERVAL};
 use crate::{
-    Consensus,
+    Consensus, ConsensusHealth,
     log_store::LogStore,
     network::protocol::AskProgress,
     proposal::{leader_client::LeaderClient, visibility::VISIBILITY_TIMEOUT},
@@ -199,7 +199,10 @@ impl Consensus {
                 return self.is_new() || self.view.load().applied >= index;
             }
         }
-        matches!(timeout(VISIBILITY_TIMEOUT, self.view().wait_until(|view| view.applied >= index)).await, Ok(Some(_)))
+        // A halted node applies nothing, so waiting would only slow every change in the cluster.
+        let patience =
+            if self.log_check.health() == ConsensusHealth::Healthy { VISIBILITY_TIMEOUT } else { Duration::ZERO };
+        matches!(timeout(patience, self.view().wait_until(|view| view.applied >= index)).await, Ok(Some(_)))
     }
 
     /// Begins to catch up again if a leader's request ends a time without one. Call it before the contact is recorded.

@@ -9,7 +9,7 @@ use super::{
     fixtures::{create, has_rule},
     group::{Group, LONG_TIMEOUT, id},
 };
-use crate::{ConsensusHealth, disk_watch::watched, halt::Halt};
+use crate::{ConsensusHealth, disk_watch::watched, halt::Halt, proposal::visibility::VISIBILITY_TIMEOUT};
 
 #[tokio::test(start_paused = true)]
 async fn a_node_asks_for_a_restart_once_its_disk_takes_writes_again() {
@@ -32,6 +32,16 @@ async fn a_node_asks_for_a_restart_once_its_disk_takes_writes_again() {
         create(&node, "after").await.unwrap();
         assert!(has_rule(&node, "before"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_with_a_full_disk_slows_no_change() {
+    let group = Group::voting(3).await;
+    let (leader, sick) = (group.leader().await, group.follower().await);
+    group.machines[&sick.node].disk.fail(Some(Fault { kind: io::ErrorKind::StorageFull, ..Fault::cut(1) }));
+    create(&leader, "first").await.unwrap();
+    assert_ne!(sick.status().health, ConsensusHealth::Healthy);
+    timeout(VISIBILITY_TIMEOUT / 2, create(&leader, "second")).await.expect("the change waits").unwrap();
 }
 
 #[tokio::test(start_paused = true)]
