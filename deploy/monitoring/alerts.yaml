@@ -326,7 +326,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A replication rule names a region that has no active node."
+          summary: "A region that should get copies has no active node."
           runbook_url: docs/troubleshooting.md#flotillaregionwithoutnodes
 
       - alert: FlotillaReplicationLagging

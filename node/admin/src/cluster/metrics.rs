@@ -53,8 +53,8 @@ impl Collector for StateGauges {
             ),
             (
                 "flotilla_replication_regions_without_nodes",
-                "Regions that a replication rule names and that have neither an active nor a lost node",
-                empty_regions::named_by_rules(&view).len() as u64,
+                "Recovery regions and destinations of replication rules that have neither an active nor a lost node",
+                empty_regions::all(&view).len() as u64,
             ),
         ] {
             ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;

@@ -59,6 +59,20 @@ fn a_region_is_not_safe_without_the_cached_images_that_cannot_be_fetched_again()
 }
 
 #[test]
+fn a_drained_recovery_region_is_reported_until_its_node_is_deleted() {
+    let cluster = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]).start();
+    let reported = || {
+        let is_warned = warnings(&cluster).contains("the recovery region 'dr' is drained");
+        (is_warned, cluster.node(0).metrics().sum("flotilla_replication_regions_without_nodes", &[]))
+    };
+    assert_eq!(reported(), (false, Some(0.0)));
+    cluster.node(0).run(&["node", "drain", "n2", "--wait"]);
+    assert_eq!(reported(), (true, Some(1.0)));
+    cluster.node(0).run(&["node", "delete", "n2"]);
+    assert_eq!(reported(), (false, Some(0.0)));
+}
+
+#[test]
 fn a_drain_warns_of_a_single_vote_although_recovery_nodes_remain() {
     let cluster = Builder::new(crate::FLOTILLA, 4).regions(&["home", "home", "home", "dr"]).start();
     wait_for("an active recovery node", WAIT_TIMEOUT, || listed(&cluster, "n4")["state"] == "ACTIVE");
