@@ -205,10 +205,15 @@ async fn the_second_copies_of_a_region_that_always_had_one_node_may_pass_the_hig
     fleet.set_capacity(FAR[0], ByteLen(64 * LEN));
     fleet.join_in("far", FAR[0]).await;
     fleet.wait_until_settled().await;
-    for digest in fleet.add_cached_blobs(N1, 60).await {
-        assert!(push_if_copied(&fleet, digest).await);
-        fleet.node(FAR[0]).blobs.remove(&digest).await.unwrap();
+    let blobs = fleet.add_cached_blobs(N1, 60).await;
+    for digest in &blobs {
+        assert!(push_if_copied(&fleet, *digest).await);
     }
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    for digest in &blobs {
+        fleet.node(FAR[0]).blobs.remove(digest).await.unwrap();
+    }
+    assert!(stored(&fleet, &FAR[..1])[0] < 57, "the copies must be gone before the repair starts");
     until("the repair must restore every second copy", async || {
         fleet.node(FAR[0]).job.run_now();
         stored(&fleet, &FAR[..1]) == [60]
