@@ -37,26 +37,29 @@ fn a_stopped_node_with_last_copies_is_removed_only_once_it_is_given_up() {
     assert!(remove().unwrap()["warnings"].to_string().contains("`blobs/`"));
 }
 
-/// A lost node that reaches only a follower resumes again and again, and is `joining` meanwhile.
+/// A lost node that reaches only a learner resumes again and again, and is `joining` meanwhile.
 #[test]
 fn a_running_node_with_last_copies_is_not_removed_while_it_returns() {
     let image = Image::oci(923, &[1000]);
-    let (_hub, cluster) = start_with_image(&image, |hub| {
-        let builder = cluster_with_hub(hub, 4).regions(&["home", "home", "home", "far"]);
+    let (_hub, mut cluster) = start_with_image(&image, |hub| {
+        let builder = cluster_with_hub(hub, 2).regions(&["home", "home", "dr"]);
         builder.config("[raft]\nlost_after_seconds = 3").shaped(923)
     });
-    pull(&cluster.client(3), APP, "latest", &image);
+    let token = cluster.token(&json!({}));
+    let recovery = cluster.newcomer(&token).1.start();
+    cluster.adopt(recovery);
+    pull(&cluster.client(2), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
     cluster.aws(0).ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "docker-hub"}));
-    let leader = cluster.leader(0);
-    let asked = (leader + 1) % 3;
-    cluster.shaper().cut(cluster.link(leader), cluster.link(3));
+    // The first node has the only vote.
+    let asked = 1;
+    cluster.shaper().cut(cluster.link(0), cluster.link(2));
     wait_for("the node to return", WAIT_TIMEOUT, || {
         let has_returned = |node: &Value| node["state"] == "JOINING" && node["suspect"] != true;
         cluster.nodes_seen_by(asked).is_ok_and(|nodes| nodes.iter().any(has_returned))
     });
-    let answer = format!("{:?}", cluster.aws(asked).try_flotilla("RemoveNode", &json!({"node": "n4"})));
-    assert!(answer.contains("'n4' may have the last copies of 2 cached blobs"), "{answer}");
+    let answer = format!("{:?}", cluster.aws(asked).try_flotilla("RemoveNode", &json!({"node": "n3"})));
+    assert!(answer.contains("'n3' may have the last copies of 2 cached blobs"), "{answer}");
 }
 
 #[test]
