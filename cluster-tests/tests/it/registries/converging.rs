@@ -150,7 +150,9 @@ fn an_archived_attachment_neither_travels_nor_returns_with_a_new_tag() {
     main.push(APP, "bundle", &Image::index(vec![other, signature.clone()]));
     main.store_as(APP, signature.digest(), "ARCHIVE");
     sites.connect();
-    assert_eq!(main.wait_for_status(APP, "bundle", "FAILED"), "SOURCE_IMAGE_UNAVAILABLE");
+    // The failure from the closed link stays until the next attempt.
+    let has_reason = || main.wait_for_status(APP, "bundle", "FAILED") == "SOURCE_IMAGE_UNAVAILABLE";
+    wait_for("the archived child to be the reason", WAIT_TIMEOUT, has_reason);
     assert!([cluster, registry].iter().all(|there| !has(there, APP, signature.digest(), &signature)));
 }
 
