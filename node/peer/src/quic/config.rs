@@ -66,7 +66,7 @@ pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 /// The flow-control windows and the stream limit of one connection.
 ///
 /// A peer has at most one connection per `Class` of traffic. So these limits also bound the memory that one peer can
-/// use, and allow it 256 streams in total.
+/// use, and allow it 256 streams in total, plus those of a connection by key.
 ///
 /// The window for bulk traffic is sized for fast, distant links. It is about half of the 125 MB that are in flight at
 /// 10 Gbit/s with a round trip of 100 ms.

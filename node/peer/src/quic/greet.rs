@@ -61,7 +61,7 @@ impl QuicShared {
         if hello.node != proof.node || hello.cluster != proof.cluster {
             return Err(GreetingError::Refused(PeerRefusal::Malformed));
         }
-        // Such a peer's log may belong to another history, and it takes no part in Raft here.
+        // A peer that connects by key takes no part in Raft here, and its log may belong to another history.
         if is_by_key(connection) {
             return Ok(());
         }

@@ -100,7 +100,7 @@ impl ClusterHandle {
 
     fn nodes_to_ask_by_key(&self, digest: &Digest) -> Vec<NodeId> {
         let (nodes, record) = (self.nodes(), self.view.load().tables().blob(digest).ok().flatten());
-        // Nobody pings the nodes that were left behind, so each search waits for the dead ones among them.
+        // The failure detector does not ping the nodes that were left behind, so a search must wait for dead ones.
         let is_worth_waiting =
             self.is_cut_off() || record.is_some_and(|record| record.is_durable() && record.intact_object().is_none());
         let left_behind =
