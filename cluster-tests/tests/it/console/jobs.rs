@@ -36,9 +36,17 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
     let shown = words(&page(&session, "/cluster/backups"));
     assert!(shown.contains("3 backups") && shown.matches("Good Not included").count() == 3, "{shown}");
 
-    fs::remove_dir_all(&to).unwrap();
+    // The volume is unmounted for one backup, which goes into the bare mount point.
+    let volume = folder.path().join("volume");
+    fs::rename(&to, &volume).unwrap();
     assert!(words(&page(&session, "/cluster/backups")).contains("although one was made there"));
     assert!(cluster.node(0).run(&["status"]).contains("although one was made there"));
+    assert!(backup(1, &["create", "--wait"]).stderr.ends_with(b"check that its volume or bucket is the right one\n"));
+    assert!(cluster.node(0).run(&["status"]).contains("the earlier backups are gone"));
+    fs::remove_dir_all(&to).unwrap();
+    fs::rename(&volume, &to).unwrap();
+    assert!(cluster.node(0).run(&["status"]).contains("although one was made there"));
+    fs::remove_dir_all(&to).unwrap();
     fs::write(&to, "no folder").unwrap();
     for (line, reason) in [(&["create", "--wait"][..], "the backup failed"), (&["list"], "cannot list")] {
         let output = backup(1, line);

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ClusterId, NodeId, Timestamp, causes};
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
-use flotilla_registry::document::{BackupHistory, BackupSchedule};
+use flotilla_registry::document::{BackupHistory, BackupSchedule, GoodBackup};
 use flotilla_runtime::{BoxFuture, ByteStream};
 use flotilla_service::{Permit, ServiceError};
 use futures_util::future::select_ok;
@@ -105,12 +105,13 @@ impl Backups {
     /// Returns why the recorded backup cannot be found. Unless `is_fresh` is set, the answer may be a minute old.
     pub async fn missing(&self, permit: Permit<'_>, is_fresh: bool) -> Option<String> {
         let history = self.history(permit);
-        let (schedule, taken_at) = (history.schedule?, history.last_good?.taken_at);
+        let (schedule, taken_at) = (history.schedule?, history.last_good.as_ref()?.taken_at);
         if let Some(verdict) = self.verdict.get(&taken_at).filter(|_| !is_fresh) {
             return verdict;
         }
-        let verdict = match timeout(CHECK_TIMEOUT, self.list(permit, &schedule)).await {
-            Ok(listed) => listed.err(),
+        let verdict = match timeout(CHECK_TIMEOUT, self.list_anywhere(&schedule)).await {
+            Ok(Ok(found)) => self.vanished(&schedule, history.last_good, &found),
+            Ok(Err(why)) => Some(why),
             Err(_) => Some(format!("the backups in {} could not be listed in time", schedule.destination)),
         };
         self.verdict.put(taken_at, verdict.clone(), VERDICT_TTL);
@@ -124,11 +125,19 @@ impl Backups {
     /// have vanished.
     pub async fn list(&self, permit: Permit<'_>, schedule: &BackupSchedule) -> Result<BackupList, String> {
         let (last_good, found) = (self.history(permit).last_good, self.list_anywhere(schedule).await?);
+        match self.vanished(schedule, last_good, &found) {
+            Some(why) if found.count == 0 => Err(why),
+            _ => Ok(found),
+        }
+    }
+
+    /// Says so if the last good backup went to the schedule's destination, and is not among those `found` there.
+    fn vanished(&self, schedule: &BackupSchedule, last_good: Option<GoodBackup>, found: &BackupList) -> Option<String> {
         let subfolder = format!("{}/cluster-", schedule.destination.trim_end_matches('/'));
-        let vanished = last_good.filter(|good| found.count == 0 && good.destination.starts_with(&subfolder));
-        let Some(good) = vanished else { return Ok(found) };
+        let is_listed = |taken_at| found.newest.iter().any(|backup| backup.is_good && backup.taken_at >= taken_at);
+        let good = last_good.filter(|good| good.destination.starts_with(&subfolder) && !is_listed(good.taken_at))?;
         let (node, at) = (self.node_name(schedule.node), good.taken_at.to_rfc3339());
-        Err(format!("{node} finds no backup in {}, although one was made there at {at}", good.destination))
+        Some(format!("{node} finds no backup of {at} in {}, although one was made there", good.destination))
     }
 
     async fn list_anywhere(&self, schedule: &BackupSchedule) -> Result<BackupList, String> {

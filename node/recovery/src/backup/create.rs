@@ -94,6 +94,9 @@ pub(super) struct BackupReport {
     /// Whether the backup lacks the passphrase that the location had first, or that the operator confirmed.
     #[serde(skip)]
     pub(super) has_later_passphrase: bool,
+    /// Whether the location had no other backup.
+    #[serde(skip)]
+    pub(super) is_first: bool,
     /// Whether the cluster now counts this backup in `status` and its metrics.
     is_recorded: bool,
     #[serde(skip)]
@@ -292,6 +295,7 @@ async fn write(
         }
     }
     let index = &mut writer.set().index;
+    report.is_first = index.backups.is_empty();
     index.is_passphrase_confirmed |= options.replaces_passphrase;
     for earlier in &mut index.backups {
         earlier.is_passphrase_replaced |= options.replaces_passphrase && earlier.passphrase() != entry.passphrase();

@@ -254,6 +254,12 @@ async fn back_up(
     blocking.run(run).await
 }
 
+fn has_backed_up_to(parts: &ScheduleParts, destination: &str) -> bool {
+    let view = parts.consensus.view().load();
+    let last_good = view.documents.only::<BackupHistory>().and_then(|history| history.last_good.as_ref());
+    last_good.is_some_and(|good| good.destination == destination)
+}
+
 /// Records a backup's result, ends its turn, and sets the time of the next one.
 async fn record(
     parts: &ScheduleParts,
@@ -271,9 +277,15 @@ async fn record(
                 report.problem().map(|text| text.replace("give --passphrase-file", "set backup.passphrase_file"));
             // A schedule runs unattended, and the operator may not have the passphrase in this node's file.
             let is_good = report.is_good() && !report.has_later_passphrase;
+            let vanished = (report.is_first && has_backed_up_to(parts, &good.destination)).then(|| {
+                format!(
+                    "it was made, but the earlier backups are gone from {to}: check that its volume or bucket \
+                     is the right one"
+                )
+            });
             (
                 is_good.then_some(good),
-                problem.or(report.caveat.map(str::to_owned)).or(report.warning),
+                problem.or(report.caveat.map(str::to_owned)).or(report.warning).or(vanished),
                 started.plus(setting.interval).max(now.plus(MIN_PAUSE)),
             )
         }
