@@ -265,6 +265,7 @@ async fn write(
         blobs: options.blobs,
         has_keys: new.keys.is_some(),
         keys_hash: new.keys.as_ref().map(|keys| blake3::hash(&keys.0).to_string()),
+        confirms_passphrase: options.replaces_passphrase,
         is_incomplete: new.lacks_majority,
         ..BackupEntry::default()
     };

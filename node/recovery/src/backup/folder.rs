@@ -139,8 +139,8 @@ impl FolderWriter {
         Ok(new)
     }
 
-    /// Accepts the state in `file`, whose BLAKE3 hash is `hash`, and completes `backup` with its number and epoch. A
-    /// listed backup is replaced only by one with the same state that restores as much.
+    /// Accepts the state in `file`, whose BLAKE3 hash is `hash`, and completes `backup` with its number, rank and
+    /// epoch. A listed backup is replaced only by one with the same state that restores as much.
     ///
     /// # Errors
     /// Fails on a disk error, and as [`order::check_is_current`].
@@ -167,6 +167,7 @@ impl FolderWriter {
             Some(same) => same.number,
             None => self.set.index.next_number(backup.log_index),
         };
+        backup.rank = Some(self.set.index.next_rank(backup.taken_at_ms));
         self.state = Some(file);
         Ok(())
     }
@@ -203,6 +204,24 @@ impl FolderWriter {
             }
         }
         Ok(())
+    }
+
+    /// The operator deletes a damaged state, without which its backup restores nothing.
+    fn forget_backups_without_state(&mut self) {
+        self.set.index.backups.retain(|backup| !matches!(self.path.join(backup.state()).try_exists(), Ok(false)));
+    }
+
+    /// Deletes the backups beyond the number to keep, but not their blobs. Returns their number.
+    fn remove_older(&mut self) -> Result<u64, BackupError> {
+        let older = self.set.index.drop_older(self.keep.unwrap_or(u32::MAX));
+        if !older.is_empty() {
+            self.write_index()?;
+        }
+        for backup in &older {
+            let path = self.path.join(backup.folder());
+            fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
+        }
+        Ok(older.len() as u64)
     }
 
     fn write_index(&mut self) -> Result<(), BackupError> {
@@ -275,36 +294,37 @@ impl Writer for FolderWriter {
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
         let backups = &mut self.set.index.backups;
         backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
-        // The operator deletes a damaged state, without which its backup restores nothing.
-        backups.retain(|other| !matches!(self.path.join(other.state()).try_exists(), Ok(false)));
-        backups.push(backup);
+        self.forget_backups_without_state();
+        self.set.index.backups.push(backup);
         self.write_index()
     }
 
     async fn clean_up(&mut self, newest: Option<&BackupState>) -> Result<u64, BackupError> {
         self.remove_unlisted()?;
-        let older = self.set.index.drop_older(self.keep.unwrap_or(u32::MAX));
-        if older.is_empty() {
+        let removed = self.remove_older()?;
+        if removed == 0 {
             return Ok(0);
-        }
-        self.write_index()?;
-        for backup in &older {
-            let path = self.path.join(backup.folder());
-            fs::remove_dir_all(&path).map_err(BackupError::io("remove", path))?;
         }
         // The newest backup is never dropped, so it is still the last.
         let unopened = &self.set.backups()[..self.set.backups().len() - usize::from(newest.is_some())];
         retention::delete_unneeded_blobs(&self.set, unopened, newest, &self.path).await?;
-        Ok(older.len() as u64)
+        Ok(removed)
     }
 
-    /// Deletes the blobs of earlier attempts that this one no longer needed. They could keep the folder full for good.
+    /// Makes room in a full folder, where no backup would ever get to clean up. Deletes the backups beyond the number
+    /// to keep, and the blobs of earlier attempts that this one no longer needed.
     async fn abandon(&mut self, error: &BackupError) -> Result<(), BackupError> {
         if !error.is_disk_full() || self.set.backups().is_empty() {
             return Ok(());
         }
-        let unfinished = self.open_new_state().ok();
-        retention::delete_unneeded_blobs(&self.set, self.set.backups(), unfinished.as_ref(), &self.path).await
+        // The failed backup may have changed the list in memory, for example by confirming its passphrase.
+        let Some(stored) = BackupSet::read(&self.set.storage).await? else { return Ok(()) };
+        self.set = stored;
+        self.forget_backups_without_state();
+        // Without room for the shorter list, all backups stay.
+        let listed = self.set.backups().to_vec();
+        let staying = if self.remove_older().is_ok() { self.set.backups() } else { &listed };
+        retention::delete_unneeded_blobs(&self.set, staying, self.open_new_state().ok().as_ref(), &self.path).await
     }
 }
 

@@ -70,6 +70,9 @@ pub(super) struct BackupEntry {
     pub(super) promoted_node: Option<String>,
     /// The time of the backup's state, in milliseconds since the Unix epoch.
     pub(super) taken_at_ms: Timestamp,
+    /// Rises with each backup in a folder, whatever the clocks say, so that a lost list is rebuilt in its order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rank: Option<u64>,
     pub(super) state_in_bytes: u64,
     pub(super) blobs: BlobChoice,
     pub(super) has_keys: bool,
@@ -82,6 +85,9 @@ pub(super) struct BackupEntry {
     /// Whether the operator has confirmed another passphrase since this backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_passphrase_replaced: bool,
+    /// Whether the operator confirmed its passphrase with this backup. A rebuilt list learns it from here.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) confirms_passphrase: bool,
     /// Number of cached blobs without an upstream that the cluster itself did not have.
     #[serde(default)]
     pub(super) lost_before: u64,
@@ -166,6 +172,11 @@ impl Index {
         at_index.map(|other| other.number().saturating_add(1)).max()
     }
 
+    /// Returns the rank for another backup, whose state has the time `taken_at`.
+    pub(super) fn next_rank(&self, taken_at: Timestamp) -> u64 {
+        self.backups.iter().map(|other| other.rank().saturating_add(1)).fold(taken_at.0, u64::max)
+    }
+
     /// Returns the numbers of the passphrases that the operator has not replaced, earliest first.
     pub(super) fn passphrases(&self) -> Vec<u32> {
         let all: BTreeSet<_> = self.backups.iter().filter_map(BackupEntry::passphrase).collect();
@@ -209,6 +220,11 @@ impl BackupEntry {
         (self.is_good() || !other.is_good())
             && (self.has_blobs() || !other.has_blobs())
             && (!other.has_keys || self.has_keys && self.passphrase() == other.passphrase())
+    }
+
+    /// Returns the rank. The time stands in for it in the backups of earlier releases.
+    pub(super) fn rank(&self) -> u64 {
+        self.rank.unwrap_or(self.taken_at_ms.0)
     }
 
     pub(super) fn number(&self) -> u32 {

@@ -73,7 +73,7 @@ pub(super) fn epoch_of(state: Option<&File>) -> (Option<u64>, Option<String>) {
 pub(super) async fn in_order(set: &BackupSet) -> Vec<BackupEntry> {
     let mut backups = set.backups().to_vec();
     if backups.iter().any(|backup| backup.cluster_epoch.is_none()) {
-        backups.sort_by_key(|backup| (backup.taken_at_ms, backup.log_index));
+        backups.sort_by_key(|backup| (backup.rank(), backup.log_index));
         let mut epoch = 0;
         for backup in &mut backups {
             // A damaged backup keeps its place in time, so that a restore reports it and does not skip it.

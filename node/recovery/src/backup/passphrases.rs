@@ -57,6 +57,9 @@ pub(super) async fn number_of(set: &mut BackupSet, passphrase: &Passphrase) -> R
 async fn renumber(set: &mut BackupSet, passphrase: &Passphrase) {
     let mut opens_oldest = None;
     for at in 0..set.backups().len() {
+        if set.backups()[at].passphrase().is_none() {
+            continue;
+        }
         let Ok(opens) = set.decrypt_keys(&set.backups()[at], passphrase).await.map(|it| it.is_some()) else { continue };
         set.index.backups[at].passphrase_number = u32::from(opens != *opens_oldest.get_or_insert(opens));
     }

@@ -47,7 +47,7 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
         if let Ok(own) = serde_json::from_slice::<BackupEntry>(&own)
             && (own.log_index, own.number) == (entry.log_index, entry.number)
         {
-            backups.push(BackupEntry { passphrase_number: 0, ..own });
+            backups.push(own);
             continue;
         }
         // Release 0.3.0 wrote no such file, so the folder's present contents must stand for what it had.
@@ -60,8 +60,15 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
             ..entry
         });
     }
-    backups.sort_by_key(BackupEntry::number);
+    backups.sort_by_key(|backup| (backup.cluster_epoch, backup.rank(), backup.log_index, backup.number()));
     (set.index.backups, set.index.is_rebuilt, set.index.unreadable) = (backups, true, unreadable);
     set.index.backups = order::in_order(&set).await;
+    if let Some(confirmed) = set.backups().iter().rposition(|backup| backup.confirms_passphrase) {
+        set.index.is_passphrase_confirmed = true;
+        let passphrase = set.backups()[confirmed].passphrase();
+        for earlier in &mut set.index.backups[..confirmed] {
+            earlier.is_passphrase_replaced = earlier.passphrase() != passphrase;
+        }
+    }
     Ok(Some(set).filter(|set| !set.backups().is_empty()))
 }

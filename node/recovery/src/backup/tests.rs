@@ -439,6 +439,29 @@ async fn a_full_folder_loses_only_the_blobs_that_no_backup_needs() {
 }
 
 #[tokio::test]
+async fn a_rebuilt_list_has_the_order_in_which_the_backups_were_made() {
+    let (fixture, made) = (Fixture::new().await, [50, 10, 80, 30, 70, 20, 60, 40]);
+    for log_index in made {
+        let change = |it: &mut BackupEntry| (it.log_index, it.taken_at_ms) = (log_index, Timestamp(log_index));
+        fixture.back_up_with(false, false, change).await.unwrap();
+    }
+    fs::remove_file(fixture.backups().join("backup.json")).unwrap();
+    assert_eq!(fixture.listed().await, made.map(|log_index| log_index.to_string()));
+}
+
+#[tokio::test]
+async fn a_full_folder_drops_the_backups_beyond_the_number_to_keep_but_not_the_last_good_one() {
+    let fixture = Fixture::new().await;
+    for (log_index, is_incomplete) in [(1, false), (2, false), (3, true), (4, true)] {
+        let change = |it: &mut BackupEntry| (it.log_index, it.is_incomplete) = (log_index, is_incomplete);
+        fixture.back_up_with(false, false, change).await.unwrap();
+    }
+    let mut writer = fixture.begin(&fixture.set().await.index.cluster_id, Some(1)).await.unwrap();
+    writer.abandon(&BackupError::io("write", "")(std::io::ErrorKind::StorageFull.into())).await.unwrap();
+    assert!(fixture.listed().await == ["2", "4"] && fixture.verify().await.problem().is_none());
+}
+
+#[tokio::test]
 async fn the_backup_made_last_is_the_newest_whatever_its_index_and_time() {
     let fixture = Fixture::new().await;
     let at = |log_index, ms| move |it: &mut BackupEntry| (it.log_index, it.taken_at_ms) = (log_index, Timestamp(ms));
@@ -496,7 +519,7 @@ async fn a_list_that_an_earlier_release_sorted_by_index_is_put_in_order() {
     }
     fixture.edit_index(|index| {
         for backup in index["backups"].as_array_mut().unwrap() {
-            backup.as_object_mut().unwrap().remove("clusterEpoch").unwrap();
+            backup.as_object_mut().unwrap().retain(|member, _| !["clusterEpoch", "rank"].contains(&&**member));
         }
     });
     assert_eq!(fixture.listed().await, ["90", "40"]);
