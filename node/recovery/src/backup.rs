@@ -91,8 +91,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
         (Some(BackupCommand::Verify { dir }), _) => {
             return run_and_report(json, async {
                 let from = this_machine(temp_dir()).open(Location::of_argument("DIR|URL", dir)?)?;
-                let set = choice::choose(&from, None).await?;
-                with_progress(async |progress| verify::verify(&set, progress).await).await
+                with_progress(async |progress| verify::verify(&from, progress).await).await
             });
         }
         (Some(_), Some(_)) => {

@@ -126,14 +126,6 @@ impl BucketWriter {
         })
     }
 
-    /// Returns how the names of this location's keep lists begin. Other locations have others, even those of the same
-    /// cluster, so that no retention removes a list of theirs.
-    fn keep_list_prefix(&self) -> String {
-        let path = if let Location::Bucket(url) = &self.set.storage.location { url.path() } else { "" };
-        let place = blake3::hash(path.as_bytes()).to_hex();
-        format!("{}/backup-{}-{}-", keep_lists::FOLDER, self.set.index.cluster_id, &place[..16])
-    }
-
     /// Writes the backup's keep list and then lists the objects, if the cluster keeps its blobs in this bucket. In that
     /// order, no sweep deletes a listed object.
     async fn hold_objects(
@@ -152,7 +144,7 @@ impl BucketWriter {
             return Ok(None);
         }
         let Some(storage) = Objects::storage(&self.set.storage, url.path())? else { return Ok(None) };
-        let keep_list = format!("{}{}", self.keep_list_prefix(), self.run);
+        let keep_list = format!("{}{}", self.set.keep_list_prefix(), self.run);
         storage.write_list(&keep_list, state.object_nonces()?).await?;
         backup.objects = Some(NamedObjects { path: url.path().to_owned(), keep_list });
         Objects::list(storage).await.map(Some)
@@ -192,7 +184,7 @@ impl BucketWriter {
 
     /// Deletes this location's keep lists of earlier runs, except those of listed backups.
     async fn delete_keep_lists(&self) -> Result<(), BackupError> {
-        let (prefix, backups) = (self.keep_list_prefix(), self.set.backups());
+        let (prefix, backups) = (self.set.keep_list_prefix(), self.set.backups());
         let is_unneeded = |name: &String| {
             let run = name.strip_prefix(&prefix).and_then(|run| run.parse::<Run>().ok());
             let is_listed = backups.iter().flat_map(|backup| &backup.objects).any(|named| named.keep_list == *name);
@@ -337,7 +329,7 @@ impl Writer for BucketWriter {
         }
         for path in &self.object_paths {
             let Some(storage) = Objects::storage(&self.set.storage, path)? else { continue };
-            delete(&storage, stream::iter([Ok(format!("{}{}", self.keep_list_prefix(), self.run))])).await?;
+            delete(&storage, stream::iter([Ok(format!("{}{}", self.set.keep_list_prefix(), self.run))])).await?;
         }
         delete(&self.set.storage, stream::iter(["state", "keys", COPY_LIST].map(|file| Ok(self.run.file(file))))).await
     }

@@ -31,6 +31,16 @@ fn is_subfolder(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|id| id.len() == 16 && id.bytes().all(|c| c.is_ascii_hexdigit()))
 }
 
+/// Opens the backups in `storage` itself, and those in each of its clusters' subfolders.
+pub(super) async fn all_sets(storage: &Storage) -> Result<Vec<BackupSet>, BackupError> {
+    let mut sets = Vec::from_iter(BackupSet::read(storage).await?);
+    for name in subfolders(storage).await? {
+        sets.extend(BackupSet::read(&storage.machine.open(storage.location.join(&name))?).await?);
+    }
+    sets.retain(|set| !set.backups().is_empty());
+    Ok(sets)
+}
+
 /// Opens the backups in `storage` or in one of its clusters' subfolders. With `at`, only those that have that entry
 /// count.
 ///
@@ -38,14 +48,12 @@ fn is_subfolder(name: &str) -> bool {
 /// Fails if there are none, or if several clusters remain of which none continues the others. The newest backup is no
 /// guide then, because it may be that of a new cluster that was started empty by mistake.
 pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<BackupSet, BackupError> {
-    let mut sets = Vec::from_iter(BackupSet::read(storage).await?);
-    for name in subfolders(storage).await? {
-        sets.extend(BackupSet::read(&storage.machine.open(storage.location.join(&name))?).await?);
+    let mut sets = all_sets(storage).await?;
+    if let Some(at) = at {
+        for position in 0..sets.len() {
+            sets.extend(sets[position].earlier(at).await?);
+        }
     }
-    for position in (0..sets.len()).filter(|_| at.is_some()) {
-        sets.extend(sets[position].earlier().await?);
-    }
-    sets.retain(|set| !set.backups().is_empty());
     let none = match at {
         Some(at) if !sets.is_empty() => BackupError::NoEntry(at),
         _ => BackupError::NoBackup(storage.location.clone()),

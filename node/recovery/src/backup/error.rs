@@ -35,6 +35,11 @@ pub(crate) enum BackupError {
     Vanished(Location),
     #[error("the keep list {0} is missing, so a running cluster may delete blobs that the backup names")]
     Unprotected(Location),
+    #[error(
+        "this backup is a copy without its blobs, which the cluster deletes once the original has expired: make a \
+         backup here with `flotilla backup create --to`"
+    )]
+    BorrowedKeepList,
     #[error("{0} is too large to be a file of a backup")]
     TooLarge(Location),
     #[error("{0} holds no backup")]

@@ -209,6 +209,9 @@ pub(super) async fn restore(
     let cluster = cluster_id(data.record.node);
     let keep_list_error = if target.is_drill { None } else { objects::adopt(backup, cluster).await? };
     let warning = objects::check_keep_list(backup).await?.or(objects::check_access(backup).await?);
+    // A restore protects the objects itself, whereas a drill promises a later restore.
+    let borrowed = backup.set.check_owns_keep_list(entry).err().filter(|_| target.is_drill);
+    let warning = warning.or(borrowed.map(|error| error.to_string()));
     let skipped = backup.set.index.unreadable.iter().find(|name| name.log_index > entry.log_index);
     let warning = warning.or(skipped.map(|name| format!("the state of the later entry {name} is damaged")));
     let mut blobs = copy::copy(&host, backup, &contents, &data, keys.is_some(), progress).await?;

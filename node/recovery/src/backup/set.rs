@@ -3,10 +3,11 @@
 //! `folder` and `bucket` describe the two layouts. Either can be read from either medium, so backups may be copied
 //! between them with other tools.
 
-use std::{future::ready, time::Duration};
+use std::{collections::BTreeSet, future::ready, time::Duration};
 
 use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_storage::{ExportedKeys, Passphrase};
+use flotilla_transfer::keep_lists;
 use flotilla_upstream::JOB_PATIENCE;
 use futures_util::TryStreamExt;
 use tokio::time::{Instant, sleep};
@@ -15,6 +16,7 @@ use super::{
     BackupError,
     contents::BackupState,
     index::{BackupEntry, INDEX, Index, RUNS, Run},
+    location::Location,
     order::{self, EntryName},
     rebuild,
     storage::Storage,
@@ -36,16 +38,28 @@ impl BackupSet {
     /// # Errors
     /// Fails if the index cannot be read or parsed, or has a newer format than this program knows.
     pub(super) async fn read(storage: &Storage) -> Result<Option<Self>, BackupError> {
-        match Self::read_before(storage, u64::MAX).await? {
+        match Self::read_newest(storage).await? {
             None => Box::pin(rebuild::without_index(storage)).await,
             set => Ok(set),
         }
     }
 
-    /// Reads the backups that were deleted from a bucket before this index began, if they have been brought back.
-    pub(super) async fn earlier(&self) -> Result<Option<Self>, BackupError> {
-        let Some(first_run) = self.index.first_run else { return Ok(None) };
-        Self::read_before(&self.storage, first_run).await
+    /// Reads an earlier index of a bucket that lists the backup `at`, if that was deleted and has been brought back.
+    pub(super) async fn earlier(&self, at: EntryName) -> Result<Option<Self>, BackupError> {
+        let files: BTreeSet<String> = self.storage.list(RUNS).map_ok(|file| file.name).try_collect().await?;
+        // An index that began before this one may have another backup of the same name.
+        let end = if self.find(Some(at)).is_ok() { self.index.first_run.unwrap_or(0) } else { u64::MAX };
+        let is_index = |name: &&String| matches!(Run::of_file(name), Some((run, INDEX)) if run.number < end);
+        for name in files.iter().rev().filter(is_index) {
+            let has_backup = |set: &Self| set.find(Some(at)).is_ok_and(|backup| files.contains(&backup.state()));
+            match Self::read_index(&self.storage, name).await {
+                Ok(Some(set)) if has_backup(&set) => return Ok(Some(set)),
+                // A damaged index that has been replaced must not prevent the restore of another backup.
+                Ok(_) | Err(BackupError::Index { .. } | BackupError::Io { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether retention has dropped one of `backups` since this set was read.
@@ -74,18 +88,22 @@ impl BackupSet {
         }
     }
 
-    async fn read_before(storage: &Storage, end: u64) -> Result<Option<Self>, BackupError> {
+    async fn read_index(storage: &Storage, name: &str) -> Result<Option<Self>, BackupError> {
+        let Some(bytes) = storage.read_small(name).await? else { return Ok(None) };
+        let mut set = Self { storage: storage.clone(), index: Index::decode(&bytes, &storage.location.join(name))? };
+        set.index.backups = order::in_order(&set).await;
+        Ok(Some(set))
+    }
+
+    async fn read_newest(storage: &Storage) -> Result<Option<Self>, BackupError> {
         let mut name = INDEX.to_owned();
         for _ in 0..=MAX_ATTEMPTS {
-            if let Some(bytes) = storage.read_small(&name).await? {
-                let index = Index::decode(&bytes, &storage.location.join(&name))?;
-                let mut set = Self { storage: storage.clone(), index };
-                set.index.backups = order::in_order(&set).await;
+            if let Some(set) = Self::read_index(storage, &name).await? {
                 return Ok(Some(set));
             }
             let newest = storage.list(RUNS).try_fold(None, |newest, file| {
                 let run = Run::of_file(&file.name).filter(|(_, file)| *file == INDEX).map(|(run, _)| run);
-                ready(Ok(run.filter(|run| run.number < end).max(newest)))
+                ready(Ok(run.max(newest)))
             });
             let Some(newest) = newest.await? else { return Ok(None) };
             name = newest.file(INDEX);
@@ -110,6 +128,27 @@ impl BackupSet {
             return Err(BackupError::OtherLayout(at));
         }
         Ok(set)
+    }
+
+    /// Returns how the names of this location's keep lists begin. Other locations have others, even those of the same
+    /// cluster, so that no retention removes a list of theirs.
+    pub(super) fn keep_list_prefix(&self) -> String {
+        let path = if let Location::Bucket(url) = &self.storage.location { url.path() } else { "" };
+        let place = blake3::hash(path.as_bytes()).to_hex();
+        format!("{}/backup-{}-{}-", keep_lists::FOLDER, self.index.cluster_id, &place[..16])
+    }
+
+    /// Checks that the backup's keep list, if it has one, lasts as long as the backup does.
+    ///
+    /// # Errors
+    /// Fails if the backup was copied from another path, whose retention deletes the list.
+    pub(super) fn check_owns_keep_list(&self, backup: &BackupEntry) -> Result<(), BackupError> {
+        match &backup.objects {
+            Some(named) if self.storage.is_bucket() && !named.keep_list.starts_with(&self.keep_list_prefix()) => {
+                Err(BackupError::BorrowedKeepList)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the backups, oldest first.

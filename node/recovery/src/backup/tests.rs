@@ -131,7 +131,7 @@ impl Fixture {
     }
 
     async fn verify(&self) -> verify::VerifyReport {
-        verify::verify(&self.set().await, &mut Progress::hidden()).await.unwrap()
+        verify::verify(&folder_storage(&self.backups()), &mut Progress::hidden()).await.unwrap()
     }
 
     async fn begin(&self, cluster: &str, keep: Option<u32>) -> Result<FolderWriter, BackupError> {

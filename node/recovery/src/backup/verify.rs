@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::{
     BackupError, Report,
     check::check,
+    choice,
     contents::{BlobCounts, StateSummary},
     encrypted,
     holdings::{Copies, CopyName, Held, Holdings, Objects},
@@ -45,6 +46,9 @@ pub(super) struct VerifyReport {
     /// Set while the backups have different passphrases.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
+    /// The reports on the location's other backups, which a restore takes only if it is told to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    superseded: Vec<VerifyReport>,
     #[serde(skip)]
     now: Timestamp,
 }
@@ -98,32 +102,58 @@ impl Report for VerifyReport {
         text.extend(self.warning.iter().map(|warning| format!("warning: {warning}\n")));
         let lacking = self.backups.last().filter(|newest| newest.blobs.missing > 0);
         let lacking = lacking.or_else(|| self.backups.iter().rfind(|backup| backup.lacks_promised_blobs));
-        text + &lacking.map(|backup| backup.blobs.missing_text()).unwrap_or_default()
+        text += &lacking.map(|backup| backup.blobs.missing_text()).unwrap_or_default();
+        text.extend(self.superseded.iter().map(|other| format!("\nsuperseded backups:\n{}", other.text())));
+        text
     }
 
     fn problem(&self) -> Option<String> {
-        let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count() + self.unlisted_entries.len();
+        let of_other = |other: &Self| {
+            let damage = other.damage().or_else(|| other.broken_promises())?;
+            Some(format!("in the superseded backups of {}, {damage}", other.from))
+        };
         let newest = self.backups.iter().rfind(|backup| backup.has_blobs);
-        match (states + self.damaged_blobs.len(), newest.map_or(0, |newest| newest.blobs.missing)) {
-            (0, _) if !self.unreadable_blobs.is_empty() => {
-                Some(format!("the bucket does not deliver {}", count(self.unreadable_blobs.len() as u64, "file")))
-            }
-            (0, 0) if self.backups.iter().any(|backup| backup.lacks_promised_blobs) => {
-                let entries = self.backups.iter().filter(|it| it.lacks_promised_blobs).map(|it| it.entry.as_str());
-                Some(format!("these earlier entries lack blobs: {}", Vec::from_iter(entries).join(", ")))
-            }
-            (0, 0) => newest.map(|newest| newest.blobs_without_keys).filter(|locked| *locked > 0).map(|locked| {
-                format!("{} encrypted with keys that the newest backup lacks", count_with(locked, "blob", "is", "are"))
-            }),
-            (0, missing) => {
-                Some(format!("{} not in the newest backup", count_with(missing, "needed blob", "is", "are")))
-            }
-            (damaged, _) => Some(format!("{} damaged", count_with(damaged as u64, "file", "is", "are"))),
-        }
+        let (missing, locked) = newest.map_or((0, 0), |newest| (newest.blobs.missing, newest.blobs_without_keys));
+        let lacks_blobs = || format!("{} not in the newest backup", count_with(missing, "needed blob", "is", "are"));
+        let lacks_keys =
+            || format!("{} encrypted with keys that the newest backup lacks", count_with(locked, "blob", "is", "are"));
+        self.damage()
+            .or_else(|| (missing > 0).then(lacks_blobs))
+            .or_else(|| self.broken_promises())
+            .or_else(|| (locked > 0).then(lacks_keys))
+            .or_else(|| self.superseded.iter().find_map(of_other))
     }
 }
 
-pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
+impl VerifyReport {
+    fn damage(&self) -> Option<String> {
+        let states = self.backups.iter().filter(|backup| backup.damage.is_some()).count() + self.unlisted_entries.len();
+        match (states + self.damaged_blobs.len(), self.unreadable_blobs.len()) {
+            (0, 0) => None,
+            (0, unreadable) => Some(format!("the bucket does not deliver {}", count(unreadable as u64, "file"))),
+            (damaged, _) => Some(format!("{} damaged", count_with(damaged as u64, "file", "is", "are"))),
+        }
+    }
+
+    /// Names the backups that are listed as good, but lack blobs.
+    fn broken_promises(&self) -> Option<String> {
+        let entries = Vec::from_iter(self.backups.iter().filter(|it| it.lacks_promised_blobs).map(|it| &*it.entry));
+        (!entries.is_empty()).then(|| format!("these earlier entries lack blobs: {}", entries.join(", ")))
+    }
+}
+
+/// Checks all backups in `storage` and in its clusters' subfolders.
+pub(super) async fn verify(storage: &Storage, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
+    let mut report = verify_set(&choice::choose(storage, None).await?, progress).await?;
+    for set in choice::all_sets(storage).await? {
+        if set.storage.location.to_string() != report.from {
+            report.superseded.push(verify_set(&set, progress).await?);
+        }
+    }
+    Ok(report)
+}
+
+async fn verify_set(set: &BackupSet, progress: &mut Progress) -> Result<VerifyReport, BackupError> {
     let Survey { backups, copies, named } = survey(set, progress).await?;
     let report = VerifyReport {
         from: set.storage.location.to_string(),
@@ -134,6 +164,7 @@ pub(super) async fn verify(set: &BackupSet, progress: &mut Progress) -> Result<V
         unlisted_entries: set.index.unreadable.iter().map(ToString::to_string).collect(),
         unreadable_blobs: Vec::new(),
         warning: passphrases::warning(set),
+        superseded: Vec::new(),
         now: set.storage.machine.host.clock.now(),
     };
     let object_bytes = named.values().map(|(_, files)| files.bytes);
@@ -247,7 +278,7 @@ async fn examine(
         }
     }
     match objects.storage.read(&named.keep_list).await? {
-        Some(_) => Ok(summary),
+        Some(_) => set.check_owns_keep_list(entry).map(|()| summary),
         None => Err(BackupError::Unprotected(objects.storage.location.join(&named.keep_list))),
     }
 }

@@ -134,7 +134,7 @@ impl Fixture {
     }
 
     pub(super) async fn verify(&self, location: &str) -> (Value, Option<String>) {
-        let report = verify::verify(&self.set(location).await.unwrap(), &mut Progress::hidden()).await.unwrap();
+        let report = verify::verify(&self.storage(location), &mut Progress::hidden()).await.unwrap();
         (json(&report), report.problem())
     }
 

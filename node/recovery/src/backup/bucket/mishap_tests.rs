@@ -277,6 +277,68 @@ async fn a_deleted_file_of_a_folder_costs_at_most_its_own_backup() {
 }
 
 #[tokio::test]
+async fn a_rebuilt_list_remembers_the_passphrases_and_their_confirmation() {
+    let (fixture, folder) = start().await;
+    let back_up = async |options: BackupOptions, loses_index: bool| {
+        fixture.propose(Op::Tick).await;
+        assert!(!loses_index || fs::remove_file(format!("{folder}/{INDEX}")).is_ok());
+        fixture.back_up_with(&folder, &options).await.unwrap()
+    };
+    let other = || with_passphrase("the passphrase of another node", 9);
+    back_up(with_passphrase(KEPT, 9), false).await;
+    back_up(other(), false).await;
+    assert_eq!(json(&back_up(options(1), true).await)["olderRemoved"], 0, "each passphrase must keep a backup");
+    back_up(BackupOptions { replaces_passphrase: true, ..other() }, false).await;
+    assert_eq!(back_up(other(), true).await.warning, None);
+}
+
+#[tokio::test]
+async fn a_backup_that_retention_has_deleted_can_be_restored_once_its_files_are_back() {
+    let (fixture, _) = start().await;
+    let entry = fixture.back_up(1).await["logIndex"].to_string().parse().ok();
+    let deleted = fixture.server.memory.objects().clone();
+    fixture.delete(0).await;
+    fixture.back_up(1).await;
+    assert!(matches!(choice::choose(&fixture.storage(URL), entry).await, Err(BackupError::NoEntry(_))));
+    fixture.back_up(1).await;
+    fixture.server.memory.objects().extend(deleted);
+    let set = choice::choose(&fixture.storage(URL), entry).await.unwrap();
+    assert_eq!(fixture.restore(&set, "new").await.unwrap().problem(), None);
+}
+
+#[tokio::test]
+async fn verify_reads_the_backups_that_a_restore_would_pass_over() {
+    let (fixture, _) = start().await;
+    fixture.back_up_with(&scheduled(&fixture), &options(1)).await.unwrap();
+    let [copy, _] =
+        &fixture.server.names("saved/cluster-").extract_if(.., |it| it.contains("/sha256/")).collect::<Vec<_>>()[..]
+    else {
+        panic!("the backup must have two copies")
+    };
+    fixture.back_up_with(URL, &options(1)).await.unwrap();
+    assert_eq!(fixture.verify(URL).await.1, None);
+    fixture.server.memory.objects().insert(copy.clone(), "damaged".into());
+    let (report, problem) = fixture.verify(URL).await;
+    assert!(report["from"] == URL && problem.is_some_and(|it| it.contains(&scheduled(&fixture))), "{report}");
+}
+
+#[tokio::test]
+async fn a_copy_that_relies_on_the_keep_list_of_its_original_restores_but_is_not_called_safe() {
+    let (fixture, _) = start().await;
+    fixture.use_bucket([None, None]).await;
+    fixture.back_up(1).await;
+    for name in fixture.server.names("saved/") {
+        let bytes = fixture.server.memory.objects()[&name].clone();
+        fixture.server.memory.objects().insert(name.replacen("saved/", "archive/", 1), bytes);
+    }
+    let (report, problem) = fixture.verify("s3://images/archive").await;
+    assert!(problem.is_some() && report["backups"][0]["damage"].to_string().contains("is a copy"), "{report}");
+    let copy = fixture.set("s3://images/archive").await.unwrap();
+    assert_eq!(fixture.restore(&copy, "new").await.unwrap().problem(), None);
+    assert_eq!(fixture.verify(&format!("{URL}/")).await.1, None);
+}
+
+#[tokio::test]
 async fn backups_that_return_to_a_bucket_stay_and_can_be_restored() {
     let (fixture, _) = start().await;
     let entry = fixture.back_up(1).await["logIndex"].to_string().parse().ok();
