@@ -3,7 +3,7 @@
 use cluster_tests::{
     Image,
     clients::{ObjectServer, required},
-    cluster::Builder,
+    cluster::{Builder, Cluster},
     wait_for,
 };
 
@@ -25,7 +25,17 @@ fn the_bucket_takes_existing_blobs_and_gives_them_all_back() {
     (0..3).for_each(|node| push_through(&cluster, node, APP, &images[node]));
     assert_eq!(server.list(""), []);
 
-    restart_all(&mut cluster, |cluster, node| reconfigure(cluster, node, off, &on));
+    cluster.kill(0);
+    reconfigure(&cluster, 0, off, &on);
+    cluster.restart(0);
+    let has_warning = |cluster: &Cluster| cluster.node(1).run(&["status"]).contains("only node 'n1' has bucket.url");
+    wait_for("the warning about the unfinished rollout", WAIT_TIMEOUT, || has_warning(&cluster));
+    restart_all(&mut cluster, |cluster, node| {
+        if node > 0 {
+            reconfigure(cluster, node, off, &on);
+        }
+    });
+    wait_for("the end of that warning", WAIT_TIMEOUT, || !has_warning(&cluster));
     (0..3).for_each(|node| wait_until_stored(&cluster, node, count_blobs(&images)));
     let status = cluster.node(0).run(&["status"]);
     assert!(status.contains(&server.url("registry")), "{status}");

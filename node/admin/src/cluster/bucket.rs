@@ -1,9 +1,10 @@
 //! Collects what the nodes know about the bucket. Any node can count its blobs, but each has its own failures.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, count};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_registry::NodeState;
 use flotilla_runtime::ByteStream;
 use flotilla_transfer::{BucketReport, BucketStanding, HeldBack};
 use futures_util::future::join_all;
@@ -20,6 +21,8 @@ pub struct BucketOverview {
     pub failures: Vec<(String, String)>,
     /// The nodes that talk to the bucket, have answered, and know of no failure.
     pub(super) working: Vec<NodeId>,
+    /// The names of the nodes that are their region's only way to the bucket, although they have neighbours.
+    sole_users: Vec<String>,
 }
 
 /// The parts of a [`BucketReport`] that differ between nodes.
@@ -85,7 +88,8 @@ impl Reports {
         };
         let view = self.view.load();
         let answers = join_all(self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone()).map(ask)).await;
-        let mut overview = BucketOverview { report, failures: Vec::new(), working: Vec::new() };
+        let mut overview = BucketOverview { report, failures: Vec::new(), working: Vec::new(), sole_users: Vec::new() };
+        let mut regions_without_url = BTreeSet::new();
         for (node, notes, held) in answers.into_iter().flatten() {
             overview.report.held = overview.report.held.take().into_iter().chain(held).max_by_key(|held| held.swept_at);
             if let Some(error) = notes.error {
@@ -95,6 +99,14 @@ impl Reports {
                     overview.report.other_clusters = notes.other_clusters;
                 }
                 overview.working.push(node.id);
+            } else if node.state == NodeState::Active {
+                regions_without_url.insert(node.region);
+            }
+        }
+        for region in regions_without_url {
+            let users = view.cluster.present().filter(|it| it.record.region == region && view.talks_to_bucket(it.id()));
+            if let [only] = Vec::from_iter(users)[..] {
+                overview.sole_users.push(only.record.name.clone());
             }
         }
         Some(overview)
@@ -119,6 +131,11 @@ impl BucketOverview {
                 count(damaged, "blob")
             )
         });
-        self.failures.iter().map(failure).chain(damage).collect()
+        let sole_user = |name| {
+            format!(
+                "only node '{name}' has bucket.url in its region, so pulls may fail while it is down: set it on all"
+            )
+        };
+        self.failures.iter().map(failure).chain(damage).chain(self.sole_users.iter().map(sole_user)).collect()
     }
 }
