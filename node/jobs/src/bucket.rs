@@ -85,8 +85,6 @@ struct State {
     /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
     /// take new objects for orphans.
     keep_list: Option<(String, String)>,
-    /// The oldest and the newest intact object at the last count.
-    landmarks: Option<[(Digest, ObjectId); 2]>,
     /// The grace periods that the last sweep could not write. Without them, a full bucket would never get room.
     unsaved: Option<unneeded::Unneeded>,
 }
@@ -137,6 +135,7 @@ impl BucketJob {
                     ended = Box::pin(running.run_counts()) => ended,
                     ended = Box::pin(running.run_uploads()) => ended,
                     () = Box::pin(running.run_sweeps()) => None,
+                    () = Box::pin(running.watch_other_regions()) => None,
                 }
             };
             running.replicas.host.tasks.drain().unless_begun(work).await;
@@ -289,8 +288,8 @@ impl BucketJob {
         .await?;
         let BucketReport { stored, waiting, damaged, .. } = counted;
         self.update(|state| {
-            state.report = BucketReport { stored, waiting, damaged, is_counted: true, ..state.report.clone() };
-            state.landmarks = landmarks;
+            state.report =
+                BucketReport { stored, waiting, damaged, landmarks, is_counted: true, ..state.report.clone() };
             if due.is_empty() && waiting.blobs == 0 {
                 state.errors.remove(&Activity::Upload);
             }

@@ -29,7 +29,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use self::standing::LastProbe;
-use crate::{Blob, BlobRequest, Transfer, TransferError, blob_key, cluster::MAX_CANDIDATES, core::Core};
+use crate::{
+    Blob, BlobRequest, Transfer, TransferError, blob_key,
+    cluster::{MAX_CANDIDATES, replica_requirement::uses_bucket},
+    core::Core,
+};
 
 /// Maximum number of objects that wait for a check. The scrub finds any others.
 const MAX_DOUBTED: usize = 4_096;
@@ -48,6 +52,8 @@ pub struct BucketReport {
     pub waiting: BlobTotals,
     /// Number of objects that were found missing or damaged, and are not replaced yet.
     pub damaged: u64,
+    /// The oldest and the newest intact object.
+    pub landmarks: Option<[(Digest, ObjectId); 2]>,
     pub error: Option<String>,
     /// The keep lists of other clusters, and of this cluster's other epochs.
     pub other_clusters: Vec<String>,
@@ -75,8 +81,10 @@ pub(crate) struct BucketClient {
     distrusts_roots: AtomicBool,
     has_doubts: Notify,
     last_probe: LastProbe,
-    /// The name of the object that the bucket has last failed to deliver, until a check can read it.
-    undelivered: Mutex<Option<String>>,
+    /// The object that the bucket has last failed to deliver, until a check can read it or finds it damaged.
+    undelivered: Mutex<Option<(Digest, ObjectId)>>,
+    /// The other regions whose nodes cannot use the bucket, although this node can.
+    passed_over: Mutex<BTreeSet<String>>,
 }
 
 impl Transfer {
@@ -104,7 +112,8 @@ impl Transfer {
     /// Returns the node that uploads the blob, if possible one of `copies`. Nodes that disagree about this cause only
     /// an orphan.
     pub fn uploader(&self, view: &View, digest: &Digest, copies: &[NodeId]) -> Option<NodeId> {
-        self.core.bucket_users(view, digest).into_iter().min_by_key(|node| !copies.contains(node))
+        let users = self.core.bucket_users(view, digest).into_iter();
+        users.min_by_key(|node| (self.core.is_passed_over(view, *node), !copies.contains(node)))
     }
 
     /// Returns whether the bucket has a copy of the blob that is not known to be damaged.
@@ -125,14 +134,18 @@ impl Transfer {
     /// Begins to read the object that the bucket has last failed to deliver. A policy may refuse only some reads.
     ///
     /// # Errors
-    /// Fails if the bucket refuses the read or is unavailable. A missing object is no error.
+    /// Fails if the bucket refuses the read or is unavailable, and then asks for a check of the object. One that is
+    /// missing, replaced or known to be damaged is no error.
     pub async fn retry_failed_bucket_read(&self) -> Result<(), BucketError> {
-        let Some(failed) = self.core.bucket.undelivered.lock().clone() else { return Ok(()) };
-        match self.bucket()?.get(&failed, 0).await {
-            Ok(_) | Err(BucketError::NotFound(_)) => {}
-            Err(error) => return Err(error),
+        let Some((digest, id)) = *self.core.bucket.undelivered.lock() else { return Ok(()) };
+        if self.core.object_of(&digest).is_some_and(|(_, object)| object.id == id && !object.is_damaged)
+            && let Err(error) = self.bucket()?.get(&id.name(&digest), 0).await
+            && !matches!(error, BucketError::NotFound(_))
+        {
+            self.core.ask_for_check(&digest);
+            return Err(error);
         }
-        self.core.bucket.undelivered.lock().take_if(|name| *name == failed);
+        self.core.bucket.undelivered.lock().take_if(|failed| *failed == (digest, id));
         self.core.blobs.reconsider_unevictable();
         Ok(())
     }
@@ -152,7 +165,12 @@ impl Transfer {
             let id = ObjectId { cluster, epoch, began_at, nonce: core.host.entropy.u64() };
             (BucketObject { id, keys: protection.tag(), is_damaged: false }, protection.lasting_recipients())
         };
-        let mut body = self.open_for_upload(digest, len).await?.into_stream();
+        let has_damaged_object = core.object_of(digest).is_some_and(|(_, object)| object.is_damaged);
+        let mut body = match self.open_for_upload(digest, len).await {
+            // The failure of this last resort must not pass for an outage, which pauses all uploads.
+            Err(TransferError::Bucket(_)) if has_damaged_object => return Err(TransferError::Lost(*digest)),
+            opened => opened?.into_stream(),
+        };
         if object.keys.is_some() {
             if recipients.is_empty() {
                 return Err(TransferError::Lost(*digest));
@@ -198,14 +216,20 @@ impl Core {
         Ok(client)
     }
 
-    /// Returns the nodes that are alive and talk to the bucket, the blob's owners first.
+    /// Returns the nodes that are alive and talk to the bucket, the blob's owners first and the regions without access
+    /// last.
     fn bucket_users(&self, view: &View, digest: &Digest) -> Vec<NodeId> {
         let (map, mut seen) = (&view.cluster.map, BTreeSet::new());
         let owners = |region| map.candidates(region, blob_key(digest), MAX_CANDIDATES).as_slice().to_vec();
         let nodes = map.regions().flat_map(owners).chain(map.nodes().iter().map(|node| node.id));
-        nodes
-            .filter(|node| seen.insert(*node) && view.talks_to_bucket(*node) && !self.cluster.is_suspect(*node))
-            .collect()
+        let is_user = |node: &NodeId| view.talks_to_bucket(*node) && !self.cluster.is_suspect(*node);
+        let mut users = Vec::from_iter(nodes.filter(|node| seen.insert(*node)).filter(is_user));
+        users.sort_by_key(|node| self.is_passed_over(view, *node));
+        users
+    }
+
+    fn is_passed_over(&self, view: &View, node: NodeId) -> bool {
+        view.cluster.get(node).is_some_and(|known| self.bucket.passed_over.lock().contains(&known.record.region))
     }
 
     /// Returns the blob's length and its object, even a damaged one.
@@ -222,9 +246,14 @@ impl Core {
         root.filter(|_| !self.bucket.distrusts_roots.load(Ordering::Relaxed))
     }
 
-    /// Asks for a check of the blob's object, if it has one.
+    /// Notes that the blob's object seems to have wrong bytes.
     pub(crate) fn doubt_object(&self, digest: &Digest) {
         self.bucket.distrusts_roots.store(true, Ordering::Relaxed);
+        self.ask_for_check(digest);
+    }
+
+    /// Asks for a check of the blob's object, if it has one.
+    pub(crate) fn ask_for_check(&self, digest: &Digest) {
         if self.object_of(digest).is_some() {
             let mut doubted = self.bucket.doubted.lock();
             if doubted.len() < MAX_DOUBTED {
@@ -238,7 +267,7 @@ impl Core {
     pub(crate) async fn open_object(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
         let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
         let mut own_error = None;
-        if self.talks_to_bucket() || self.are_all_users_lost() {
+        if self.talks_to_bucket() || self.is_left_to_itself(digest) {
             match self.open_object_directly(digest, from).await {
                 // While the blobs return, every node tries the bucket, even one that has never had access.
                 Err(error) if !self.cluster.view.load().is_bucket_on() => own_error = Some(error),
@@ -254,9 +283,13 @@ impl Core {
     }
 
     /// Returns whether no node is left to read through. This node may have access all the same.
-    fn are_all_users_lost(&self) -> bool {
+    ///
+    /// A region that evicts on the strength of the bucket cannot wait until the silent nodes count as lost.
+    fn is_left_to_itself(&self, digest: &Digest) -> bool {
         let view = self.cluster.view.load();
+        let map = &view.cluster.map;
         !view.cluster.present().any(|node| view.talks_to_bucket(node.id()))
+            || uses_bucket(map, view.bucket(), self.cluster.region(map)) && self.bucket_users(&view, digest).is_empty()
     }
 
     async fn open_object_directly(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
@@ -269,7 +302,7 @@ impl Core {
         tracing::warn!(%digest, error = flotilla_base::causes(error), "failed to read a blob from the bucket");
         match error {
             TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_)) => self.doubt_object(digest),
-            TransferError::Bucket(_) => *self.bucket.undelivered.lock() = Some(object.id.name(digest)),
+            TransferError::Bucket(_) => *self.bucket.undelivered.lock() = Some((*digest, object.id)),
             _ => {}
         }
         self.bucket.last_probe.note_failure();

@@ -46,7 +46,7 @@ pub use bucket::{
     landmarks::{Landmarks, Sighting},
     object_len,
     presence::OBJECT_PATIENCE,
-    standing::{BucketStanding, PROBE_PAUSE},
+    standing::{BucketStanding, PROBE_PAUSE, ProbeReport},
     verify_object,
 };
 pub use cluster::{

@@ -17,7 +17,7 @@ use crate::{
         forward::{DoubtObject, ReadObject},
         landmarks::FindLandmarks,
         needs::NeedsObjects,
-        standing::TrustsBucket,
+        standing::{GetProbeReport, TrustsBucket},
     },
     cluster::{
         ClusterHandle,
@@ -206,6 +206,7 @@ impl Transfer {
             .mount::<ReadFeed>(self);
         let router = router.mount::<ReadObject>(self).mount::<NeedsObjects>(self);
         let router = router.mount::<FindLandmarks>(self).mount::<TrustsBucket>(self).mount::<DoubtObject>(self);
+        let router = router.mount::<GetProbeReport>(self);
         let router = router.mount::<CountAsReused>(self).mount::<HaveByKey>(self).mount::<WantByKey>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }

@@ -1,5 +1,4 @@
-//! Decides whether a failed read from the bucket concerns one object or all. Error codes cannot tell: MinIO reports a
-//! rotten object with `SlowDownRead`, and S3 a disabled key with status 400. So the node tries other objects.
+//! Decides whether a backup waits for the bucket, or goes on without an object that fails alone.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -9,7 +8,7 @@ use std::{
 use flotilla_oci::Digest;
 use flotilla_runtime::{BucketError, TtlCache};
 use flotilla_service::ServiceError;
-use flotilla_transfer::{OBJECT_PATIENCE, TransferError, keep_lists};
+use flotilla_transfer::{TransferError, keep_lists};
 use flotilla_upstream::is_bucket_busy;
 use tokio::time::Instant;
 
@@ -22,9 +21,6 @@ const BUSY_PATIENCE: Duration = Duration::from_secs(120);
 /// The longest gap between two failures that count as one fault.
 const MEMORY: Duration = Duration::from_secs(45);
 const MAX_FAILING: usize = 4_096;
-/// Number of other objects that are tried, and of the blobs among which they are chosen.
-const CONTROLS: usize = 3;
-const SEARCHED_BLOBS: usize = 1_000;
 
 pub(super) struct BucketFaults {
     failing_alone_since: TtlCache<Digest, Instant>,
@@ -61,7 +57,8 @@ impl Backups {
             return Ok(());
         }
         // S3 throttles by prefix, so the keep list says nothing about a busy bucket's blobs.
-        let fails_alone = self.can_read_other_object(digest).await? || !is_busy && self.can_read_keep_list().await;
+        let fails_alone =
+            self.transfer.delivers_other_object(digest).await || !is_busy && self.can_read_keep_list().await;
         if fails_alone {
             let since = faults.failing_alone_since.get(digest);
             let patience = if is_busy { BUSY_PATIENCE } else { PATIENCE };
@@ -76,13 +73,6 @@ impl Backups {
             return Err(ServiceError::NotNow(fault.to_string()));
         }
         Err(ServiceError::Transfer(TransferError::Bucket(fault.clone())))
-    }
-
-    async fn can_read_other_object(&self, failed: &Digest) -> Result<bool, ServiceError> {
-        let page = self.view.load().tables().blobs_page(None, SEARCHED_BLOBS)?;
-        let others = page.iter().filter(|(digest, record)| digest != failed && record.intact_object().is_some());
-        let others = Vec::from_iter(others.map(|(digest, _)| *digest).take(CONTROLS));
-        Ok(self.transfer.are_objects_present(&others, OBJECT_PATIENCE).await.contains(&true))
     }
 
     async fn can_read_keep_list(&self) -> bool {

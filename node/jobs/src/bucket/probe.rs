@@ -1,11 +1,12 @@
 //! Checks that this node reaches the cluster's bucket, and that the bucket still has its objects. See
 //! `docs/design/bucket.md#one-bucket`.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_state::View;
 use flotilla_transfer::{BucketStanding, Landmarks, PROBE_PAUSE, Sighting, keep_lists};
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
@@ -15,10 +16,28 @@ use super::{
 };
 use crate::run_error::RunError;
 
+/// The time between two questions to the other regions. It outlasts their next probe after an outage.
+const REGION_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
 impl BucketJob {
+    /// Takes the uploads, the repairs and the sweep from regions that keep failing while this node has access. Such a
+    /// region remains a user of the bucket, because its disks could not hold all blobs.
+    pub(super) async fn watch_other_regions(&self) {
+        let (transfer, mut failed_before) = (&self.replicas.transfer, BTreeSet::new());
+        loop {
+            sleep(REGION_CHECK_INTERVAL).await;
+            let failing = match transfer.bucket_standing().has_access() {
+                true => transfer.regions_without_bucket_access().await,
+                false => BTreeSet::new(),
+            };
+            transfer.pass_over_regions(&failing & &failed_before);
+            failed_before = failing;
+        }
+    }
+
     pub(super) async fn run_probes(&self) -> Option<()> {
         let (mut views, transfer) = (self.replicas.view.clone(), &self.replicas.transfer);
-        let number = self.replicas.host.entropy.u64();
+        let number = transfer.roster_number();
         loop {
             views.wait_until(|view| view.bucket().is_some()).await?;
             // The count finds the landmarks.
@@ -72,7 +91,7 @@ impl BucketJob {
         let fails_again = standing == BucketStanding::Unknown
             && outcome.is_err()
             && self.state.lock().errors.contains_key(&Activity::Probe);
-        let lacks_access = fails_again && transfer.bucket_standing_elsewhere(true).await == BucketStanding::Trusted;
+        let lacks_access = fails_again && transfer.bucket_standing_elsewhere(true).await.has_access();
         self.lacks_access.send_if_modified(|known| std::mem::replace(known, lacks_access) != lacks_access);
         // One object that the bucket refuses is reported, but stops neither uploads nor the eviction of other blobs.
         if outcome.is_ok() && view.talks_to_bucket(self.replicas.node) {
@@ -91,7 +110,7 @@ impl BucketJob {
         let (transfer, Some((url, own))) = (&self.replicas.transfer, keep_list(view)) else { return Ok(()) };
         let (bucket, roster) = (transfer.bucket()?, Roster::of(view)?);
         let mut lists = names_in(&*bucket, keep_lists::FOLDER).await?;
-        let objects = self.state.lock().landmarks.filter(|_| view.is_bucket_on());
+        let objects = self.state.lock().report.landmarks.filter(|_| view.is_bucket_on());
         let landmarks = Landmarks { objects, entry: roster.entry(self.replicas.node) };
         let mut sighting = transfer.find_landmarks(&landmarks).await?;
         // Returning the blobs to the disks needs no right to write.
@@ -103,7 +122,10 @@ impl BucketJob {
                 Err(error) => return Err(error.into()),
             }
         }
-        let differs_from = self.compare(view, &landmarks, sighting).await?;
+        let differs_from = match self.compare(view, &landmarks, sighting).await? {
+            None if view.is_bucket_on() => self.find_original(view, &landmarks, sighting).await?,
+            differs_from => differs_from,
+        };
         self.differs_from.send_if_modified(|known| std::mem::replace(known, differs_from.clone()) != differs_from);
         if let Some(other) = differs_from {
             return Err(RunError::ForeignBucket(other));
@@ -124,12 +146,12 @@ impl BucketJob {
     /// stands while no node answers.
     ///
     /// # Errors
-    /// Fails if this node finds neither object, and another cannot look. A wrong endpoint would otherwise become the
-    /// cluster's bucket, as soon as it had received the first new objects.
+    /// Fails if another node cannot look, and this one finds neither object, or is alone in missing the newest. A wrong
+    /// endpoint would otherwise become the cluster's bucket, as soon as it had received the first new objects.
     async fn compare(&self, view: &View, landmarks: &Landmarks, own: Sighting) -> Result<Option<String>, RunError> {
         let (transfer, node) = (&self.replicas.transfer, self.replicas.node);
         let earlier = self.differs_from.borrow().clone();
-        let rank = |id: NodeId| (view.cluster.get(id).map(|known| known.record.joined_at), id);
+        let rank = |id: NodeId| seniority(view, id);
         let is_senior = |other: NodeId| earlier.is_some() || rank(other) < rank(node);
         let is_whole = !own.is_missing.contains(&true);
         let mut others = Vec::from_iter(view.bucket().map(|bucket| bucket.nodes.clone()).unwrap_or_default());
@@ -158,20 +180,61 @@ impl BucketJob {
                 break;
             }
         }
+        let [lacks_oldest, lacks_newest] = own.is_missing;
         match (earlier.filter(|_| !is_confirmed), silent) {
-            (None, Some(silent)) if own.is_missing == [true; 2] => Err(RunError::UnconfirmedLoss(silent)),
+            (None, Some(silent)) if lacks_newest && (lacks_oldest || !is_confirmed) => {
+                Err(RunError::UnconfirmedLoss(silent))
+            }
             (differs_from, _) => Ok(differs_from),
         }
+    }
+
+    /// Returns the name of a node whose bucket is replicated to this node's: its roster entry shows here, but not the
+    /// other way round. The later nodes compare themselves with the oldest, so that one must ask them all.
+    async fn find_original(
+        &self,
+        view: &View,
+        landmarks: &Landmarks,
+        own: Sighting,
+    ) -> Result<Option<String>, RunError> {
+        let (transfer, node) = (&self.replicas.transfer, self.replicas.node);
+        let mut others = Vec::from_iter(view.bucket().map(|bucket| bucket.nodes.clone()).unwrap_or_default());
+        others.retain(|other| *other != node && view.cluster.admits(*other));
+        let has_senior = others.iter().any(|other| seniority(view, *other) < seniority(view, node));
+        if has_senior && self.differs_from.borrow().is_none() {
+            return Ok(None);
+        }
+        let own_entry = Landmarks { objects: None, entry: landmarks.entry.clone() };
+        let misses_own_entry = async |other: NodeId| {
+            let report = transfer.probe_report_of(other).await.filter(|report| report.standing.has_access())?;
+            let there = transfer.find_landmarks_on(other, &own_entry).await?;
+            (there.number != own.number).then_some((other, report.roster_number))
+        };
+        let asked = Vec::from_iter(others.into_iter().map(misses_own_entry));
+        for (other, number) in join_all(asked).await.into_iter().flatten() {
+            let theirs = Landmarks { objects: landmarks.objects, entry: Roster::of(view)?.entry(other) };
+            let here = transfer.find_landmarks(&theirs).await?;
+            // The entry of an earlier process also shows in a copy that was made just once.
+            if here.number == Some(number) && transfer.find_landmarks_on(other, &theirs).await == Some(here) {
+                return Ok(view.cluster.get(other).map(|known| known.record.name.clone()));
+            }
+        }
+        Ok(None)
     }
 
     /// Marks the missing objects as damaged, and chooses other landmarks.
     async fn record_missing_objects(&self) -> Result<(), RunError> {
         self.compare_with_listing(&self.replicas.view.load(), |_, _, _| {}).await?;
         // A listing spares objects that seem newer than itself, which a wrong clock can make permanent.
-        let landmarks = self.state.lock().landmarks;
+        let landmarks = self.state.lock().report.landmarks;
         for (digest, _) in landmarks.into_iter().flatten() {
             self.replicas.check_object(&digest, None).await?;
         }
         self.count(&self.replicas.view.load()).await.map(drop)
     }
+}
+
+/// Orders the nodes by the time of their joining.
+fn seniority(view: &View, node: NodeId) -> impl Ord + use<> {
+    (view.cluster.get(node).map(|known| known.record.joined_at), node)
 }

@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::causes;
+use flotilla_base::{ByteLen, causes};
 use flotilla_consensus::ProposeError;
 use flotilla_oci::Digest;
 use flotilla_runtime::{Backoff, BucketError, Throttle, panics};
 use flotilla_state::{BlobRecord, BucketObject, ObjectChange, Op, Placement, View};
-use flotilla_transfer::{BucketStanding, TransferError, verify_object};
+use flotilla_transfer::{OBJECT_PATIENCE, TransferError, verify_object};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{Activity, BucketJob, MAX_QUEUED};
@@ -18,10 +18,21 @@ use crate::{Replicas, run_error::RunError};
 
 /// Maximum number of blobs that are uploaded or checked at once.
 const MAX_CONCURRENT: usize = 4;
+/// Maximum number of those that are checked because a read has failed. Such a check can take minutes.
+const MAX_DOUBTS_AT_ONCE: usize = 2;
+/// How long an object must be unavailable alone before it counts as damaged rather than throttled.
+const THROTTLE_PATIENCE: Duration = Duration::from_secs(120);
+const REREAD: Backoff = Backoff { first: Duration::from_secs(4), max: Duration::from_secs(64) };
 /// The pause of all uploads after the bucket has failed.
 const BUCKET_RETRY: Backoff = Backoff { first: Duration::from_millis(250), max: Duration::from_secs(10) };
 /// The pause of one blob's upload after any other failure.
 const BLOB_RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(600) };
+
+#[derive(Clone, Copy)]
+enum Work {
+    Upload,
+    Check,
+}
 
 /// Returns whether the blob belongs in the bucket, and has no intact object under its present keys.
 pub(super) fn lacks_object(view: &View, digest: &Digest, record: &BlobRecord) -> bool {
@@ -52,11 +63,9 @@ impl Replicas {
             self.transfer.forward_doubt(digest).await;
             return Ok(());
         }
-        let is_damaged = !verify_object(&*self.transfer.bucket()?, digest, len, &object, throttle).await?;
-        let is_right_bucket =
-            matches!(self.transfer.bucket_standing(), BucketStanding::Trusted | BucketStanding::Incomplete);
+        let is_damaged = !self.is_object_intact(digest, len, &object, throttle).await?;
         if is_damaged != object.is_damaged
-            && is_right_bucket
+            && self.transfer.bucket_standing().has_access()
             && self.change_object(digest, Some(&object), Some(BucketObject { is_damaged, ..object })).await?
             && is_damaged
         {
@@ -64,6 +73,38 @@ impl Replicas {
             tracing::warn!(object = object.id.name(digest), "an object in the bucket is missing or damaged");
         }
         Ok(())
+    }
+
+    /// Reads a whole object. One that keeps failing while the bucket works is no copy either, whether it is rotten,
+    /// archived or refused.
+    ///
+    /// # Errors
+    /// Fails if the fault may be the bucket's.
+    async fn is_object_intact(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        object: &BucketObject,
+        throttle: Option<&Throttle>,
+    ) -> Result<bool, BucketError> {
+        let (transfer, bucket) = (&self.transfer, self.transfer.bucket()?);
+        let (began, mut failures) = (Instant::now(), 0);
+        loop {
+            let error = match verify_object(&*bucket, digest, len, object, throttle).await {
+                Err(error) if !object.is_damaged => error,
+                verdict => return Ok(verdict == Ok(true)),
+            };
+            let has_end = transfer.are_objects_present(&[*digest], OBJECT_PATIENCE).await.contains(&true);
+            if !has_end && !transfer.delivers_other_object(digest).await {
+                return Err(error);
+            }
+            // The first read may have met the end of an outage.
+            if failures > 0 && (matches!(error, BucketError::Denied(_)) || began.elapsed() >= THROTTLE_PATIENCE) {
+                return Ok(false);
+            }
+            sleep(REREAD.delay(failures)).await;
+            failures += 1;
+        }
     }
 
     /// Replaces `old` in the blob's record. Returns `false` if the record has changed meanwhile.
@@ -90,7 +131,7 @@ impl BucketJob {
 
     pub(super) async fn run_uploads(self: &Arc<Self>) -> Option<()> {
         let (mut views, transfer) = (self.replicas.view.clone(), &self.replicas.transfer);
-        let (mut running, mut uploading) = (JoinSet::new(), BTreeSet::new());
+        let (mut running, mut uploading, mut checking) = (JoinSet::new(), BTreeSet::new(), BTreeSet::new());
         let (mut seen, mut resume_at, mut failures) = (views.load().applied, Instant::now(), 0);
         loop {
             let view = views.load();
@@ -102,19 +143,23 @@ impl BucketJob {
             {
                 if uploading.insert(digest) {
                     let job = self.clone();
-                    running.spawn(async move { (Some(digest), Box::pin(job.handle(&digest)).await) });
+                    running.spawn(async move { (digest, Work::Upload, Box::pin(job.handle(&digest)).await) });
                 }
             }
             drop(view);
+            let may_check = running.len() < MAX_CONCURRENT && checking.len() < MAX_DOUBTS_AT_ONCE && !is_paused;
             tokio::select! {
                 biased;
                 Some(ended) = running.join_next() => {
-                    let Some((digest, outcome)) = panics::propagate(ended) else { continue };
-                    uploading.retain(|other| Some(*other) != digest);
+                    let Some((digest, work, outcome)) = panics::propagate(ended) else { continue };
+                    match work {
+                        Work::Upload => uploading.remove(&digest),
+                        Work::Check => checking.remove(&digest),
+                    };
                     if outcome.as_ref().is_err_and(is_bucket_failure) {
                         resume_at = Instant::now() + BUCKET_RETRY.delay(failures);
                         failures = (failures + 1).min(16);
-                    } else if let (Err(error), Some(digest)) = (&outcome, digest) {
+                    } else if let (Err(error), Work::Upload) = (&outcome, work) {
                         self.postpone(digest, error);
                         continue;
                     } else {
@@ -122,9 +167,12 @@ impl BucketJob {
                     }
                     self.record(Activity::Upload, &outcome);
                 }
-                digest = transfer.next_doubted_object(), if running.len() < MAX_CONCURRENT && !is_paused => {
-                    let replicas = self.replicas.clone();
-                    running.spawn(async move { (None, Box::pin(replicas.check_object(&digest, None)).await) });
+                digest = transfer.next_doubted_object(), if may_check => {
+                    if checking.insert(digest) {
+                        let replicas = self.replicas.clone();
+                        let check = async move { Box::pin(replicas.check_object(&digest, None)).await };
+                        running.spawn(async move { (digest, Work::Check, check.await) });
+                    }
                 }
                 changed = views.wait_until(|view| view.recent_blobs.has_any_after(seen)) => drop(changed?),
                 () = self.has_queued.notified() => {}

@@ -226,12 +226,7 @@ impl Scrub {
             };
             for (digest, record) in &page {
                 if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
-                    let checked = replicas.check_object(digest, Some(throttle)).await;
-                    if checked.is_err() {
-                        // If this read fails too, `status` reports the object until it can be read again.
-                        replicas.transfer.are_objects_present(&[*digest], flotilla_transfer::OBJECT_PATIENCE).await;
-                    }
-                    match checked {
+                    match replicas.check_object(digest, Some(throttle)).await {
                         Ok(()) => (failures, pass.is_at_gap) = (0, false),
                         Err(error) => {
                             pass.skip(format_args!("the object of {digest}"), &error)?;

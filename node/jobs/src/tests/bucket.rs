@@ -3,6 +3,7 @@
 mod deletion;
 mod presence;
 mod probes;
+mod rot;
 
 use std::{sync::Arc, time::Duration};
 

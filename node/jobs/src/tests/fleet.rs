@@ -11,7 +11,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
-use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Publisher, Tasks};
+use flotilla_runtime::{Bucket, Clock, Entropy, Host, MemoryBucket, MemoryDisk, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
 use flotilla_transfer::{COPIES, DURABLE_COPIES, EvictionPolicy, NoRecords, Origins, Transfer, blob_key};
@@ -43,6 +43,8 @@ pub(super) struct Fleet {
     capacities: BTreeMap<NodeId, ByteLen>,
     seeds: u64,
     pub(super) bucket: MemoryBucket,
+    /// Takes the place of `bucket` for nodes that start from now on.
+    pub(super) server: Option<Arc<dyn Bucket>>,
     /// The `bucket.url` of nodes that start from now on.
     pub(super) bucket_url: Option<String>,
 }
@@ -74,7 +76,8 @@ impl Fleet {
         let (bucket, bucket_url) = (MemoryBucket::default(), url.map(str::to_owned));
         let (nodes, capacities) = (BTreeMap::new(), BTreeMap::new());
         let (hub, replication) = (MemoryNetwork::default(), ReplicationConfig::default());
-        let mut fleet = Self { world, nodes, hub, config, replication, capacities, seeds: 0, bucket, bucket_url };
+        let mut fleet =
+            Self { world, nodes, hub, config, replication, capacities, seeds: 0, bucket, server: None, bucket_url };
         fleet.start(N1, fleet.machine()).await;
         fleet
     }
@@ -114,8 +117,8 @@ impl Fleet {
             records: Arc::new(NoRecords),
         };
         let transfer = Transfer::new(parts, &mut registry);
-        let bucket = self.bucket.clone();
-        transfer.use_buckets(Arc::new(move |_| Ok(Arc::new(bucket.clone()))));
+        let bucket = self.server.clone().unwrap_or_else(|| Arc::new(self.bucket.clone()));
+        transfer.use_buckets(Arc::new(move |_| Ok(bucket.clone())));
         transfer.confirm_handovers(refetch.handovers());
         peers.serve(Arc::new(transfer.mount(Router::new(views.clone()))));
         let limiter = Arc::new(CrossRegionLimiter::new(id, views.clone(), &self.replication));

@@ -15,6 +15,9 @@ use crate::{Transfer, TransferError, core::Core};
 
 /// Maximum number of objects that one caller looks for at once.
 const CONCURRENT_READS: usize = 16;
+/// Number of other objects that tell one object's fault from an outage, and of the blobs among which they are chosen.
+const CONTROLS: usize = 3;
+const SEARCHED_BLOBS: usize = 1_000;
 /// How long work in the background waits for one object.
 pub const OBJECT_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -42,6 +45,16 @@ impl Transfer {
         present
     }
 
+    /// Returns whether the bucket delivers the object of another blob than `failed`. Error codes cannot tell whether a
+    /// fault concerns one object or all: MinIO reports rot with `SlowDownRead`, and S3 a disabled key with status 400.
+    pub async fn delivers_other_object(&self, failed: &Digest) -> bool {
+        let page = self.core.cluster.view.load().tables().blobs_page(None, SEARCHED_BLOBS).unwrap_or_default();
+        let first = page.iter().filter(|(_, record)| record.intact_object().is_some()).map(|(digest, _)| *digest);
+        let landmarks = self.bucket_report().and_then(|report| report.landmarks).into_iter().flatten().map(|it| it.0);
+        let others = Vec::from_iter(landmarks.chain(first).filter(|digest| digest != failed).take(CONTROLS));
+        self.are_objects_present(&others, OBJECT_PATIENCE).await.contains(&true)
+    }
+
     /// Like [`Transfer::are_objects_present`], with the access and the keys that `node` has. After the first batch with
     /// a failure, the other blobs get no answer.
     pub async fn are_objects_present_for(&self, node: NodeId, digests: &[Digest], patience: Duration) -> Vec<bool> {
@@ -67,7 +80,7 @@ impl Core {
     async fn is_object_present(&self, digest: &Digest) -> bool {
         let recorded = self.object_of(digest).filter(|_| self.cluster.view.load().is_in_bucket(digest));
         let Some((len, object)) = recorded else { return false };
-        if !self.talks_to_bucket() && !self.are_all_users_lost() {
+        if !self.talks_to_bucket() && !self.is_left_to_itself(digest) {
             let forwarded = self.forward_read(digest, len.0.saturating_sub(1)).await;
             if let Err(error) = &forwarded {
                 tracing::debug!(%digest, error = causes(error), "no other node has found the object of a blob");

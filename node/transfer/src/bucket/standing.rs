@@ -1,16 +1,20 @@
 //! The result of this node's last probe of the bucket, on which the eviction of durable blobs depends.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::ByteStream;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},
@@ -23,7 +27,7 @@ pub const PROBE_PAUSE: Duration = Duration::from_secs(2);
 /// How long a question about the bucket waits for a new probe, before it goes by the last one.
 const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketStanding {
     /// The node has not probed the bucket yet, or the probe has failed.
     #[default]
@@ -35,10 +39,18 @@ pub enum BucketStanding {
     Trusted,
 }
 
+impl BucketStanding {
+    /// Returns whether the node reaches the cluster's bucket, even if that has lost objects.
+    pub fn has_access(self) -> bool {
+        matches!(self, Self::Trusted | Self::Incomplete)
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct LastProbe {
     result: watch::Sender<(BucketStanding, Option<Instant>)>,
     wanted: Notify,
+    roster_number: OnceLock<u64>,
     /// Whether a read has failed since the bucket was last found trustworthy. It may have prevented an eviction.
     has_failed: AtomicBool,
 }
@@ -79,6 +91,32 @@ impl Serve<TrustsBucket> for Transfer {
     }
 }
 
+/// The result of a node's last probe.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct ProbeReport {
+    pub standing: BucketStanding,
+    /// The number that the node's present process writes into its roster entry.
+    pub roster_number: u64,
+}
+
+/// Asks a node about its last probe, if it has made one. This causes no request to the bucket.
+pub(crate) struct GetProbeReport;
+
+impl Protocol for GetProbeReport {
+    const KIND: Kind = Kind(0x021c);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = Duration::from_secs(5);
+    type Request = ();
+    type Response = Option<ProbeReport>;
+}
+
+impl Serve<GetProbeReport> for Transfer {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<ProbeReport>>, Fault> {
+        let (standing, probed_at) = *self.core.bucket.last_probe.result.borrow();
+        Ok(Answer::head(probed_at.map(|_| ProbeReport { standing, roster_number: self.roster_number() })))
+    }
+}
+
 impl Transfer {
     pub fn bucket_standing(&self) -> BucketStanding {
         self.core.bucket.last_probe.result.borrow().0
@@ -114,7 +152,44 @@ impl Transfer {
             if cluster.peers.call::<TrustsBucket>(node, &()).await.is_ok_and(|answer| answer.head) {
                 return BucketStanding::Trusted;
             }
+            if in_region && self.probe_report_of(node).await.is_some_and(|it| it.standing == BucketStanding::Incomplete)
+            {
+                return BucketStanding::Incomplete;
+            }
         }
         BucketStanding::Unknown
+    }
+
+    /// Returns the other regions that cannot use the bucket. One node speaks for each, because a node that fails alone
+    /// leaves the bucket to its neighbours.
+    pub async fn regions_without_bucket_access(&self) -> BTreeSet<String> {
+        let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
+        let users = self.core.bucket_users(&view, &Digest::Sha256([0; 32])).into_iter().rev();
+        let others = users.filter(|node| !cluster.is_in_region(*node));
+        let speakers: BTreeMap<_, _> =
+            others.filter_map(|node| Some((view.cluster.get(node)?.record.region.clone(), node))).collect();
+        drop(view);
+        let answers = join_all(speakers.values().map(|node| self.probe_report_of(*node))).await;
+        let failing =
+            speakers.into_keys().zip(answers).filter(|(_, answer)| answer.is_some_and(|it| !it.standing.has_access()));
+        failing.map(|(region, _)| region).collect()
+    }
+
+    /// Makes the nodes of `regions` the last choice for uploads, sweeps and reads.
+    pub fn pass_over_regions(&self, regions: BTreeSet<String>) {
+        *self.core.bucket.passed_over.lock() = regions;
+    }
+
+    /// Returns the random number that distinguishes this process in its roster entry.
+    pub fn roster_number(&self) -> u64 {
+        *self.core.bucket.last_probe.roster_number.get_or_init(|| self.core.host.entropy.u64())
+    }
+
+    /// Returns the result of another node's last probe, or `None` if it has made none or does not answer.
+    pub async fn probe_report_of(&self, node: NodeId) -> Option<ProbeReport> {
+        if self.core.cluster.is_suspect(node) {
+            return None;
+        }
+        self.core.cluster.peers.call::<GetProbeReport>(node, &()).await.ok()?.head
     }
 }

@@ -110,12 +110,16 @@ async fn a_node_without_access_leaves_its_uploads_and_reads_to_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_empty_server_does_not_take_over_during_an_outage_of_the_bucket() {
-    for wrong in [N1, N2] {
+async fn an_empty_or_outdated_server_does_not_take_over_during_an_outage_of_the_bucket() {
+    for (wrong, is_copy) in [(N1, false), (N2, false), (N1, true), (N2, true)] {
         let mut fleet = Fleet::with_bucket(&[N2]).await;
         let mut blobs = fleet.add_durable_blobs(N1, 2).await;
         fleet.until_uploaded(&blobs).await;
         let real = std::mem::take(&mut fleet.bucket);
+        fleet.bucket.objects().extend(real.objects().clone().into_iter().filter(|_| is_copy));
+        fleet.advance_clock(Duration::from_secs(1));
+        blobs.extend(fleet.add_durable_blobs(N1, 1).await);
+        fleet.until_uploaded(&blobs).await;
         real.fail_with(Some(BucketError::Unavailable("down".into())));
         fleet.node(wrong).host.tasks.begin_drain();
         fleet.restart(wrong).await;
@@ -152,4 +156,70 @@ async fn a_node_without_access_reports_damage_and_reads_while_the_bucket_is_turn
     for blob in &blobs[4..] {
         assert_eq!(fleet.read(N2, blob).await, Ok(*blob));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_objects_are_replaced_whichever_node_or_region_has_lost_its_access() {
+    for (region, refused) in [("r", N1), ("r", N2), (FAR_REGION, N1), (FAR_REGION, N2)] {
+        let mut fleet = Fleet::with_bucket(&[]).await;
+        fleet.join_in(region, N2).await;
+        fleet.wait_until_settled().await;
+        let (working, mut blobs) = (if refused == N1 { N2 } else { N1 }, Vec::new());
+        for count in [1, 4, 1] {
+            fleet.advance_clock(Duration::from_secs(1));
+            blobs.extend(fleet.add_durable_blobs(working, count).await);
+            fleet.until_uploaded(&blobs).await;
+        }
+        sleep(Duration::from_secs(60)).await;
+        let real = std::mem::take(&mut fleet.bucket);
+        fleet.bucket.fail_with(Some(BucketError::Denied("the key is unknown".into())));
+        fleet.node(refused).host.tasks.begin_drain();
+        blobs[..5].iter().for_each(|blob| drop(real.objects().remove(&fleet.object_name(blob))));
+        fleet.restart(refused).await;
+        let is_replaced = |blob| real.objects().contains_key(&fleet.object_name(blob));
+        fleet.wait_until(&format!("{refused} in {region} is passed over"), || blobs.iter().all(is_replaced)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_nodes_at_a_replica_yield_even_if_they_are_the_oldest() {
+    let mut fleet = Fleet::with_bucket(&[N2, N3]).await;
+    let mut blobs = fleet.add_durable_blobs(N1, 2).await;
+    fleet.until_uploaded(&blobs).await;
+    let original = std::mem::take(&mut fleet.bucket);
+    let (from, to, mut copied) = (original.clone(), fleet.bucket.clone(), std::collections::BTreeMap::new());
+    tokio::spawn(async move {
+        loop {
+            let now = from.objects().clone();
+            to.objects().extend(now.clone().into_iter().filter(|(name, bytes)| copied.get(name) != Some(bytes)));
+            copied = now;
+            sleep(Duration::from_millis(500)).await;
+        }
+    });
+    for node in [N2, N1] {
+        fleet.node(node).host.tasks.begin_drain();
+    }
+    for node in [N2, N1] {
+        fleet.restart(node).await;
+    }
+    sleep(Duration::from_secs(300)).await;
+    blobs.extend(fleet.add_durable_blobs(N1, 4).await);
+    fleet.until_uploaded(&blobs).await;
+    assert_eq!((fleet.users(), fleet.error(N3)), (vec![N3], String::new()));
+    assert!([N1, N2].iter().all(|node| fleet.error(*node).contains("another bucket than node 'n3'")));
+    assert!(blobs.iter().all(|blob| original.objects().contains_key(&fleet.object_name(blob))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_the_url_tries_the_bucket_while_its_only_user_is_silent() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    fleet.bucket_url = None;
+    fleet.join(N2).await;
+    fleet.wait_until_settled().await;
+    let blobs = fleet.add_durable_blobs(N1, 1).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    fleet.suspect(&[N1]);
+    fleet.kill(N1);
+    assert_eq!(fleet.read(N2, &blobs[0]).await, Ok(blobs[0]));
 }

@@ -30,6 +30,9 @@ impl FillTask<'_> {
             {
                 if error.is_mismatch() {
                     self.core.doubt_object(&fill.digest);
+                } else if matches!(reason, Interruption::Failed(_)) && self.core.talks_to_bucket() {
+                    // A server that notices a rotten part cuts the response there.
+                    self.core.ask_for_check(&fill.digest);
                 }
                 self.bucket_failure = Some(error.clone());
             }

@@ -1,0 +1,93 @@
+//! Tests objects that have rotted on a server that notices it. MinIO never delivers wrong bytes: it refuses the read
+//! or cuts it, while the object's other parts stay readable.
+
+use std::collections::BTreeMap;
+
+use flotilla_runtime::{BoxFuture, Bucket, ByteStream, ListedObject, MemoryBucket, ObjectContent, StreamError};
+use futures_util::stream::{self, BoxStream};
+
+use super::*;
+
+/// A bucket whose objects can be read only behind their rotten byte.
+struct Rotten {
+    bucket: MemoryBucket,
+    offsets: BTreeMap<String, u64>,
+}
+
+impl Bucket for Rotten {
+    fn get<'a>(&'a self, name: &'a str, from: u64) -> BoxFuture<'a, Result<ObjectContent, BucketError>> {
+        Box::pin(async move {
+            let (content, error) = (self.bucket.get(name, from).await?, BucketError::Unavailable("rotten".into()));
+            match self.offsets.get(name).and_then(|offset| offset.checked_sub(from)) {
+                None => Ok(content),
+                Some(0) => Err(error),
+                Some(len) => {
+                    let start = self.bucket.objects()[name].slice(from as usize..(from + len) as usize);
+                    let body = ByteStream::new(stream::iter([Ok(start), Err(StreamError(error.into()))]));
+                    Ok(ObjectContent { body, ..content })
+                }
+            }
+        })
+    }
+
+    fn put<'a>(&'a self, name: &'a str, len: u64, body: ByteStream) -> BoxFuture<'a, Result<(), BucketError>> {
+        self.bucket.put(name, len, body)
+    }
+
+    fn list_prefix(&self, prefix: &str) -> BoxStream<'static, Result<ListedObject, BucketError>> {
+        self.bucket.list_prefix(prefix)
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), BucketError>> {
+        self.bucket.delete(name)
+    }
+
+    fn abort_uploads(&self, idle: Duration) -> BoxFuture<'_, Result<u64, BucketError>> {
+        self.bucket.abort_uploads(idle)
+    }
+}
+
+/// Returns a node with `count` uploaded blobs, and the one whose object has rotted at `offset`.
+async fn with_rotten_object(count: u64, offset: u64) -> (Fleet, Digest) {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let blobs = fleet.add_durable_blobs(N1, count).await;
+    fleet.until_uploaded(&blobs).await;
+    let offsets = [(fleet.object_name(&blobs[0]), offset)].into();
+    fleet.server = Some(Arc::new(Rotten { bucket: fleet.bucket.clone(), offsets }));
+    fleet.node(N1).host.tasks.begin_drain();
+    fleet.restart(N1).await;
+    sleep(Duration::from_secs(10)).await;
+    (fleet, blobs[0])
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_scrub_replaces_an_object_that_the_bucket_cannot_deliver_whole() {
+    for (count, offset) in [(1, 0), (1, LEN / 2), (2, LEN - 1)] {
+        let (fleet, blob) = with_rotten_object(count, offset).await;
+        let rotten = fleet.object_name(&blob);
+        let scrub = Scrub::start(fleet.node(N1).job.clone(), "/scrub.json".into()).await;
+        fleet.wait_until("the object is replaced", || fleet.object_name(&blob) != rotten).await;
+        fleet.remove_from_disks(&[blob]).await;
+        assert_eq!((fleet.read(N1, &blob).await, scrub.report().skipped), (Ok(blob), 0));
+        assert_eq!(fleet.node(N1).transfer.bucket_report().unwrap().error, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_pull_makes_the_next_push_upload_the_blob_and_holds_up_no_other() {
+    for offset in [0, LEN / 2] {
+        let (mut fleet, blob) = with_rotten_object(2, offset).await;
+        fleet.remove_from_disks(&[blob]).await;
+        assert!(fleet.read(N1, &blob).await.is_err());
+        sleep(Duration::from_secs(100)).await;
+        assert!(fleet.view().is_in_bucket(&blob), "throttling looks the same, and ends");
+        fleet.wait_until("the damage is recorded", || !fleet.view().is_in_bucket(&blob)).await;
+        let found = fleet.node(N1).transfer.availability(&[blob], Availability::Readable).await;
+        assert_eq!(found, [Availability::Unreadable]);
+        let later = fleet.add_durable_blobs(N1, 1).await;
+        fleet.until_uploaded(&later).await;
+        sleep(Duration::from_secs(60)).await;
+        let report = fleet.node(N1).transfer.bucket_report().unwrap();
+        assert_eq!((report.damaged, report.error), (1, None), "one object must not count as an outage");
+    }
+}
