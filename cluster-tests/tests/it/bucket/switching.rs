@@ -28,7 +28,7 @@ fn the_bucket_takes_existing_blobs_and_gives_them_all_back() {
     cluster.kill(0);
     reconfigure(&cluster, 0, off, &on);
     cluster.restart(0);
-    let has_warning = |cluster: &Cluster| cluster.node(1).run(&["status"]).contains("only node 'n1' has bucket.url");
+    let has_warning = |cluster: &Cluster| cluster.node(0).run(&["status"]).contains("only node 'n1' has bucket.url");
     wait_for("the warning about the unfinished rollout", WAIT_TIMEOUT, || has_warning(&cluster));
     restart_all(&mut cluster, |cluster, node| {
         if node > 0 {
