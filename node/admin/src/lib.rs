@@ -17,7 +17,7 @@ pub use admin::Admin;
 pub use authorities::{Authorities, NodeCredentials};
 pub use backups::{
     BackupBlob, Backups, NewBackup,
-    scheduled::{BackupList, BackupLister, StoredBackup},
+    scheduled::{BackupList, BackupLister, StoredBackup, expected_backup_time},
 };
 pub use cluster::{
     Account, AuthorityRotation, BacklogSource, BackupStatus, BucketOverview, CacheReport, Caches, ChangeKeys,

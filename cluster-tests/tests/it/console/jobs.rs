@@ -46,7 +46,16 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
     fs::remove_dir_all(&to).unwrap();
     fs::rename(&volume, &to).unwrap();
     assert!(cluster.node(0).run(&["status"]).contains("although one was made there"));
+    assert!(backup(1, &["create", "--wait"]).status.success());
+    let subfolder = fs::read_dir(&to).unwrap().next().unwrap().unwrap().path();
+    for entry in fs::read_dir(subfolder).unwrap() {
+        let _is_no_backup = fs::remove_file(entry.unwrap().path().join("state"));
+    }
+    assert!(cluster.node(0).run(&["status"]).contains("although one was made there"), "only the index is left");
     fs::remove_dir_all(&to).unwrap();
+    let back_up_elsewhere = || assert!(backup(0, &["create", "--to", volume.to_str().unwrap()]).status.success());
+    back_up_elsewhere();
+    assert!(cluster.node(0).run(&["status"]).contains("although one was made there"), "a command must hide no loss");
     fs::write(&to, "no folder").unwrap();
     for (line, reason) in [(&["create", "--wait"][..], "the backup failed"), (&["list"], "cannot list")] {
         let output = backup(1, line);
@@ -55,6 +64,11 @@ fn any_node_starts_and_lists_backups_and_reports_a_failure() {
             "{output:?}"
         );
     }
+
+    back_up_elsewhere();
+    assert!(cluster.node(0).run(&["status"]).contains("the last scheduled backup failed"));
+    fs::remove_file(&to).unwrap();
+    wait_for("a good scheduled backup", WAIT_TIMEOUT, || backup(1, &["create", "--wait"]).status.success());
 
     let reload = |node: usize, old: &str, new: &str| {
         let file = cluster.config_file(node);

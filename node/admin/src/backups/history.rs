@@ -12,7 +12,7 @@ use flotilla_registry::{
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::Op;
 
-use super::Backups;
+use super::{Backups, scheduled::is_in_subfolder};
 
 /// Maximum attempts to change the history while other nodes change it too.
 const MAX_ATTEMPTS: usize = 5;
@@ -59,7 +59,11 @@ impl Backups {
         self.change_history(|history, now| {
             history.turn.take_if(|turn| Some(turn.id) == turn_id);
             if let Some(good) = good.clone() {
+                // A backup to another place says nothing about the schedule's.
+                let is_elsewhere = history.schedule.as_ref().is_some_and(|it| !is_in_subfolder(&good, it));
+                let failure = history.last_failure.clone().filter(|_| is_elsewhere);
                 history.record_good(good, now);
+                history.last_failure = history.last_failure.take().or(failure);
             }
         })
         .await

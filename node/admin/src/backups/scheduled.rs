@@ -65,6 +65,19 @@ impl Serve<GetBackupList> for Backups {
     }
 }
 
+/// Returns whether `good` went to the cluster's subfolder at the schedule's destination.
+pub(super) fn is_in_subfolder(good: &GoodBackup, schedule: &BackupSchedule) -> bool {
+    good.destination.starts_with(&format!("{}/cluster-", schedule.destination.trim_end_matches('/')))
+}
+
+/// Returns a time from which the schedule's destination must have a good backup, if it must have one.
+pub fn expected_backup_time(history: &BackupHistory) -> Option<Timestamp> {
+    let (schedule, good) = history.schedule.as_ref().zip(history.last_good.as_ref())?;
+    // A command's backup has replaced the record, but the end of a scheduled one has set the time of the next.
+    let has_succeeded = schedule.next_at > schedule.since && history.last_failure.is_none();
+    if is_in_subfolder(good, schedule) { Some(good.taken_at) } else { has_succeeded.then_some(Timestamp(0)) }
+}
+
 impl Backups {
     pub fn set_lister(&self, lister: BackupLister) {
         self.lister.get_or_init(|| lister);
@@ -105,12 +118,12 @@ impl Backups {
     /// Returns why the recorded backup cannot be found. Unless `is_fresh` is set, the answer may be a minute old.
     pub async fn missing(&self, permit: Permit<'_>, is_fresh: bool) -> Option<String> {
         let history = self.history(permit);
-        let (schedule, taken_at) = (history.schedule?, history.last_good.as_ref()?.taken_at);
+        let (schedule, taken_at) = (history.schedule.as_ref()?, history.last_good.as_ref()?.taken_at);
         if let Some(verdict) = self.verdict.get(&taken_at).filter(|_| !is_fresh) {
             return verdict;
         }
-        let verdict = match timeout(CHECK_TIMEOUT, self.list_anywhere(&schedule)).await {
-            Ok(Ok(found)) => self.vanished(&schedule, history.last_good, &found),
+        let verdict = match timeout(CHECK_TIMEOUT, self.list_anywhere(schedule)).await {
+            Ok(Ok(found)) => self.vanished(&history, &found),
             Ok(Err(why)) => Some(why),
             Err(_) => Some(format!("the backups in {} could not be listed in time", schedule.destination)),
         };
@@ -124,20 +137,20 @@ impl Backups {
     /// Returns the reason why the schedule's node cannot list them, unless another node can. Also fails if they
     /// have vanished.
     pub async fn list(&self, permit: Permit<'_>, schedule: &BackupSchedule) -> Result<BackupList, String> {
-        let (last_good, found) = (self.history(permit).last_good, self.list_anywhere(schedule).await?);
-        match self.vanished(schedule, last_good, &found) {
+        let (history, found) = (self.history(permit), self.list_anywhere(schedule).await?);
+        match self.vanished(&history, &found) {
             Some(why) if found.count == 0 => Err(why),
             _ => Ok(found),
         }
     }
 
-    /// Says so if the last good backup went to the schedule's destination, and is not among those `found` there.
-    fn vanished(&self, schedule: &BackupSchedule, last_good: Option<GoodBackup>, found: &BackupList) -> Option<String> {
-        let subfolder = format!("{}/cluster-", schedule.destination.trim_end_matches('/'));
-        let is_listed = |taken_at| found.newest.iter().any(|backup| backup.is_good && backup.taken_at >= taken_at);
-        let good = last_good.filter(|good| good.destination.starts_with(&subfolder) && !is_listed(good.taken_at))?;
-        let (node, at) = (self.node_name(schedule.node), good.taken_at.to_rfc3339());
-        Some(format!("{node} finds no backup of {at} in {}, although one was made there", good.destination))
+    /// Says so if the schedule's last good backup is not among those `found` at its destination.
+    fn vanished(&self, history: &BackupHistory, found: &BackupList) -> Option<String> {
+        let schedule = history.schedule.as_ref().filter(|schedule| schedule.destination == found.destination)?;
+        let since = expected_backup_time(history)?;
+        let is_listed = found.newest.iter().any(|backup| backup.is_good && backup.taken_at >= since);
+        let (node, to) = (self.node_name(schedule.node), &schedule.destination);
+        (!is_listed).then(|| format!("{node} finds no current backup in {to}, although one was made there"))
     }
 
     async fn list_anywhere(&self, schedule: &BackupSchedule) -> Result<BackupList, String> {

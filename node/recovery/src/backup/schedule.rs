@@ -10,7 +10,7 @@ mod plan;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use flotilla_admin::Backups;
+use flotilla_admin::{Backups, expected_backup_time};
 use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_cli::{Client, Progress};
 use flotilla_consensus::Consensus;
@@ -254,10 +254,8 @@ async fn back_up(
     blocking.run(run).await
 }
 
-fn has_backed_up_to(parts: &ScheduleParts, destination: &str) -> bool {
-    let view = parts.consensus.view().load();
-    let last_good = view.documents.only::<BackupHistory>().and_then(|history| history.last_good.as_ref());
-    last_good.is_some_and(|good| good.destination == destination)
+fn has_backed_up_before(parts: &ScheduleParts) -> bool {
+    parts.consensus.view().load().documents.only::<BackupHistory>().and_then(expected_backup_time).is_some()
 }
 
 /// Records a backup's result, ends its turn, and sets the time of the next one.
@@ -277,7 +275,7 @@ async fn record(
                 report.problem().map(|text| text.replace("give --passphrase-file", "set backup.passphrase_file"));
             // A schedule runs unattended, and the operator may not have the passphrase in this node's file.
             let is_good = report.is_good() && !report.has_later_passphrase;
-            let vanished = (report.is_first && has_backed_up_to(parts, &good.destination)).then(|| {
+            let vanished = (report.is_first && has_backed_up_before(parts)).then(|| {
                 format!(
                     "it was made, but the earlier backups are gone from {to}: check that its volume or bucket \
                      is the right one"

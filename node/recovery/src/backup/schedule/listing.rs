@@ -7,7 +7,9 @@ use flotilla_base::ClusterId;
 use tokio::{runtime::Handle, sync::Semaphore, time::timeout};
 
 use super::ScheduleParts;
-use crate::backup::{BackupError, choice, location::Location, order::EntryName, set::BackupSet, storage::Machine};
+use crate::backup::{
+    BackupError, choice, index::BackupEntry, location::Location, order::EntryName, set::BackupSet, storage::Machine,
+};
 
 /// Maximum number of backups in a list.
 const MAX_LISTED: usize = 1000;
@@ -38,7 +40,15 @@ pub(super) fn lister(parts: &ScheduleParts) -> BackupLister {
 }
 
 async fn list(machine: &Machine, to: &Location, cluster: ClusterId) -> Result<BackupList, BackupError> {
-    let set = BackupSet::read(&machine.open(to.join(&choice::subfolder(&cluster.to_string())))?).await?;
+    let mut set = BackupSet::read(&machine.open(to.join(&choice::subfolder(&cluster.to_string())))?).await?;
+    // The status vouches for the newest good backup, so its entry alone must not do.
+    if let Some(set) = &mut set
+        && let Some(at) = set.backups().iter().rposition(BackupEntry::is_good)
+        && set.storage.read(&set.backups()[at].state()).await?.is_none()
+        && !set.has_dropped(&set.backups()[at..=at]).await?
+    {
+        set.index.backups.remove(at);
+    }
     let all = set.as_ref().map(BackupSet::backups).unwrap_or_default();
     let newest = all.iter().rev().take(MAX_LISTED).map(|backup| StoredBackup {
         entry: EntryName::of(backup, all).to_string(),
