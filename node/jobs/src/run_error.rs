@@ -24,7 +24,7 @@ pub(crate) enum RunError {
     #[error("it reaches another bucket than node '{0}' under the same URL; check its endpoint and its credentials")]
     ForeignBucket(String),
     #[error(
-        "it finds none of the cluster's objects, and node '{0}' has yet to confirm their loss; check its endpoint, \
+        "it misses objects of the cluster, and node '{0}' has yet to confirm their loss; check its endpoint, \
          and remove the nodes that are gone for good"
     )]
     UnconfirmedLoss(String),

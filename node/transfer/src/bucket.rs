@@ -83,7 +83,7 @@ pub(crate) struct BucketClient {
     last_probe: LastProbe,
     /// The object that the bucket has last failed to deliver, until a check can read it or finds it damaged.
     undelivered: Mutex<Option<(Digest, ObjectId)>>,
-    /// The other regions whose nodes cannot use the bucket, although this node can.
+    /// The regions whose nodes cannot use the bucket, although another one can.
     passed_over: Mutex<BTreeSet<String>>,
 }
 
@@ -267,7 +267,8 @@ impl Core {
     pub(crate) async fn open_object(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
         let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
         let mut own_error = None;
-        if self.talks_to_bucket() || self.is_left_to_itself(digest) {
+        let is_passed_over = self.is_passed_over(&self.cluster.view.load(), self.cluster.node);
+        if self.talks_to_bucket() && !is_passed_over || self.is_left_to_itself(digest) {
             match self.open_object_directly(digest, from).await {
                 // While the blobs return, every node tries the bucket, even one that has never had access.
                 Err(error) if !self.cluster.view.load().is_bucket_on() => own_error = Some(error),

@@ -20,16 +20,13 @@ use crate::run_error::RunError;
 const REGION_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 impl BucketJob {
-    /// Takes the uploads, the repairs and the sweep from regions that keep failing while this node has access. Such a
-    /// region remains a user of the bucket, because its disks could not hold all blobs.
-    pub(super) async fn watch_other_regions(&self) {
+    /// Takes the uploads, the reads and the sweep from a region that keeps failing while another has access. It remains
+    /// a user of the bucket, because its disks could not hold all blobs.
+    pub(super) async fn watch_regions(&self) {
         let (transfer, mut failed_before) = (&self.replicas.transfer, BTreeSet::new());
         loop {
             sleep(REGION_CHECK_INTERVAL).await;
-            let failing = match transfer.bucket_standing().has_access() {
-                true => transfer.regions_without_bucket_access().await,
-                false => BTreeSet::new(),
-            };
+            let failing = transfer.regions_without_bucket_access().await;
             transfer.pass_over_regions(&failing & &failed_before);
             failed_before = failing;
         }

@@ -160,19 +160,20 @@ impl Transfer {
         BucketStanding::Unknown
     }
 
-    /// Returns the other regions that cannot use the bucket. One node speaks for each, because a node that fails alone
-    /// leaves the bucket to its neighbours.
+    /// Returns the regions that cannot use the bucket, if another one can. One node speaks for each, because a node
+    /// that fails alone leaves the bucket to its neighbours.
     pub async fn regions_without_bucket_access(&self) -> BTreeSet<String> {
         let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
         let users = self.core.bucket_users(&view, &Digest::Sha256([0; 32])).into_iter().rev();
         let others = users.filter(|node| !cluster.is_in_region(*node));
         let speakers: BTreeMap<_, _> =
             others.filter_map(|node| Some((view.cluster.get(node)?.record.region.clone(), node))).collect();
+        let own = (cluster.region(&view.cluster.map).to_owned(), self.bucket_standing());
         drop(view);
         let answers = join_all(speakers.values().map(|node| self.probe_report_of(*node))).await;
-        let failing =
-            speakers.into_keys().zip(answers).filter(|(_, answer)| answer.is_some_and(|it| !it.standing.has_access()));
-        failing.map(|(region, _)| region).collect()
+        let known = speakers.into_keys().zip(answers).filter_map(|(region, answer)| Some((region, answer?.standing)));
+        let (working, failing): (Vec<_>, Vec<_>) = known.chain([own]).partition(|(_, standing)| standing.has_access());
+        failing.into_iter().filter(|_| !working.is_empty()).map(|(region, _)| region).collect()
     }
 
     /// Makes the nodes of `regions` the last choice for uploads, sweeps and reads.

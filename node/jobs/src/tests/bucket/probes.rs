@@ -178,6 +178,8 @@ async fn missing_objects_are_replaced_whichever_node_or_region_has_lost_its_acce
         fleet.restart(refused).await;
         let is_replaced = |blob| real.objects().contains_key(&fleet.object_name(blob));
         fleet.wait_until(&format!("{refused} in {region} is passed over"), || blobs.iter().all(is_replaced)).await;
+        fleet.remove_from_disks(&blobs).await;
+        assert_eq!(fleet.read(refused, &blobs[0]).await, Ok(blobs[0]));
     }
 }
 
