@@ -121,12 +121,17 @@ impl World {
         }
     }
 
-    /// Ends all faults, and restarts the nodes that have not read the configuration.
+    /// Ends all faults, restarts the nodes that have not read the configuration, and completes the joins.
     pub(super) async fn heal_with_bucket(&mut self) {
         self.setup().server.state().weather = Weather::default();
         self.heal().await;
         for node in self.outdated.clone() {
             self.restart(node).await;
+        }
+        // A fault may have swallowed a join, which a real node repeats. Its roster entry would hold every object back.
+        let Some(view) = self.newest_view() else { return };
+        for node in self.running_nodes().map(|node| node.id).filter(|node| view.cluster.get(*node).is_none()) {
+            self.must_propose(node, Op::PutNode(Box::new(self.env.layout.record(node.0)))).await;
         }
     }
 }
