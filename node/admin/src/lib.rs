@@ -17,7 +17,7 @@ pub use admin::Admin;
 pub use authorities::{Authorities, NodeCredentials};
 pub use backups::{
     BackupBlob, Backups, NewBackup,
-    scheduled::{BackupList, BackupLister, StoredBackup, expected_backup_time},
+    scheduled::{BackupList, BackupLister, StoredBackup, time_of_promised_backup},
 };
 pub use cluster::{
     Account, AuthorityRotation, BacklogSource, BackupStatus, BucketOverview, CacheReport, Caches, ChangeKeys,

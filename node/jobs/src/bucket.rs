@@ -135,7 +135,7 @@ impl BucketJob {
                     ended = Box::pin(running.run_counts()) => ended,
                     ended = Box::pin(running.run_uploads()) => ended,
                     () = Box::pin(running.run_sweeps()) => None,
-                    () = Box::pin(running.watch_regions()) => None,
+                    () = Box::pin(running.replicas.transfer.watch_bucket_regions()) => None,
                 }
             };
             running.replicas.host.tasks.drain().unless_begun(work).await;

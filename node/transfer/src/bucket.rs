@@ -6,6 +6,7 @@ pub(crate) mod landmarks;
 pub(crate) mod needs;
 mod objects;
 pub(crate) mod presence;
+mod regions;
 pub(crate) mod standing;
 mod strays;
 
@@ -228,10 +229,6 @@ impl Core {
         users
     }
 
-    fn is_passed_over(&self, view: &View, node: NodeId) -> bool {
-        view.cluster.get(node).is_some_and(|known| self.bucket.passed_over.lock().contains(&known.record.region))
-    }
-
     /// Returns the blob's length and its object, even a damaged one.
     pub(crate) fn object_of(&self, digest: &Digest) -> Option<(ByteLen, BucketObject)> {
         let view = self.cluster.view.load();
@@ -268,7 +265,7 @@ impl Core {
         let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
         let mut own_error = None;
         let is_passed_over = self.is_passed_over(&self.cluster.view.load(), self.cluster.node);
-        if self.talks_to_bucket() && !is_passed_over || self.is_left_to_itself(digest) {
+        if self.talks_to_bucket() && !is_passed_over || self.has_no_node_to_read_through(digest) {
             match self.open_object_directly(digest, from).await {
                 // While the blobs return, every node tries the bucket, even one that has never had access.
                 Err(error) if !self.cluster.view.load().is_bucket_on() => own_error = Some(error),
@@ -286,7 +283,7 @@ impl Core {
     /// Returns whether no node is left to read through. This node may have access all the same.
     ///
     /// A region that evicts on the strength of the bucket cannot wait until the silent nodes count as lost.
-    fn is_left_to_itself(&self, digest: &Digest) -> bool {
+    fn has_no_node_to_read_through(&self, digest: &Digest) -> bool {
         let view = self.cluster.view.load();
         let map = &view.cluster.map;
         !view.cluster.present().any(|node| view.talks_to_bucket(node.id()))

@@ -71,7 +71,7 @@ pub(super) fn is_in_subfolder(good: &GoodBackup, schedule: &BackupSchedule) -> b
 }
 
 /// Returns a time from which the schedule's destination must have a good backup, if it must have one.
-pub fn expected_backup_time(history: &BackupHistory) -> Option<Timestamp> {
+pub fn time_of_promised_backup(history: &BackupHistory) -> Option<Timestamp> {
     let (schedule, good) = history.schedule.as_ref().zip(history.last_good.as_ref())?;
     // A command's backup has replaced the record, but the end of a scheduled one has set the time of the next.
     let has_succeeded = schedule.next_at > schedule.since && history.last_failure.is_none();
@@ -147,7 +147,7 @@ impl Backups {
     /// Says so if the schedule's last good backup is not among those `found` at its destination.
     fn vanished(&self, history: &BackupHistory, found: &BackupList) -> Option<String> {
         let schedule = history.schedule.as_ref().filter(|schedule| schedule.destination == found.destination)?;
-        let since = expected_backup_time(history)?;
+        let since = time_of_promised_backup(history)?;
         let is_listed = found.newest.iter().any(|backup| backup.is_good && backup.taken_at >= since);
         let (node, to) = (self.node_name(schedule.node), &schedule.destination);
         (!is_listed).then(|| format!("{node} finds no current backup in {to}, although one was made there"))

@@ -1,7 +1,7 @@
 //! Checks that this node reaches the cluster's bucket, and that the bucket still has its objects. See
 //! `docs/design/bucket.md#one-bucket`.
 
-use std::{cmp::Ordering, collections::BTreeSet, time::Duration};
+use std::cmp::Ordering;
 
 use flotilla_base::NodeId;
 use flotilla_state::View;
@@ -16,22 +16,7 @@ use super::{
 };
 use crate::run_error::RunError;
 
-/// The time between two questions to the other regions. It outlasts their next probe after an outage.
-const REGION_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-
 impl BucketJob {
-    /// Takes the uploads, the reads and the sweep from a region that keeps failing while another has access. It remains
-    /// a user of the bucket, because its disks could not hold all blobs.
-    pub(super) async fn watch_regions(&self) {
-        let (transfer, mut failed_before) = (&self.replicas.transfer, BTreeSet::new());
-        loop {
-            sleep(REGION_CHECK_INTERVAL).await;
-            let failing = transfer.regions_without_bucket_access().await;
-            transfer.pass_over_regions(&failing & &failed_before);
-            failed_before = failing;
-        }
-    }
-
     pub(super) async fn run_probes(&self) -> Option<()> {
         let (mut views, transfer) = (self.replicas.view.clone(), &self.replicas.transfer);
         let number = transfer.roster_number();

@@ -10,7 +10,7 @@ mod plan;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use flotilla_admin::{Backups, expected_backup_time};
+use flotilla_admin::{Backups, time_of_promised_backup};
 use flotilla_base::{NodeId, Timestamp, causes};
 use flotilla_cli::{Client, Progress};
 use flotilla_consensus::Consensus;
@@ -255,7 +255,7 @@ async fn back_up(
 }
 
 fn has_backed_up_before(parts: &ScheduleParts) -> bool {
-    parts.consensus.view().load().documents.only::<BackupHistory>().and_then(expected_backup_time).is_some()
+    parts.consensus.view().load().documents.only::<BackupHistory>().and_then(time_of_promised_backup).is_some()
 }
 
 /// Records a backup's result, ends its turn, and sets the time of the next one.

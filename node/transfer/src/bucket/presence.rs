@@ -80,7 +80,7 @@ impl Core {
     async fn is_object_present(&self, digest: &Digest) -> bool {
         let recorded = self.object_of(digest).filter(|_| self.cluster.view.load().is_in_bucket(digest));
         let Some((len, object)) = recorded else { return false };
-        if !self.talks_to_bucket() && !self.is_left_to_itself(digest) {
+        if !self.talks_to_bucket() && !self.has_no_node_to_read_through(digest) {
             let forwarded = self.forward_read(digest, len.0.saturating_sub(1)).await;
             if let Err(error) = &forwarded {
                 tracing::debug!(%digest, error = causes(error), "no other node has found the object of a blob");

@@ -1,7 +1,6 @@
 //! The result of this node's last probe of the bucket, on which the eviction of durable blobs depends.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -13,7 +12,6 @@ use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::ByteStream;
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, watch},
@@ -158,27 +156,6 @@ impl Transfer {
             }
         }
         BucketStanding::Unknown
-    }
-
-    /// Returns the regions that cannot use the bucket, if another one can. One node speaks for each, because a node
-    /// that fails alone leaves the bucket to its neighbours.
-    pub async fn regions_without_bucket_access(&self) -> BTreeSet<String> {
-        let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
-        let users = self.core.bucket_users(&view, &Digest::Sha256([0; 32])).into_iter().rev();
-        let others = users.filter(|node| !cluster.is_in_region(*node));
-        let speakers: BTreeMap<_, _> =
-            others.filter_map(|node| Some((view.cluster.get(node)?.record.region.clone(), node))).collect();
-        let own = (cluster.region(&view.cluster.map).to_owned(), self.bucket_standing());
-        drop(view);
-        let answers = join_all(speakers.values().map(|node| self.probe_report_of(*node))).await;
-        let known = speakers.into_keys().zip(answers).filter_map(|(region, answer)| Some((region, answer?.standing)));
-        let (working, failing): (Vec<_>, Vec<_>) = known.chain([own]).partition(|(_, standing)| standing.has_access());
-        failing.into_iter().filter(|_| !working.is_empty()).map(|(region, _)| region).collect()
-    }
-
-    /// Makes the nodes of `regions` the last choice for uploads, sweeps and reads.
-    pub fn pass_over_regions(&self, regions: BTreeSet<String>) {
-        *self.core.bucket.passed_over.lock() = regions;
     }
 
     /// Returns the random number that distinguishes this process in its roster entry.
