@@ -11,6 +11,7 @@ mod metrics;
 mod probe;
 mod roster;
 mod sweep;
+mod unconfirmed;
 mod unneeded;
 mod uploads;
 mod verdict;
@@ -85,6 +86,7 @@ struct State {
     /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
     /// take new objects for orphans.
     keep_list: Option<(String, String)>,
+    doubt: unconfirmed::Doubt,
     /// The grace periods that the last sweep could not write. Without them, a full bucket would never get room.
     unsaved: Option<unneeded::Unneeded>,
 }

@@ -62,8 +62,11 @@ impl BucketJob {
         };
         let standing = match &outcome {
             Ok(standing) => *standing,
-            Err(RunError::ForeignBucket(_) | RunError::UnconfirmedLoss(_)) => BucketStanding::Foreign,
+            Err(RunError::ForeignBucket(_) | RunError::UnconfirmedLoss(_) | RunError::NotCaughtUp) => {
+                BucketStanding::Foreign
+            }
             Err(RunError::ObjectsMissing) => BucketStanding::Incomplete,
+            Err(RunError::UnconfirmedBucket { .. }) => BucketStanding::Unconfirmed,
             Err(_) => BucketStanding::Unknown,
         };
         if standing == BucketStanding::Foreign {
@@ -81,7 +84,9 @@ impl BucketJob {
         }
         self.record(Activity::Probe, &outcome);
         transfer.set_bucket_standing(standing);
-        if standing == BucketStanding::Incomplete && self.is_sweeper(view) && self.group.barrier().await {
+        let lacks_objects =
+            matches!(outcome, Err(RunError::ObjectsMissing | RunError::UnconfirmedBucket { lacks_objects: true, .. }));
+        if lacks_objects && self.is_sweeper(view) && self.group.barrier().await {
             // The next probe tries again.
             let _may_fail = self.record_missing_objects().await;
         }
@@ -97,6 +102,7 @@ impl BucketJob {
         let mut sighting = transfer.find_landmarks(&landmarks).await?;
         // Returning the blobs to the disks needs no right to write.
         if view.is_bucket_on() && sighting.number != Some(number) {
+            self.note_first_sighting(&landmarks, sighting, lists.contains(&own));
             match bucket.put_bytes(&landmarks.entry, format!("{number}\n").into()).await {
                 Ok(()) => sighting.number = Some(number),
                 // A full bucket refuses writes until a sweep has run, so an earlier process's entry must do.
@@ -112,6 +118,8 @@ impl BucketJob {
         if let Some(other) = differs_from {
             return Err(RunError::ForeignBucket(other));
         }
+        let mark = if view.is_bucket_on() { self.find_mark(view, &landmarks.entry).await? } else { None };
+        let mark = mark.map(|name| format!("{}/{name}", url.trim_end_matches('/')));
         if !lists.remove(&own) {
             keep_lists::write(&*bucket, &own, inherited_objects(view).await?).await?;
         }
@@ -121,7 +129,11 @@ impl BucketJob {
         let lists = lists.into_iter().filter(|name| name.starts_with(keep_lists::CLUSTER_PREFIX)).collect();
         self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
         self.has_queued.notify_one();
-        if sighting.is_missing.contains(&true) { Err(RunError::ObjectsMissing) } else { Ok(()) }
+        match (mark, sighting.is_missing.contains(&true)) {
+            (Some(mark), lacks_objects) => Err(RunError::UnconfirmedBucket { mark, lacks_objects }),
+            (None, true) => Err(RunError::ObjectsMissing),
+            (None, false) => Ok(()),
+        }
     }
 
     /// Returns the name of a node that reaches the cluster's bucket, if this node reaches another. An earlier result

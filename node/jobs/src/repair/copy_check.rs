@@ -197,7 +197,7 @@ impl Replicas {
                 .map(|it| it.0.digest)
         };
         let last_copies = Vec::from_iter(with_copies(1));
-        let present = self.transfer.are_objects_present(&last_copies, OBJECT_PATIENCE).await;
+        let present = self.transfer.can_objects_replace_copies(&last_copies, OBJECT_PATIENCE).await;
         let delivered = last_copies.into_iter().zip(present).filter(|(_, is_present)| *is_present).map(|it| it.0);
         let is_trusted = self.transfer.bucket_standing() == BucketStanding::Trusted;
         delivered.chain(with_copies(0).filter(|_| is_trusted)).collect()

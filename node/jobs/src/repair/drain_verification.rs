@@ -92,7 +92,7 @@ impl Replicas {
         let held =
             Vec::from_iter(cached.into_iter().zip(holders).filter(|(_, holders)| is_unknown || !holders.is_empty()));
         let digests = Vec::from_iter(held.iter().map(|(missing, _)| missing.digest));
-        let present = self.transfer.are_objects_present(&digests, OBJECT_PATIENCE).await;
+        let present = self.transfer.can_objects_replace_copies(&digests, OBJECT_PATIENCE).await;
         for ((missing, _), is_present) in held.into_iter().zip(present) {
             missing.is_durable = !is_present;
         }

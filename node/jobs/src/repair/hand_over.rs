@@ -84,7 +84,7 @@ impl Replicas {
                     lens.push(len);
                 }
             }
-            let objects = self.transfer.are_objects_present(&held, OBJECT_PATIENCE).await;
+            let objects = self.transfer.can_objects_replace_copies(&held, OBJECT_PATIENCE).await;
             for ((digest, len), has_object) in held.iter().zip(&lens).zip(objects) {
                 if !has_object && !self.is_dispensable(region, digest, *len, &mut given_up).await? {
                     tracing::info!(%digest, "the drain waits: too few other nodes have an intact copy of a blob");

@@ -45,6 +45,14 @@ impl Transfer {
         present
     }
 
+    /// Like [`Transfer::are_objects_present`], for a caller that is about to give up the blobs' disk copies.
+    pub async fn can_objects_replace_copies(&self, digests: &[Digest], patience: Duration) -> Vec<bool> {
+        match self.bucket_standing() {
+            BucketStanding::Unconfirmed => vec![false; digests.len()],
+            _ => self.are_objects_present(digests, patience).await,
+        }
+    }
+
     /// Returns whether the bucket delivers the object of another blob than `failed`. Error codes cannot tell whether a
     /// fault concerns one object or all: MinIO reports rot with `SlowDownRead`, and S3 a disabled key with status 400.
     pub async fn delivers_other_object(&self, failed: &Digest) -> bool {

@@ -35,12 +35,14 @@ pub enum BucketStanding {
     /// The bucket lacks an object that the state counts on.
     Incomplete,
     Trusted,
+    /// The bucket may be another one, and the operator has yet to accept it.
+    Unconfirmed,
 }
 
 impl BucketStanding {
     /// Returns whether the node reaches the cluster's bucket, even if that has lost objects.
     pub fn has_access(self) -> bool {
-        matches!(self, Self::Trusted | Self::Incomplete)
+        matches!(self, Self::Trusted | Self::Incomplete | Self::Unconfirmed)
     }
 }
 
@@ -150,9 +152,10 @@ impl Transfer {
             if cluster.peers.call::<TrustsBucket>(node, &()).await.is_ok_and(|answer| answer.head) {
                 return BucketStanding::Trusted;
             }
-            if in_region && self.probe_report_of(node).await.is_some_and(|it| it.standing == BucketStanding::Incomplete)
-            {
-                return BucketStanding::Incomplete;
+            match self.probe_report_of(node).await.map(|report| report.standing) {
+                Some(BucketStanding::Incomplete) if in_region => return BucketStanding::Incomplete,
+                Some(BucketStanding::Unconfirmed) => return BucketStanding::Unconfirmed,
+                _ => {}
             }
         }
         BucketStanding::Unknown

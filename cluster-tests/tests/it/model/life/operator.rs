@@ -221,6 +221,11 @@ impl World<'_> {
         if status["warnings"].to_string().contains("`flotilla ca rotate` retires") {
             self.ask(asked, "ca rotate")?;
         }
+        let advised = list(&status["warnings"]).filter_map(|it| it.as_str()?.split_once("delete the file "));
+        for (storage, (_, advice)) in advised.filter_map(|advice| self.storage.as_ref().zip(Some(advice))) {
+            storage.delete(advice.split(' ').next().unwrap_or_default());
+            self.clients.count("warnings that ended with a deleted file");
+        }
         Ok(status)
     }
 

@@ -73,6 +73,14 @@ impl Storage {
         self.gateway.lead_to((!faults.contains(&Fault::BucketDown)).then_some(bucket));
     }
 
+    /// Deletes the file with this URL or path, if it still exists.
+    pub fn delete(&self, file: &str) {
+        match file.strip_prefix(&format!("s3://{}/", ObjectServer::BUCKET)) {
+            Some(key) => self.server.delete(key),
+            None => drop(std::fs::remove_file(file)),
+        }
+    }
+
     pub fn has_object(&self, blob: &Content) -> bool {
         !self.objects(blob).is_empty()
     }
@@ -112,7 +120,10 @@ impl World<'_> {
     }
 
     pub fn is_bucket_failing(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault, Fault::BucketDown | Fault::BucketDeleted))
+        self.faults.iter().any(|fault| match fault {
+            Fault::Misconfigured(nodes, Mistake::Server) => self.members.iter().all(|node| nodes.contains(node)),
+            fault => matches!(fault, Fault::BucketDown | Fault::BucketDeleted),
+        })
     }
 
     /// Turns encryption on, if a node has a majority. Every blob then gets a new object.

@@ -120,7 +120,7 @@ impl DisasterRecovery {
             let alone: &[NodeId] = if answering.contains(&node) { &[node] } else { &[] };
             let last = Vec::from_iter(blobs.iter().zip(holders).filter(|(_, holders)| holders == alone).map(|it| it.0));
             let objects = Vec::from_iter(last.iter().filter(|blob| blob.has_object).map(|blob| blob.digest));
-            let present = self.transfer.are_objects_present(&objects, OBJECT_TIME).await;
+            let present = self.transfer.can_objects_replace_copies(&objects, OBJECT_TIME).await;
             let delivered = BTreeSet::from_iter(objects.into_iter().zip(present).filter(|it| it.1).map(|it| it.0));
             for blob in last.into_iter().filter(|blob| !delivered.contains(&blob.digest)) {
                 *(if blob.is_pushed { &mut found.pushed } else { &mut found.cached }) += 1;

@@ -23,6 +23,10 @@ impl Fleet {
     }
 }
 
+fn accept(bucket: &MemoryBucket) {
+    bucket.objects().retain(|name, _| !name.starts_with("unconfirmed/"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_region_with_another_server_is_reported_and_keeps_its_own_copies() {
     for (earlier_blobs, is_copy) in [(0, false), (2, false), (2, true)] {
@@ -91,7 +95,41 @@ async fn no_node_evicts_a_copy_once_the_bucket_is_gone() {
     pause().await;
     assert_eq!(fleet.object_names().len(), 4, "an empty bucket must be filled again before the next sweep");
     pause().await;
+    assert_eq!(fleet.evict_all(N2).await, 0, "the empty bucket may be another one");
+    accept(&fleet.bucket);
+    pause().await;
     assert_eq!(fleet.evict_all(N2).await, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_endpoint_on_all_nodes_is_reported_and_takes_no_copy_from_the_disks() {
+    for is_copy in [false, true] {
+        let mut fleet = Fleet::with_bucket(&[N2]).await;
+        let (mut blobs, wrong) = (fleet.add_durable_blobs(N1, 2).await, MemoryBucket::default());
+        fleet.until_uploaded(&blobs).await;
+        wrong.objects().extend(fleet.bucket.objects().clone().into_iter().filter(|_| is_copy));
+        let right = fleet.bucket.clone();
+        for bucket in [wrong, right.clone()] {
+            fleet.advance_clock(Duration::from_secs(1));
+            blobs.extend(fleet.add_durable_blobs(N1, 1).await);
+            fleet.until_uploaded(&blobs).await;
+            fleet.bucket = bucket;
+            for node in [N1, N2] {
+                fleet.node(node).host.tasks.begin_drain();
+                fleet.restart(node).await;
+                fleet.advance_clock(Duration::from_secs(130));
+                sleep(Duration::from_secs(130)).await;
+            }
+            for node in [N1, N2] {
+                assert!(fleet.error(node).contains("delete the file s3://test/unconfirmed/"), "{}", fleet.error(node));
+                assert_eq!(fleet.evict_all(node).await, 0);
+                assert!(!fleet.node(node).transfer.can_objects_replace_copies(&blobs, HOUR).await.contains(&true));
+            }
+        }
+        assert!(blobs.iter().all(|blob| right.objects().contains_key(&fleet.object_name(blob))));
+        accept(&right);
+        fleet.wait_until("the bucket is accepted", || fleet.error(N1).is_empty() && fleet.error(N2).is_empty()).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,7 +47,9 @@ impl Chooser {
             self.steps.push(Step::End(absence));
             self.restore(false);
         } else {
-            let fault = Fault::Misconfigured(vec![node], mistake);
+            let is_everywhere = mistake == Mistake::Server && self.rng.chance(0.5);
+            let nodes = if is_everywhere { self.members.clone() } else { vec![node] };
+            let fault = Fault::Misconfigured(nodes, mistake);
             self.steps.extend([Step::Begin(fault.clone()), Step::AwaitReady, Step::ExpectWarning]);
             self.outlast_sweeps();
             self.steps.push(Step::End(fault));
