@@ -1,4 +1,4 @@
-//! Tests a node that reaches an empty bucket under the cluster's URL.
+//! Tests a node that finds the cluster's objects missing, as it does at a wrong endpoint.
 
 use cluster_tests::{
     Image,
@@ -8,7 +8,9 @@ use cluster_tests::{
 };
 use serde_json::json;
 
-use super::fixture::{APP, bucket_table, count_blobs, empty_disk, push_through, reconfigure, wait_until_stored};
+use super::fixture::{
+    APP, bucket_table, count_blobs, empty_disk, objects, push_through, reconfigure, wait_until_stored,
+};
 use crate::support::{common::WAIT_TIMEOUT, damage::start_accepting_pushes, runbook::promote_one_of};
 
 #[test]
@@ -58,4 +60,22 @@ fn a_removal_warns_of_blobs_whose_objects_the_bucket_does_not_deliver() {
     let remove = || cluster.aws(1).try_flotilla("RemoveNode", &json!({"node": "n1"})).ok();
     let warnings = wait_for_some("the removal", WAIT_TIMEOUT, remove)["warnings"].to_string();
     assert!(warnings.contains("'n1' may have the last copies of 2 pushed blobs"), "{warnings}");
+}
+
+#[test]
+fn a_survivor_counts_a_blob_as_missing_if_the_bucket_has_lost_it_unnoticed() {
+    let Some(server) = required(ObjectServer::minio(), "minio") else { return };
+    let builder = Builder::new(crate::FLOTILLA, 2).regions(&["home", "dr"]);
+    let (mut cluster, image) =
+        (start_accepting_pushes(builder.config(&bucket_table(&server))), Image::oci(4402, &[1000, 2000]));
+    push_through(&cluster, 0, APP, &image);
+    (0..2).for_each(|node| wait_until_stored(&cluster, node, count_blobs([&image])));
+    (0..2).for_each(|node| cluster.kill(node));
+    empty_disk(&cluster, 1);
+    server.delete(&objects(&server, &image.layers()[0])[0]);
+    cluster.restart(1);
+    wait_for("the survivor to count the loss", WAIT_TIMEOUT, || {
+        let status = cluster.aws(1).try_flotilla("GetRecoveryStatus", &json!({})).unwrap_or_default();
+        status["missingBlobs"] == 1 && status["bucketOnlyBlobs"] == 2
+    });
 }

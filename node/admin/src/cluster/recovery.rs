@@ -21,7 +21,7 @@ use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{Promotion, View};
 use flotilla_transfer::{Refetch, Transfer, uses_bucket};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub use self::promotion::{PromotionOptions, PromotionOutcome};
 use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports};
@@ -34,11 +34,12 @@ const LEADERLESS_BLOBS: u64 = 100_000;
 /// How long one call checks blobs. Proxies often give up after a minute.
 const SURVEY_TIME: Duration = Duration::from_secs(45);
 const SURVEY_FORMAT: u8 = 1;
-/// Number of missing blobs at which a call ends, because their digests are kept in memory.
-const MAX_MISSING_BLOBS: usize = 100_000;
+/// Number of blobs without a disk copy at which a call ends, because their digests are kept in memory.
+const MAX_BLOBS_ON_NO_DISK: usize = 100_000;
 /// Maximum number of objects that a region reads for the status. Each call draws a new sample.
 const MAX_SAMPLED_OBJECTS: usize = 64;
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(4);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum pages of links that are read to find the repositories of the missing blobs.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
@@ -167,6 +168,13 @@ impl Survey {
         hex::decode(text).ok().and_then(decode).ok_or_else(invalid)
     }
 
+    /// Takes blobs that were counted as being only in the bucket.
+    fn count_as_missing(&mut self, blobs: BTreeSet<Digest>) {
+        self.bucket_only -= blobs.len() as u64;
+        self.missing += blobs.len() as u64;
+        self.newly_missing.extend(blobs);
+    }
+
     fn add_under_replicated(&mut self, region: &str, len: ByteLen) {
         let (blobs, bytes) = self.under_replicated.entry(region.to_owned()).or_default();
         *blobs += 1;
@@ -279,7 +287,7 @@ impl DisasterRecovery {
             integrity.iter().filter(|node| is_in_region(node.id)).map(|node| node.report.as_ref().ok()?.verified_at);
         let bucket_blobs = survey.left_to_bucket.get(name).copied().unwrap_or_default();
         let reaches_bucket = bucket.is_some_and(|bucket| bucket.working.iter().copied().any(is_in_region));
-        let has_blobs = blobs_behind == 0 && (bucket_blobs == 0 || reaches_bucket);
+        let has_blobs = blobs_behind == 0 && survey.missing == 0 && (bucket_blobs == 0 || reaches_bucket);
         let is_checked =
             survey.is_complete && survey.counted.get(name).is_none_or(|nodes| nodes.is_subset(&survey.answering));
         Ok(RegionStatus {
@@ -322,6 +330,7 @@ impl DisasterRecovery {
         let keys = self.reports.key_access(nodes).await;
         survey.answering.retain(|node| !keys.unheard.contains(node));
         let (mut samples, refetch) = (BTreeMap::<&str, (u64, Vec<_>)>::new(), Refetch::default());
+        let mut bucket_only = BTreeSet::new();
         loop {
             let page = view.tables().blobs_page(survey.after.as_ref(), PAGE_SIZE)?;
             survey.after = page.last().map(|(digest, _)| *digest);
@@ -349,7 +358,7 @@ impl DisasterRecovery {
                 survey.blobs += 1;
                 let (len, has_object) = (record.size, view.bucket().and(record.intact_object()).is_some());
                 if holders.is_empty() && has_object {
-                    survey.bucket_only += 1;
+                    bucket_only.insert(*digest);
                 } else if holders.is_empty() {
                     survey.missing += 1;
                     survey.newly_missing.insert(*digest);
@@ -381,10 +390,12 @@ impl DisasterRecovery {
             }
             survey.is_complete = page.len() < PAGE_SIZE;
             let is_over = deadline.map_or(survey.blobs >= LEADERLESS_BLOBS, |deadline| Instant::now() >= deadline);
-            if survey.is_complete || is_over || survey.newly_missing.len() >= MAX_MISSING_BLOBS {
+            if survey.is_complete || is_over || survey.newly_missing.len() + bucket_only.len() >= MAX_BLOBS_ON_NO_DISK {
                 break;
             }
         }
+        // A loss is recorded late, and without a leader not at all. A listing is too slow to make for no reason.
+        let mut may_have_lost = deadline.is_none() || bucket.is_some_and(|bucket| !bucket.failures.is_empty());
         // Each region reads for itself, because its rights and its route to the bucket may differ.
         for (region, (_, sample)) in samples {
             let working = bucket.map_or(&[][..], |bucket| &bucket.working);
@@ -397,6 +408,16 @@ impl DisasterRecovery {
             let present = self.transfer.are_objects_present_for(*reader, &digests, OBJECT_TIMEOUT).await;
             for (len, _) in lens.into_iter().zip(present).filter(|(_, is_present)| !is_present) {
                 survey.add_under_replicated(region, len);
+                may_have_lost = true;
+            }
+        }
+        survey.bucket_only += bucket_only.len() as u64;
+        // This node's listing says nothing if it fails where others work.
+        let is_fit = bucket.is_some_and(|it| it.working.is_empty() || it.working.contains(&self.node.node));
+        if may_have_lost && is_fit {
+            match timeout(LISTING_TIMEOUT, self.transfer.blobs_without_objects(bucket_only)).await {
+                Ok(lost) => survey.count_as_missing(lost.unwrap_or_default()),
+                Err(_) => survey.is_complete &= deadline.is_some(),
             }
         }
         Ok(survey)

@@ -3,11 +3,12 @@
 //!
 //! Reading each whole object would double the traffic of a cache that turns over.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_base::{NodeId, causes};
 use flotilla_oci::Digest;
-use futures_util::future::join_all;
+use flotilla_state::{OBJECT_FOLDER, ObjectId};
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
 use tokio::time::timeout;
 
 use super::{forward::ReadObject, object_len, objects::cut, standing::BucketStanding};
@@ -18,6 +19,8 @@ const CONCURRENT_READS: usize = 16;
 /// Number of other objects that tell one object's fault from an outage, and of the blobs among which they are chosen.
 const CONTROLS: usize = 3;
 const SEARCHED_BLOBS: usize = 1_000;
+/// Maximum number of blobs whose objects are listed one by one, rather than with the whole bucket.
+const MAX_SINGLE_LISTINGS: usize = 1_000;
 /// How long work in the background waits for one object.
 pub const OBJECT_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -61,6 +64,28 @@ impl Transfer {
         let landmarks = self.bucket_report().and_then(|report| report.landmarks).into_iter().flatten().map(|it| it.0);
         let others = Vec::from_iter(landmarks.chain(first).filter(|digest| digest != failed).take(CONTROLS));
         self.are_objects_present(&others, OBJECT_PATIENCE).await.contains(&true)
+    }
+
+    /// Returns those of `blobs` of which the bucket lists no object at all, or `None` if this node cannot tell.
+    pub async fn blobs_without_objects(&self, mut blobs: BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
+        if !self.core.talks_to_bucket() || self.bucket_standing() == BucketStanding::Unknown {
+            return None;
+        }
+        let bucket = self.bucket().ok()?;
+        let folders = match blobs.len() {
+            ..=MAX_SINGLE_LISTINGS => Vec::from_iter(blobs.iter().map(ObjectId::folder)),
+            _ => vec![OBJECT_FOLDER.to_owned()],
+        };
+        let listings = Vec::from_iter(folders.iter().map(|folder| bucket.list(folder)));
+        let mut listing = stream::iter(listings).flatten_unordered(CONCURRENT_READS);
+        while !blobs.is_empty()
+            && let Some(listed) = listing.try_next().await.ok()?
+        {
+            if let Some((digest, _)) = ObjectId::parse(&listed.name) {
+                blobs.remove(&digest);
+            }
+        }
+        Some(blobs)
     }
 
     /// Like [`Transfer::are_objects_present`], with the access and the keys that `node` has. After the first batch with
