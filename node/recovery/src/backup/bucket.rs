@@ -154,11 +154,11 @@ impl BucketWriter {
     async fn read_copy_lists(&mut self) -> Result<Vec<u64>, BackupError> {
         let staying = self.keep.saturating_sub(1) as usize;
         let (mut ids, mut is_complete, mut kept) = (Vec::new(), true, None);
-        for (age, run) in self.set.backups().iter().rev().filter_map(|backup| backup.run).enumerate() {
+        for (age, backup) in self.set.backups().iter().rev().enumerate() {
             if age == staying {
                 kept = Some(is_complete.then(|| ids.clone()));
             }
-            let more = self.read_copy_list(run).await;
+            let more = self.read_copy_list(backup).await;
             is_complete &= more.is_some();
             ids.extend(more.into_iter().flatten());
             ids.sort_unstable();
@@ -169,9 +169,15 @@ impl BucketWriter {
     }
 
     /// Returns `None` for a damaged list. That must not stop the backups, and only prevents deleting copies.
-    async fn read_copy_list(&self, run: Run) -> Option<Vec<u64>> {
-        let read = keep_lists::read(&*self.bucket, &run.file(COPY_LIST)).await;
-        read.inspect_err(|error| tracing::warn!(%error, "failed to read which copies a backup needs")).ok()
+    async fn read_copy_list(&self, backup: &BackupEntry) -> Option<Vec<u64>> {
+        let name = backup.run?.file(COPY_LIST);
+        let error = match keep_lists::read(&*self.bucket, &name).await {
+            Ok(ids) if backup.copies_hash.as_ref().is_none_or(|hash| *hash == hash_of(&ids)) => return Some(ids),
+            Ok(_) => format!("{name} does not match its hash"),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(error, "failed to read which copies a backup needs");
+        None
     }
 
     fn is_listed(&self, run: Run) -> bool {
@@ -200,7 +206,7 @@ impl BucketWriter {
 
     async fn delete_copies(&mut self) -> Result<(), BackupError> {
         let Some(mut needed) = self.kept_copies.take() else { return Ok(()) };
-        for spared in self.set.backups().iter().rev().skip(self.keep as usize).filter_map(|backup| backup.run) {
+        for spared in self.set.backups().iter().rev().skip(self.keep as usize) {
             let Some(more) = self.read_copy_list(spared).await else { return Ok(()) };
             needed.extend(more);
         }
@@ -290,6 +296,7 @@ impl Writer for BucketWriter {
         if let Some(keys) = keys {
             self.put(&backup.keys(), keys.to_vec()).await?;
         }
+        backup.copies_hash = Some(hash_of(self.own_copies.get_mut()));
         self.set.storage.write_list(&self.run.file(COPY_LIST), self.own_copies.get_mut().clone()).await
     }
 
@@ -339,4 +346,8 @@ async fn delete(storage: &Storage, names: impl Stream<Item = Result<String, Back
     let bucket = storage.bucket()?;
     let delete = async |name: String| bucket.delete(&name).await.map_err(storage.failed("delete", &name));
     storage.for_each(names.map_ok(|name| (name, 0)), delete).await
+}
+
+fn hash_of(ids: &[u64]) -> String {
+    blake3::hash(&Vec::from_iter(ids.iter().flat_map(|id| id.to_be_bytes()))).to_string()
 }

@@ -79,6 +79,9 @@ pub(super) struct BackupEntry {
     /// The BLAKE3 hash of the file `keys`, which shows damage without the passphrase.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) keys_hash: Option<String>,
+    /// The BLAKE3 hash of the numbers in the file `copies`, on which the deletion of copies relies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copies_hash: Option<String>,
     /// Backups with the same number have the same passphrase.
     #[serde(default)]
     pub(super) passphrase_number: u32,

@@ -428,3 +428,14 @@ async fn a_damaged_copy_is_replaced_within_a_month() {
     assert_eq!(fixture.back_up(1).await["blobs"], 1);
     assert_eq!(fixture.count_complete().await, 1);
 }
+
+#[tokio::test]
+async fn a_changed_list_of_copies_costs_no_copy() {
+    let (fixture, _) = start().await;
+    fixture.back_up(2).await;
+    let list = fixture.server.names("saved/backups/").into_iter().find(|name| name.ends_with("/copies")).unwrap();
+    fixture.server.memory.objects().insert(list, "flotilla keep list 1\n01\n02\nend\n".into());
+    fixture.delete(0).await;
+    fixture.back_up(2).await;
+    assert_eq!(fixture.count_complete().await, 2);
+}
