@@ -22,7 +22,7 @@ use flotilla_base::{
     ByteLen, ByteRange, LogIndex, NodeId, Secret, Timestamp, causes,
     store::{PAGE_ROWS, StoreError},
 };
-use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
+use flotilla_consensus::{Consensus, ExportedState, LogSummary, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_peer::Peers;
 use flotilla_runtime::{ByteStream, File, Host, Published, TtlCache};
@@ -85,6 +85,7 @@ pub struct NewBackup {
     pub len: ByteLen,
     pub applied: LogIndex,
     pub meta: Meta,
+    pub log: LogSummary,
     /// The cluster's keys, encrypted with the passphrase. [`flotilla_storage::ExportedKeys::from_wrapped`] decrypts
     /// them.
     pub keys: Option<Vec<u8>>,
@@ -170,12 +171,12 @@ impl Backups {
             None => None,
         };
         self.audit.record_export(permit, if keys.is_some() { "backup/with-keys" } else { "backup" });
-        let ExportedState { file, len, applied, meta } = exported;
+        let ExportedState { file, len, applied, meta, log } = exported;
         let id = format!("{:032x}", self.host.entropy.u128());
         self.exports.lock().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
         self.spawn_expiry(id.clone());
         self.bucket_faults.note_new_backup();
-        Ok(NewBackup { id, len, applied, meta, keys, lacks_majority })
+        Ok(NewBackup { id, len, applied, meta, log, keys, lacks_majority })
     }
 
     /// Returns whether the keyring opens one of the access keys, if there are any. A backup with another keyring would

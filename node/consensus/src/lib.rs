@@ -54,6 +54,7 @@ pub use config::{ConsensusConfig, Profile};
 pub use consensus::{Consensus, ConsensusParts};
 pub use error::{DisasterRecoveryError, ProposeError, RefoundError, SnapshotError, StartError, Unavailable};
 pub use halt::ConsensusHealth;
+pub use log_check::history::LogSummary;
 pub use network::{key_check::ClusterKeys, rollback_check::empty_greeting};
 pub use promotion::{
     PromotionConsent, PromotionError,

@@ -30,6 +30,7 @@ mod passphrases;
 mod rebuild;
 mod restore;
 mod retention;
+mod rollback;
 mod schedule;
 mod scheduled;
 mod scrub;

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    encryption::fixture::{MARKER, create_repository, files_with, marked_image},
+    encryption::fixture::{MARKER, create_plain_repository, create_repository, files_with, marked_image},
     support::{
         common::{MIB, WAIT_TIMEOUT, blob_path, client, pull},
         damage::{blob_file, start_accepting_pushes},
@@ -342,4 +342,40 @@ fn a_backup_without_a_majority_says_why_it_is_not_good() {
     [1, 2].into_iter().for_each(|node| cluster.kill(node));
     let text = cluster.node(0).run(&line);
     assert!(text.contains("not good") && text.contains("no majority"), "{text}");
+}
+
+#[test]
+fn the_last_backup_before_a_rollback_stays_until_the_operator_deletes_it() {
+    let Some(site) = required(ObjectServer::minio(), "minio").map(Site::new) else { return };
+    let mut cluster = start_accepting_pushes(Builder::new(crate::FLOTILLA, 1));
+    let (data, snapshot) = (cluster.node(0).folder().to_owned(), site.path("snapshot"));
+    let places = [site.path("folder"), site.server.url("saved")];
+    cluster.node_mut(0).kill();
+    assert!(Command::new("cp").arg("-a").arg(&data).arg(&snapshot).status().unwrap().success());
+    cluster.node_mut(0).start_again();
+    push::image(&push::root(&cluster, 0), APP, "v1", &Image::oci(7_320, &[1_000]));
+    let [early, late] = places.each_ref().map(|to| site.back_up(cluster.node(0), to)["logIndex"].as_u64().unwrap());
+    cluster.node_mut(0).kill();
+    fs::remove_dir_all(&data).unwrap();
+    assert!(Command::new("cp").arg("-a").arg(&snapshot).arg(&data).status().unwrap().success());
+    cluster.node_mut(0).start_again();
+
+    for (to, entry, repositories) in [(&places[0], early, 0), (&places[1], late, late)] {
+        // In the second case, the log has grown past the backup's index.
+        (0..repositories).for_each(|number| create_plain_repository(&cluster, &format!("own/other{number}")));
+        site.back_up(cluster.node(0), to);
+        let _only_a_folder_has_it = fs::remove_file(format!("{to}/backup.json"));
+        let warning = site.back_up(cluster.node(0), to)["warning"].as_str().unwrap_or_default().to_owned();
+        let (_, advice) = warning.split_once("delete the file ").expect("a warning of the rollback");
+        assert!(site.restore(to, &format!("newest{repositories}"))["rolledBackEntry"].is_string());
+        let restored = site.run(&format!("restore --from {to} --data earlier{repositories} --at {entry}"), 0);
+        assert_eq!(restored["images"], 1);
+
+        let file = advice.split(' ').next().unwrap();
+        match file.strip_prefix(&format!("s3://{}/", ObjectServer::BUCKET)) {
+            Some(key) => site.server.delete(key),
+            None => fs::remove_file(file).unwrap(),
+        }
+        assert_eq!(site.back_up(cluster.node(0), to)["warning"], Value::Null);
+    }
 }

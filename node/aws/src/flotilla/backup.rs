@@ -108,6 +108,8 @@ shapes! {
         + /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no
         /// passphrase.
         keys: Base64,
+        + /// Opaque data with which the command `backup` notices that the cluster was rolled back.
+        log_summary: Base64,
         /// Whether the node could not catch up with a leader, so that the snapshot may lack acknowledged changes.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         lacks_majority: bool,

@@ -58,6 +58,32 @@ impl HistoryPoint {
     }
 }
 
+/// A copy of a history, with which a backup can tell whether the cluster's log continues that of an earlier one.
+#[derive(Default)]
+pub struct LogSummary(Vec<HistoryPoint>);
+
+impl LogSummary {
+    /// Returns an empty summary, which contradicts no other, if the bytes cannot be read.
+    pub fn decode(bytes: &[u8]) -> Self {
+        Self(codec::decode_version(FORMAT, LIMIT, bytes).unwrap_or_default())
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(FORMAT, &self.0).unwrap_or_default()
+    }
+
+    /// Returns the newest points, which suffice for a comparison with a later, whole summary.
+    #[must_use]
+    pub fn newest(&self) -> Self {
+        Self(self.0[self.0.len().saturating_sub(SENT_POINTS + 1)..].to_vec())
+    }
+
+    /// Returns whether the two logs have forked.
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.0.iter().any(|own| other.0.iter().any(|other| own.contradicts(other)))
+    }
+}
+
 /// The history of this node's log. Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct LogHistory {
@@ -107,6 +133,11 @@ impl LogHistory {
         let points = self.points.lock();
         let kept = points.kept.iter().skip(points.kept.len().saturating_sub(SENT_POINTS)).copied();
         kept.chain(points.last_applied.filter(|last| points.is_new(last))).collect()
+    }
+
+    pub(crate) fn summary(&self) -> LogSummary {
+        let points = self.points.lock();
+        LogSummary(points.kept.iter().copied().chain(points.last_applied.filter(|last| points.is_new(last))).collect())
     }
 
     /// Returns whether a log with the entries `others` cannot have this history.

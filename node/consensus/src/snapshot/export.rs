@@ -7,7 +7,7 @@ use flotilla_runtime::File;
 use flotilla_state::{Meta, Tables};
 
 use crate::{
-    Consensus, SnapshotError, snapshot,
+    Consensus, LogSummary, SnapshotError, snapshot,
     state_machine::{StateMachineInner, applied_record::AppliedRecord},
 };
 
@@ -18,6 +18,7 @@ pub struct ExportedState {
     pub len: ByteLen,
     pub applied: LogIndex,
     pub meta: Meta,
+    pub log: LogSummary,
 }
 
 impl Consensus {
@@ -34,6 +35,7 @@ impl Consensus {
 
 impl StateMachineInner {
     fn export(&self) -> Result<ExportedState, SnapshotError> {
+        let log = self.history.summary();
         let frozen = self.applied().generation.freeze()?;
         let record = AppliedRecord::load(&*frozen)?;
         let file = self.snapshots.export(&record.snapshot_meta(), &self.until_stopped(&*frozen))?.0;
@@ -43,6 +45,7 @@ impl StateMachineInner {
             len: ByteLen(len),
             applied: LogIndex(record.applied.map_or(0, |id| id.index)),
             meta: Tables::of(&*frozen).meta()?,
+            log,
         })
     }
 }

@@ -34,7 +34,7 @@ use super::{
     index::{BackupEntry, Descent},
     lineage::Ancestry,
     location::Location,
-    passphrases, scrub,
+    passphrases, rollback, scrub,
     storage::Storage,
     turn::Turn,
     writer::Writer,
@@ -88,7 +88,7 @@ pub(super) struct BackupReport {
     /// Says why the backup is not good, if that does not make the command fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) caveat: Option<&'static str>,
-    /// Set while the location's backups have different passphrases.
+    /// Set while the location's backups have different passphrases, or one has changes that the cluster has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) warning: Option<String>,
     /// Whether the backup lacks the passphrase that the location had first, or that the operator confirmed.
@@ -296,6 +296,7 @@ async fn write(
         }
     }
     let index = &mut writer.set().index;
+    rollback::note(&mut index.backups, &mut entry, new.log_summary.as_ref());
     report.is_first = index.backups.is_empty();
     index.is_passphrase_confirmed |= options.replaces_passphrase;
     for earlier in &mut index.backups {
@@ -309,7 +310,7 @@ async fn write(
     };
     confirm().await?;
     writer.commit(entry).await?;
-    report.warning = report.warning.take().or(passphrases::warning(writer.set()));
+    report.warning = report.warning.take().or(writer.set().warning());
     // If the turn was lost in between, the next run may not have seen this backup, and may have deleted it.
     confirm().await?;
     match writer.clean_up(Some(&state)).await {

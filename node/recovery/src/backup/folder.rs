@@ -189,6 +189,10 @@ impl FolderWriter {
             let path = self.path.join(backup.keys());
             write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))?;
         }
+        self.write_own_entry(backup)
+    }
+
+    fn write_own_entry(&self, backup: &BackupEntry) -> Result<(), BackupError> {
         let path = self.path.join(backup.folder()).join(OWN_ENTRY);
         write_file(&*self.disk, &path, json!(backup).to_string().as_bytes()).map_err(BackupError::io("write", path))
     }
@@ -295,6 +299,7 @@ impl Writer for FolderWriter {
         let backups = &mut self.set.index.backups;
         backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
         self.forget_backups_without_state();
+        self.set.backups().iter().filter(|it| it.has_lost_changes).try_for_each(|it| self.write_own_entry(it))?;
         self.set.index.backups.push(backup);
         self.write_index()
     }

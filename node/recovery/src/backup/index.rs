@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
+use flotilla_aws::flotilla::Base64;
 use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +74,12 @@ pub(super) struct BackupEntry {
     /// Rises with each backup in a folder, whatever the clocks say, so that a lost list is rebuilt in its order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rank: Option<u64>,
+    /// The end of the log that led to the backup's state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) log_summary: Option<Base64>,
+    /// Whether the cluster has since lost changes that this backup has. It then stays until the operator deletes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_lost_changes: bool,
     pub(super) state_in_bytes: u64,
     pub(super) blobs: BlobChoice,
     pub(super) has_keys: bool,
@@ -195,16 +202,19 @@ impl Index {
         let mut kept = BTreeSet::from_iter(count..self.backups.len());
         for passphrase in self.passphrases().into_iter().map(Some).chain([None]) {
             let fits = |backup: &BackupEntry| passphrase.is_none() || backup.passphrase() == passphrase;
-            for is_useful in [BackupEntry::is_good, BackupEntry::has_blobs, |_: &BackupEntry| true] {
+            for is_useful in BackupEntry::USES {
                 kept.extend(self.backups.iter().rposition(|backup| fits(backup) && is_useful(backup)));
             }
         }
         let mut is_dropped = (0..self.backups.len()).map(|position| !kept.contains(&position));
-        self.backups.extract_if(.., |_| is_dropped.next() == Some(true)).collect()
+        self.backups.extract_if(.., |backup| is_dropped.next() == Some(true) && !backup.has_lost_changes).collect()
     }
 }
 
 impl BackupEntry {
+    /// The conditions under which the newest backup that meets them restores something that no later one does.
+    pub(super) const USES: [fn(&Self) -> bool; 3] = [Self::is_good, Self::has_blobs, |_| true];
+
     pub(super) fn has_blobs(&self) -> bool {
         self.blobs != BlobChoice::None
     }

@@ -30,7 +30,7 @@ use super::{
     index::BackupEntry,
     lineage, objects,
     order::EntryName,
-    passphrases,
+    passphrases, rollback,
     set::BackupSet,
 };
 use crate::root_keys;
@@ -129,6 +129,9 @@ pub(super) struct RestoreReport {
     /// The newest good backup, if the restored one is not good.
     #[serde(skip_serializing_if = "Option::is_none")]
     good_entry: Option<String>,
+    /// Another backup, which has changes that the cluster had lost in a rollback.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rolled_back_entry: Option<String>,
     pub(super) seconds: f64,
 }
 
@@ -146,6 +149,7 @@ impl Report for RestoreReport {
                  the objects once it has dropped this backup"
             )
         };
+        let rolled_back = |entry| format!("entry {entry} has changes that the cluster lost later; `--at` selects it");
         let facts = facts([
             ("from", Some(self.from.clone())),
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
@@ -162,6 +166,7 @@ impl Report for RestoreReport {
             ("bucket", self.bucket.as_ref().map(in_bucket)),
             ("keep list", self.keep_list_error.as_ref().map(unprotected)),
             ("last good", self.good_entry.as_ref().map(|entry| format!("entry {entry}, which `--at` selects"))),
+            ("rolled back", self.rolled_back_entry.as_ref().map(rolled_back)),
             ("lost", self.credentials.as_ref().map(|_| lost.to_owned())),
             ("root's keys", self.credentials.clone()),
             (
@@ -263,6 +268,9 @@ pub(super) async fn restore(
         warning,
         keep_list_error,
         good_entry: good.map(|good| EntryName::of(good, backup.set.backups()).to_string()),
+        rolled_back_entry: rollback::spared(backup.set)
+            .filter(|spared| spared.folder() != entry.folder())
+            .map(|spared| EntryName::of(spared, backup.set.backups()).to_string()),
         seconds: seconds(host.clock.now().since(started)),
     })
 }

@@ -18,7 +18,7 @@ use super::{
     index::{BackupEntry, INDEX, Index, RUNS, Run},
     location::Location,
     order::{self, EntryName},
-    rebuild,
+    passphrases, rebuild, rollback,
     storage::Storage,
 };
 
@@ -149,6 +149,14 @@ impl BackupSet {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns what the operator must decide before retention may drop all older backups.
+    pub(super) fn warning(&self) -> Option<String> {
+        [rollback::warning(self), passphrases::warning(self)]
+            .into_iter()
+            .flatten()
+            .reduce(|one, other| one + ". Also, " + &other)
     }
 
     /// Returns the backups, oldest first.

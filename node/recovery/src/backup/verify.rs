@@ -23,7 +23,6 @@ use super::{
     holdings::{Copies, CopyName, Held, Holdings, Objects},
     index::BackupEntry,
     order::EntryName,
-    passphrases,
     set::BackupSet,
     storage::Storage,
 };
@@ -43,7 +42,7 @@ pub(super) struct VerifyReport {
     unlisted_entries: Vec<String>,
     /// The paths of the blob files that the bucket does not deliver. They may be intact, as archived ones are.
     unreadable_blobs: Vec<String>,
-    /// Set while the backups have different passphrases.
+    /// Set while the backups have different passphrases, or one has changes that the cluster has lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
     /// The reports on the location's other backups, which a restore takes only if it is told to.
@@ -163,7 +162,7 @@ async fn verify_set(set: &BackupSet, progress: &mut Progress) -> Result<VerifyRe
         damaged_blobs: Vec::new(),
         unlisted_entries: set.index.unreadable.iter().map(ToString::to_string).collect(),
         unreadable_blobs: Vec::new(),
-        warning: passphrases::warning(set),
+        warning: set.warning(),
         superseded: Vec::new(),
         now: set.storage.machine.host.clock.now(),
     };

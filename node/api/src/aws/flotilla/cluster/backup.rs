@@ -49,6 +49,7 @@ impl Handle for CreateBackup {
             taken_at: new.meta.time.seconds(),
             cluster_id: new.meta.cluster.unwrap_or_default().to_string(),
             account_id: call.app.account_id(),
+            log_summary: Some(Base64(new.log.encode())),
             keys: new.keys.map(Base64),
             lacks_majority: new.lacks_majority,
         })
