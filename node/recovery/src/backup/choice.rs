@@ -11,7 +11,7 @@ use super::{
     holdings::{Copies, Holdings},
     location::Location,
     order::EntryName,
-    set::BackupSet,
+    set::{BackupSet, newest_run_with},
     storage::Storage,
 };
 
@@ -49,6 +49,7 @@ pub(super) async fn all_sets(storage: &Storage) -> Result<Vec<BackupSet>, Backup
 /// guide then, because it may be that of a new cluster that was started empty by mistake.
 pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<BackupSet, BackupError> {
     let mut sets = all_sets(storage).await?;
+    let lost = if at.is_none() && !sets.is_empty() { without_index(storage, &sets).await? } else { None };
     if let Some(at) = at {
         for position in 0..sets.len() {
             sets.extend(sets[position].earlier(at).await?);
@@ -61,14 +62,30 @@ pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<B
     sets.retain(|set| set.find(at).is_ok());
     let is_current = Vec::from_iter(sets.iter().map(|set| !sets.iter().any(|other| continues(other, set))));
     let mut current = Vec::from_iter(sets.into_iter().zip(is_current).filter_map(|(set, is)| is.then_some(set)));
-    if current.len() <= 1 {
+    if current.len() <= 1 && lost.is_none() {
         return current.pop().ok_or(none);
     }
     let mut choices = String::new();
     for set in &current {
         choices += &describe(set, at).await?;
     }
-    Err(BackupError::Ambiguous { at: storage.location.clone(), choices })
+    Err(match lost {
+        Some(at) => BackupError::LostIndex { at, choices },
+        None => BackupError::Ambiguous { at: storage.location.clone(), choices },
+    })
+}
+
+/// Returns a subfolder in a bucket's layout that has a state, but is not among `sets`.
+async fn without_index(storage: &Storage, sets: &[BackupSet]) -> Result<Option<Location>, BackupError> {
+    for name in subfolders(storage).await? {
+        let location = storage.location.join(&name);
+        if sets.iter().all(|set| set.storage.location != location)
+            && newest_run_with(&storage.machine.open(location.clone())?, "state").await?.is_some()
+        {
+            return Ok(Some(location));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns whether `later` has taken the place of `earlier`.

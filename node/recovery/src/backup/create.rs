@@ -286,6 +286,7 @@ async fn write(
         report.caveat = Some("the backup may lack the latest changes, because its node reached no majority");
     }
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
+    rollback::note(&mut writer.set().index.backups, &mut entry, new.log_summary.as_ref());
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {
         report.warning = passphrases::compare_with_ancestor(writer.set(), ancestry, passphrase.as_ref()).await;
@@ -296,7 +297,6 @@ async fn write(
         }
     }
     let index = &mut writer.set().index;
-    rollback::note(&mut index.backups, &mut entry, new.log_summary.as_ref());
     report.is_first = index.backups.is_empty();
     index.is_passphrase_confirmed |= options.replaces_passphrase;
     for earlier in &mut index.backups {

@@ -59,6 +59,13 @@ pub(crate) enum BackupError {
         "{0} holds backups that were copied between a folder and a bucket, and can only be read: use a separate folder"
     )]
     OtherLayout(Location),
+    #[error("{0} holds the backups of two clusters: move its folder `backups` and its folder `copies` elsewhere")]
+    TwoLayouts(Location),
+    #[error(
+        "{at} has a backup's state but no backup.json, and may be newer than the other backups. Bring that file \
+         back, or name one of these locations:{choices}"
+    )]
+    LostIndex { at: Location, choices: String },
     #[error(
         "the cluster grants no turn for this backup. One into a bucket needs a majority of the nodes, and a \
          cluster of a later release than 0.2.0; a command can back up to a folder without them"
@@ -154,6 +161,7 @@ impl BackupError {
             | Self::Argument { .. }
             | Self::Settings(_)
             | Self::Ambiguous { .. }
+            | Self::LostIndex { .. }
             | Self::InvalidPassphrase(_)
             | Self::NoBackup(_)
             | Self::NoEntry(_) => ExitCode::from(2),

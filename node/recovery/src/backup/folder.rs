@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Invariant: every backup listed in `backup.json`, and every file below `blobs`, is complete and durable. A crash can
-//! leave only the temporary files `unfinished` and `unfinished-state`, or unlisted files.
+//! leave only the temporary files `unfinished` and `unfinished-state`, or unlisted files. A backup with its
+//! `entry.json` is complete too.
 
 use std::{
     ffi::OsStr,

@@ -1,7 +1,7 @@
-//! Lists the backups of a folder whose index is lost. They could otherwise not be restored, and the next backup would
-//! delete them as the remains of failed attempts.
+//! Lists the backups of a folder whose index is lost or outdated. They could otherwise not be restored, and the next
+//! backup would delete them as the remains of failed attempts.
 
-use std::{fs, io};
+use std::{fs, io, path::Path};
 
 use super::{
     BackupError,
@@ -9,7 +9,8 @@ use super::{
     holdings::{Copies, Holdings},
     index::{BackupEntry, Index},
     location::Location,
-    order,
+    order::{self, EntryName},
+    rollback,
     set::BackupSet,
     storage::Storage,
 };
@@ -20,11 +21,7 @@ use super::{
 /// Fails if the folder or a state cannot be read.
 pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>, BackupError> {
     let Location::Folder(root) = &storage.location else { return Ok(None) };
-    let files = match fs::read_dir(root).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        files => files.map_err(BackupError::io("list", root))?,
-    };
-    let names = Vec::from_iter(files.iter().filter_map(|file| entry_of_folder(&file.path())));
+    let names = names_in(root)?;
     if names.is_empty() {
         return Ok(None);
     }
@@ -43,10 +40,7 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
             summary => summary?,
         };
         set.index = Index::new(&summary.meta.cluster.unwrap_or_default().to_string(), &summary.settings.account_id);
-        let own = fs::read(root.join(entry.folder()).join(OWN_ENTRY)).unwrap_or_default();
-        if let Ok(own) = serde_json::from_slice::<BackupEntry>(&own)
-            && (own.log_index, own.number) == (entry.log_index, entry.number)
-        {
+        if let Some(own) = own_entry(root, name) {
             backups.push(own);
             continue;
         }
@@ -71,4 +65,39 @@ pub(super) async fn without_index(storage: &Storage) -> Result<Option<BackupSet>
         }
     }
     Ok(Some(set).filter(|set| !set.backups().is_empty()))
+}
+
+/// Adds the backups that are newer than the index. A backup's own entry is its last file, so they are complete.
+///
+/// # Errors
+/// Fails if the folder cannot be listed.
+pub(super) fn add_unlisted(set: &mut BackupSet) -> Result<(), BackupError> {
+    let (Location::Folder(root), false) = (&set.storage.location, set.index.has_bucket_format()) else { return Ok(()) };
+    let backups = &mut set.index.backups;
+    let listed_rank = backups.iter().map(BackupEntry::rank).max();
+    let is_unlisted =
+        |name: &EntryName| backups.iter().all(|it| (it.log_index, it.number) != (name.log_index, name.number));
+    let unlisted = names_in(root)?.into_iter().filter(is_unlisted).filter_map(|name| own_entry(root, name));
+    let mut newer = Vec::from_iter(unlisted.filter(|it| it.rank > listed_rank && root.join(it.state()).exists()));
+    newer.sort_by_key(BackupEntry::rank);
+    for mut backup in newer {
+        let log = backup.log_summary.clone();
+        rollback::note(backups, &mut backup, log.as_ref());
+        backups.push(backup);
+    }
+    Ok(())
+}
+
+fn names_in(root: &Path) -> Result<Vec<EntryName>, BackupError> {
+    let files = match fs::read_dir(root).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        files => files.map_err(BackupError::io("list", root))?,
+    };
+    Ok(files.iter().filter_map(|file| entry_of_folder(&file.path())).collect())
+}
+
+fn own_entry(root: &Path, name: EntryName) -> Option<BackupEntry> {
+    let folder = BackupEntry { log_index: name.log_index, number: name.number, ..BackupEntry::default() }.folder();
+    let own: BackupEntry = serde_json::from_slice(&fs::read(root.join(&folder).join(OWN_ENTRY)).ok()?).ok()?;
+    (own.folder() == folder).then_some(own)
 }

@@ -38,9 +38,21 @@ impl BackupSet {
     /// # Errors
     /// Fails if the index cannot be read or parsed, or has a newer format than this program knows.
     pub(super) async fn read(storage: &Storage) -> Result<Option<Self>, BackupError> {
-        match Self::read_newest(storage).await? {
-            None => Box::pin(rebuild::without_index(storage)).await,
-            set => Ok(set),
+        let Some(mut plain) = Self::read_index(storage, INDEX).await? else {
+            return match Self::read_newest_run(storage).await? {
+                None => Box::pin(rebuild::without_index(storage)).await,
+                set => Ok(set),
+            };
+        };
+        rebuild::add_unlisted(&mut plain)?;
+        // The operator may have copied a bucket's backups and a folder's to the same place.
+        let age = |set: &Self| set.backups().last().map(|newest| (newest.cluster_epoch, newest.taken_at_ms));
+        match Self::read_newest_run(storage).await? {
+            Some(runs) if runs.index.cluster_id != plain.index.cluster_id => {
+                Err(BackupError::TwoLayouts(storage.location.clone()))
+            }
+            Some(runs) if age(&runs) >= age(&plain) => Ok(Some(runs)),
+            _ => Ok(Some(plain)),
         }
     }
 
@@ -95,18 +107,15 @@ impl BackupSet {
         Ok(Some(set))
     }
 
-    async fn read_newest(storage: &Storage) -> Result<Option<Self>, BackupError> {
-        let mut name = INDEX.to_owned();
-        for _ in 0..=MAX_ATTEMPTS {
+    /// Reads the newest index in a bucket's layout.
+    async fn read_newest_run(storage: &Storage) -> Result<Option<Self>, BackupError> {
+        let mut name = String::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(newest) = newest_run_with(storage, INDEX).await? else { return Ok(None) };
+            name = newest.file(INDEX);
             if let Some(set) = Self::read_index(storage, &name).await? {
                 return Ok(Some(set));
             }
-            let newest = storage.list(RUNS).try_fold(None, |newest, file| {
-                let run = Run::of_file(&file.name).filter(|(_, file)| *file == INDEX).map(|(run, _)| run);
-                ready(Ok(run.max(newest)))
-            });
-            let Some(newest) = newest.await? else { return Ok(None) };
-            name = newest.file(INDEX);
         }
         Err(BackupError::Missing(storage.location.join(&name)))
     }
@@ -220,4 +229,13 @@ impl BackupSet {
         state.lost_before = backup.lost_before;
         Ok(state)
     }
+}
+
+/// Returns the last run that has the file `wanted`.
+pub(super) async fn newest_run_with(storage: &Storage, wanted: &str) -> Result<Option<Run>, BackupError> {
+    let newest = storage.list(RUNS).try_fold(None, |newest, file| {
+        let run = Run::of_file(&file.name).filter(|(_, file)| *file == wanted).map(|(run, _)| run);
+        ready(Ok(run.max(newest)))
+    });
+    newest.await
 }

@@ -439,3 +439,28 @@ async fn a_changed_list_of_copies_costs_no_copy() {
     fixture.back_up(2).await;
     assert_eq!(fixture.count_complete().await, 2);
 }
+
+#[tokio::test]
+async fn an_outdated_or_lost_index_hides_no_newer_backup() {
+    let (fixture, folder) = start().await;
+    let newest = async |from: &str| fixture.set(from).await.unwrap().backups().last().unwrap().log_index;
+    let back_up = async |to: &str| {
+        fixture.propose(Op::Tick).await;
+        json(&fixture.back_up_with(to, &options(9)).await.unwrap())["logIndex"].as_u64().unwrap()
+    };
+    back_up(&folder).await;
+    let (index, outdated) = (format!("{folder}/{INDEX}"), fs::read(format!("{folder}/{INDEX}")).unwrap());
+    let second = back_up(&folder).await;
+    fs::write(&index, &outdated).unwrap();
+    assert_eq!(newest(&folder).await, second);
+    back_up(&folder).await;
+    assert_eq!(fixture.set(&folder).await.unwrap().backups().len(), 3);
+
+    let in_bucket = back_up(URL).await;
+    fixture.server.memory.objects().insert(format!("saved/{INDEX}"), outdated.into());
+    assert_eq!(newest(URL).await, in_bucket);
+
+    back_up(&scheduled(&fixture)).await;
+    fixture.server.memory.objects().retain(|name, _| !(name.starts_with("saved/cluster-") && name.ends_with(INDEX)));
+    assert!(matches!(fixture.set(URL).await, Err(BackupError::LostIndex { .. })));
+}
