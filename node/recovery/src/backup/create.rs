@@ -265,7 +265,6 @@ async fn write(
         blobs: options.blobs,
         has_keys: new.keys.is_some(),
         keys_hash: new.keys.as_ref().map(|keys| blake3::hash(&keys.0).to_string()),
-        confirms_passphrase: options.replaces_passphrase,
         is_incomplete: new.lacks_majority,
         ..BackupEntry::default()
     };
@@ -286,6 +285,8 @@ async fn write(
         report.caveat = Some("the backup may lack the latest changes, because its node reached no majority");
     }
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
+    // The operator may just have forgotten the file, unless the backup can do without keys.
+    entry.confirms_passphrase = options.replaces_passphrase && (entry.has_keys || report.is_good());
     rollback::note(&mut writer.set().index.backups, &mut entry, new.log_summary.as_ref());
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {
@@ -298,9 +299,9 @@ async fn write(
     }
     let index = &mut writer.set().index;
     report.is_first = index.backups.is_empty();
-    index.is_passphrase_confirmed |= options.replaces_passphrase;
+    index.is_passphrase_confirmed |= entry.confirms_passphrase;
     for earlier in &mut index.backups {
-        earlier.is_passphrase_replaced |= options.replaces_passphrase && earlier.passphrase() != entry.passphrase();
+        earlier.is_passphrase_replaced |= entry.confirms_passphrase && earlier.passphrase() != entry.passphrase();
     }
     report.has_later_passphrase =
         report.warning.is_some() || index.passphrases().first().is_some_and(|first| entry.passphrase() != Some(*first));

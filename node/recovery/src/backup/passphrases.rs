@@ -53,15 +53,17 @@ pub(super) async fn number_of(set: &mut BackupSet, passphrase: &Passphrase) -> R
     Ok(unusable.first().copied().unwrap_or(next))
 }
 
-/// Divides the backups into those that `passphrase` opens and the others. The oldest one's group gets the first number.
+/// Numbers the passphrases anew, from the oldest backup on. The backups that `passphrase` opens form one group, and the
+/// others stay apart as far as their own entries tell.
 async fn renumber(set: &mut BackupSet, passphrase: &Passphrase) {
-    let mut opens_oldest = None;
+    let mut groups = Vec::new();
     for at in 0..set.backups().len() {
-        if set.backups()[at].passphrase().is_none() {
-            continue;
-        }
-        let Ok(opens) = set.decrypt_keys(&set.backups()[at], passphrase).await.map(|it| it.is_some()) else { continue };
-        set.index.backups[at].passphrase_number = u32::from(opens != *opens_oldest.get_or_insert(opens));
+        let Some(number) = set.backups()[at].passphrase() else { continue };
+        let Ok(keys) = set.decrypt_keys(&set.backups()[at], passphrase).await else { continue };
+        let group = keys.is_none().then_some(number);
+        let position = groups.iter().position(|other| *other == group).unwrap_or(groups.len());
+        groups.extend((position == groups.len()).then_some(group));
+        set.index.backups[at].passphrase_number = position as u32;
     }
 }
 

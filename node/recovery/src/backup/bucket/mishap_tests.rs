@@ -290,6 +290,12 @@ async fn a_rebuilt_list_remembers_the_passphrases_and_their_confirmation() {
     assert_eq!(json(&back_up(options(1), true).await)["olderRemoved"], 0, "each passphrase must keep a backup");
     back_up(BackupOptions { replaces_passphrase: true, ..other() }, false).await;
     assert_eq!(back_up(other(), true).await.warning, None);
+
+    back_up(with_passphrase("a second mistaken passphrase", 1), false).await;
+    for loses_index in [false, true] {
+        back_up(with_passphrase("a third mistaken passphrase", 1), loses_index).await;
+    }
+    assert_eq!(fixture.set(&folder).await.unwrap().backups().len(), 3, "each passphrase must keep a backup");
 }
 
 #[tokio::test]
@@ -373,6 +379,15 @@ async fn a_copy_of_a_blob_that_the_cluster_has_lost_outlives_its_backup() {
     fixture.server.memory.objects().retain(|name, _| !name.ends_with("/state"));
     assert!(!fixture.back_up_with(URL, &options(1)).await.unwrap().is_good());
     assert_eq!(fixture.restore(&fixture.set(URL).await.unwrap(), "new").await.unwrap().blobs.held, 2);
+}
+
+#[tokio::test]
+async fn a_failed_backup_without_a_passphrase_confirms_nothing() {
+    let (fixture, _) = start().await;
+    fixture.back_up_with(URL, &with_passphrase(KEPT, 1)).await.unwrap();
+    push_absent(&fixture).await;
+    let report = fixture.back_up_with(URL, &BackupOptions { replaces_passphrase: true, ..options(1) }).await.unwrap();
+    assert!(report.problem().is_some() && report.has_later_passphrase, "{report:?}");
 }
 
 #[tokio::test]
