@@ -285,6 +285,7 @@ fn commands_copy_everything_to_a_server_without_conditional_writes() {
     let new = site.serve("new", "");
     pull(&root(&new, &aws), APP, "v1", &large);
     pull(&root(&new, &aws), SECRET, "v1", &secret);
+    assert!(site.run("dr drill --data none --passphrase-file passphrase", 2).to_string().contains("--passphrase-file"));
     assert!(site.run(&format!("restore --from {url}/x --data none"), 2).to_string().contains("holds no backup"));
 }
 

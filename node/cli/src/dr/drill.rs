@@ -10,7 +10,7 @@ pub struct DrillOptions {
     #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
     pub from: Option<OsString>,
     /// File with the passphrase that the backup was made with
-    #[arg(long, value_name = "FILE", requires = "from")]
+    #[arg(long, value_name = "FILE", requires = "from", conflicts_with = "data")]
     pub passphrase_file: Option<PathBuf>,
     /// Folder for the drill's temporary files, which must have room for all restored data except the blobs that stay
     /// in a bucket; default: the system's temporary folder
