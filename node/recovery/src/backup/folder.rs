@@ -195,7 +195,11 @@ impl FolderWriter {
 
     fn write_own_entry(&self, backup: &BackupEntry) -> Result<(), BackupError> {
         let path = self.path.join(backup.folder()).join(OWN_ENTRY);
-        write_file(&*self.disk, &path, json!(backup).to_string().as_bytes()).map_err(BackupError::io("write", path))
+        let text = json!(backup).to_string();
+        if fs::read(&path).is_ok_and(|stored| stored == text.as_bytes()) {
+            return Ok(());
+        }
+        write_file(&*self.disk, &path, text.as_bytes()).map_err(BackupError::io("write", path))
     }
 
     /// Removes the folders left by interrupted backups or removals. Each holds a full copy of the state.
@@ -300,9 +304,13 @@ impl Writer for FolderWriter {
         let backups = &mut self.set.index.backups;
         backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
         self.forget_backups_without_state();
-        self.set.backups().iter().filter(|it| it.has_lost_changes).try_for_each(|it| self.write_own_entry(it))?;
         self.set.index.backups.push(backup);
-        self.write_index()
+        self.write_index()?;
+        // This backup may have changed what the list says about earlier ones. The next one tries again.
+        if let Err(error) = self.set.backups().iter().try_for_each(|backup| self.write_own_entry(backup)) {
+            tracing::warn!(error = error.chain(), "failed to update the entry of an earlier backup");
+        }
+        Ok(())
     }
 
     async fn clean_up(&mut self, newest: Option<&BackupState>) -> Result<u64, BackupError> {

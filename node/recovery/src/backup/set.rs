@@ -47,7 +47,12 @@ impl BackupSet {
         rebuild::add_unlisted(&mut plain)?;
         // The operator may have copied a bucket's backups and a folder's to the same place.
         let age = |set: &Self| set.backups().last().map(|newest| (newest.cluster_epoch, newest.taken_at_ms));
-        match Self::read_newest_run(storage).await? {
+        let runs = match Self::read_newest_run(storage).await {
+            // The operator may keep another folder of that name beside the backups.
+            Err(BackupError::Io { operation: "list" | "examine", .. }) => None,
+            runs => runs?,
+        };
+        match runs {
             Some(runs) if runs.index.cluster_id != plain.index.cluster_id => {
                 Err(BackupError::TwoLayouts(storage.location.clone()))
             }
