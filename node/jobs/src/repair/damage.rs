@@ -87,6 +87,14 @@ impl DamageLog {
         }
     }
 
+    /// Lists a blob whose only copy, its object, is damaged. It counts as being repaired until the loss is confirmed.
+    pub(crate) fn note_damaged_object(&self, digest: Digest) {
+        let mut state = self.state.lock();
+        if !state.open.contains_key(&digest) && self.change(&mut state, digest, CopyState::Damaged) {
+            state.schedule(digest);
+        }
+    }
+
     pub(crate) fn take_unscheduled(&self) -> Vec<Digest> {
         std::mem::take(&mut self.state.lock().unscheduled)
     }

@@ -11,6 +11,7 @@ use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_runtime::{Period, Periodic, Throttle, read_file, write_file};
+use flotilla_transfer::Availability;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -227,7 +228,10 @@ impl Scrub {
             for (digest, record) in &page {
                 if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
                     match replicas.check_object(digest, Some(throttle)).await {
-                        Ok(()) => (failures, pass.is_at_gap) = (0, false),
+                        Ok(()) => {
+                            (failures, pass.is_at_gap) = (0, false);
+                            self.report_if_only_copy_is_damaged(digest).await;
+                        }
                         Err(error) => {
                             pass.skip(format_args!("the object of {digest}"), &error)?;
                             failures += 1;
@@ -245,6 +249,16 @@ impl Scrub {
                 return Ok(());
             }
             self.save().await;
+        }
+    }
+
+    /// The repair job would report the loss too, but only after the scrub has ended without a complaint.
+    async fn report_if_only_copy_is_damaged(&self, digest: &Digest) {
+        let (replicas, record) = (&self.replicas, self.replicas.view.load().tables().blob(digest).ok().flatten());
+        if record.is_some_and(|record| record.is_referenced() && record.object().is_some_and(|it| it.is_damaged))
+            && replicas.transfer.availability(&[*digest], Availability::Readable).await == [Availability::Unreadable]
+        {
+            replicas.damage.note_damaged_object(*digest);
         }
     }
 

@@ -91,3 +91,19 @@ async fn a_failed_pull_makes_the_next_push_upload_the_blob_and_holds_up_no_other
         assert_eq!((report.damaged, report.error), (1, None), "one object must not count as an outage");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_that_finds_the_only_copy_damaged_does_not_end_well() {
+    let mut fleet = Fleet::with_bucket(&[N2]).await;
+    let blobs = fleet.add_durable_blobs(N1, 3).await;
+    fleet.until_uploaded(&blobs).await;
+    fleet.remove_from_disks(&blobs).await;
+    let name = fleet.object_name(&blobs[1]);
+    fleet.bucket.objects().insert(name, content(999));
+    let start = |node| Scrub::start(fleet.node(node).job.clone(), "/scrub.json".into());
+    let scrubs = [start(N1).await, start(N2).await];
+    scrubs.iter().for_each(|scrub| scrub.start_scrub());
+    let reports = || scrubs.iter().map(|scrub| scrub.report());
+    fleet.wait_until("the scrubs have ended", || reports().all(|it| it.scrub.is_none() && !it.is_repairing)).await;
+    assert!(reports().any(|report| report.unrecoverable == 1));
+}
