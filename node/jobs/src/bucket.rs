@@ -83,6 +83,7 @@ struct State {
     report: BucketReport,
     errors: BTreeMap<Activity, String>,
     queue: BTreeSet<Digest>,
+    last_dequeued: Option<Digest>,
     /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
     /// take new objects for orphans.
     keep_list: Option<(String, String)>,

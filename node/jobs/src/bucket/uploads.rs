@@ -1,6 +1,11 @@
 //! Uploads this node's share of the durable blobs, and checks objects that may be damaged.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::Bound::{Excluded, Unbounded},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_base::{ByteLen, causes};
 use flotilla_consensus::ProposeError;
@@ -197,7 +202,11 @@ impl BucketJob {
 
     fn dequeue(&self, view: &View) -> Option<Digest> {
         let mut state = self.state.lock();
-        if state.may_write(view) { state.queue.pop_first() } else { None }
+        // Going round lets no blob that the bucket keeps refusing take the others' turn.
+        let later = state.last_dequeued.and_then(|last| state.queue.range((Excluded(last), Unbounded)).next());
+        let digest = *later.or(state.queue.first()).filter(|_| state.may_write(view))?;
+        state.last_dequeued = Some(digest);
+        state.queue.take(&digest)
     }
 
     fn postpone(&self, digest: Digest, error: &RunError) {
@@ -225,6 +234,10 @@ impl BucketJob {
             }
         } else if let Some(len) = record.size.filter(|_| view.is_bucket_on() && lacks_object(&view, digest, &record)) {
             drop(view);
+            // Without a majority, every attempt would leave another object that no record names.
+            if self.retries.get(digest).is_some() && !self.group.barrier().await {
+                return Err(RunError::NotCaughtUp);
+            }
             let object = replicas.transfer.upload_object(digest, len).await?;
             self.metrics.uploaded_bytes.inc_by(len.0);
             let is_recorded = replicas.change_object(digest, record.object(), Some(object)).await?;

@@ -12,6 +12,8 @@ use super::*;
 struct Rotten {
     bucket: MemoryBucket,
     offsets: BTreeMap<String, u64>,
+    /// The blobs whose uploads it refuses, as a proxy does with large ones.
+    refused: Vec<Digest>,
 }
 
 impl Bucket for Rotten {
@@ -31,6 +33,9 @@ impl Bucket for Rotten {
     }
 
     fn put<'a>(&'a self, name: &'a str, len: u64, body: ByteStream) -> BoxFuture<'a, Result<(), BucketError>> {
+        if self.refused.iter().any(|digest| name.starts_with(&ObjectId::folder(digest))) {
+            return Box::pin(std::future::ready(Err(BucketError::Unavailable("too large".into()))));
+        }
         self.bucket.put(name, len, body)
     }
 
@@ -53,7 +58,7 @@ async fn with_rotten_object(count: u64, offset: u64) -> (Fleet, Digest) {
     let blobs = fleet.add_durable_blobs(N1, count).await;
     fleet.until_uploaded(&blobs).await;
     let offsets = [(fleet.object_name(&blobs[0]), offset)].into();
-    fleet.server = Some(Arc::new(Rotten { bucket: fleet.bucket.clone(), offsets }));
+    fleet.server = Some(Arc::new(Rotten { bucket: fleet.bucket.clone(), offsets, refused: Vec::new() }));
     fleet.node(N1).host.tasks.begin_drain();
     fleet.restart(N1).await;
     sleep(Duration::from_secs(10)).await;
@@ -106,4 +111,29 @@ async fn a_scrub_that_finds_the_only_copy_damaged_does_not_end_well() {
     let reports = || scrubs.iter().map(|scrub| scrub.report());
     fleet.wait_until("the scrubs have ended", || reports().all(|it| it.scrub.is_none() && !it.is_repairing)).await;
     assert!(reports().any(|report| report.unrecoverable == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn uploads_that_keep_failing_hold_up_no_others_and_leave_few_objects() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    fleet.bucket.fail_with(Some(BucketError::Unavailable("down".into())));
+    let mut refused = fleet.add_durable_blobs(N1, 12).await;
+    refused.sort_unstable();
+    let accepted = refused.split_off(10);
+    fleet.server = Some(Arc::new(Rotten { bucket: fleet.bucket.clone(), offsets: BTreeMap::new(), refused }));
+    fleet.node(N1).host.tasks.begin_drain();
+    fleet.restart(N1).await;
+    fleet.bucket.fail_with(None);
+    fleet.until_uploaded(&accepted).await;
+
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    fleet.wait_until("the bucket is on", || fleet.view().is_bucket_on()).await;
+    fleet.bucket.fail_with(Some(BucketError::Unavailable("down".into())));
+    let blobs = fleet.add_durable_blobs(N1, 1).await;
+    fleet.set_quorum(false);
+    fleet.bucket.fail_with(None);
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(fleet.object_names().len(), 1, "a node without a majority must not upload again and again");
+    fleet.set_quorum(true);
+    fleet.until_uploaded(&blobs).await;
 }
