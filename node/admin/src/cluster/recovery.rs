@@ -39,6 +39,8 @@ const MAX_BLOBS_ON_NO_DISK: usize = 100_000;
 /// Maximum number of objects that a region reads for the status. Each call draws a new sample.
 const MAX_SAMPLED_OBJECTS: usize = 64;
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum number of requests for a listing of objects that no sign of a loss calls for.
+const MAX_ROUTINE_REQUESTS: usize = 20;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum pages of links that are read to find the repositories of the missing blobs.
 const MAX_LINK_PAGES: usize = 100;
@@ -394,7 +396,7 @@ impl DisasterRecovery {
                 break;
             }
         }
-        // A loss is recorded late, and without a leader not at all. A listing is too slow to make for no reason.
+        // A loss is recorded late, and without a leader not at all.
         let mut may_have_lost = deadline.is_none() || bucket.is_some_and(|bucket| !bucket.failures.is_empty());
         // Each region reads for itself, because its rights and its route to the bucket may differ.
         for (region, (_, sample)) in samples {
@@ -414,7 +416,7 @@ impl DisasterRecovery {
         survey.bucket_only += bucket_only.len() as u64;
         // This node's listing says nothing if it fails where others work.
         let is_fit = bucket.is_some_and(|it| it.working.is_empty() || it.working.contains(&self.node.node));
-        if may_have_lost && is_fit {
+        if is_fit && (may_have_lost || self.transfer.requests_to_list(bucket_only.len()) <= MAX_ROUTINE_REQUESTS) {
             match timeout(LISTING_TIMEOUT, self.transfer.blobs_without_objects(bucket_only)).await {
                 Ok(lost) => survey.count_as_missing(lost.unwrap_or_default()),
                 Err(_) => survey.is_complete &= deadline.is_some(),

@@ -19,8 +19,8 @@ const CONCURRENT_READS: usize = 16;
 /// Number of other objects that tell one object's fault from an outage, and of the blobs among which they are chosen.
 const CONTROLS: usize = 3;
 const SEARCHED_BLOBS: usize = 1_000;
-/// Maximum number of blobs whose objects are listed one by one, rather than with the whole bucket.
-const MAX_SINGLE_LISTINGS: usize = 1_000;
+/// Number of objects that one request lists.
+const LISTED_PER_REQUEST: u64 = 1_000;
 /// How long work in the background waits for one object.
 pub const OBJECT_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -66,15 +66,21 @@ impl Transfer {
         self.are_objects_present(&others, OBJECT_PATIENCE).await.contains(&true)
     }
 
+    /// Estimates the requests that list the objects of so many `blobs`, one by one or with the whole bucket.
+    pub fn requests_to_list(&self, blobs: usize) -> usize {
+        let stored = self.bucket_report().map_or(0, |report| report.stored.blobs);
+        blobs.min((stored / LISTED_PER_REQUEST) as usize + 1)
+    }
+
     /// Returns those of `blobs` of which the bucket lists no object at all, or `None` if this node cannot tell.
     pub async fn blobs_without_objects(&self, mut blobs: BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
         if !self.core.talks_to_bucket() || self.bucket_standing() == BucketStanding::Unknown {
             return None;
         }
         let bucket = self.bucket().ok()?;
-        let folders = match blobs.len() {
-            ..=MAX_SINGLE_LISTINGS => Vec::from_iter(blobs.iter().map(ObjectId::folder)),
-            _ => vec![OBJECT_FOLDER.to_owned()],
+        let folders = match self.requests_to_list(blobs.len()) == blobs.len() {
+            true => Vec::from_iter(blobs.iter().map(ObjectId::folder)),
+            false => vec![OBJECT_FOLDER.to_owned()],
         };
         let listings = Vec::from_iter(folders.iter().map(|folder| bucket.list(folder)));
         let mut listing = stream::iter(listings).flatten_unordered(CONCURRENT_READS);
