@@ -87,7 +87,7 @@ struct State {
     /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
     /// take new objects for orphans.
     keep_list: Option<(String, String)>,
-    doubt: unconfirmed::Doubt,
+    evidence: unconfirmed::Evidence,
     /// The grace periods that the last sweep could not write. Without them, a full bucket would never get room.
     unsaved: Option<unneeded::Unneeded>,
 }
@@ -258,7 +258,7 @@ impl BucketJob {
     async fn count(&self, view: &View) -> Result<bool, RunError> {
         if view.bucket().is_none() {
             self.update(|state| {
-                (state.report, state.keep_list) = Default::default();
+                (state.report, state.keep_list, state.evidence) = Default::default();
                 state.errors.retain(|activity, _| *activity == Activity::Setup);
             });
             return Ok(false);

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::{
     Activity, BucketJob, PROBE_INTERVAL, inherited_objects, keep_list,
     roster::{Roster, names_in},
+    unconfirmed::Evidence,
     wait_at_most,
 };
 use crate::run_error::RunError;
@@ -46,6 +47,7 @@ impl BucketJob {
             if keep_list(&views.load()) != keep_list(&view) {
                 transfer.set_bucket_standing(BucketStanding::Unknown);
                 self.differs_from.send_replace(None);
+                self.state.lock().evidence = Evidence::default();
                 self.record(Activity::Probe, &Ok(()));
             }
         }
@@ -102,7 +104,7 @@ impl BucketJob {
         let mut sighting = transfer.find_landmarks(&landmarks).await?;
         // Returning the blobs to the disks needs no right to write.
         if view.is_bucket_on() && sighting.number != Some(number) {
-            self.note_first_sighting(&landmarks, sighting, lists.contains(&own));
+            self.note_first_sighting(&landmarks, sighting);
             match bucket.put_bytes(&landmarks.entry, format!("{number}\n").into()).await {
                 Ok(()) => sighting.number = Some(number),
                 // A full bucket refuses writes until a sweep has run, so an earlier process's entry must do.
@@ -118,8 +120,6 @@ impl BucketJob {
         if let Some(other) = differs_from {
             return Err(RunError::ForeignBucket(other));
         }
-        let mark = if view.is_bucket_on() { self.find_mark(view, &landmarks.entry).await? } else { None };
-        let mark = mark.map(|name| format!("{}/{name}", url.trim_end_matches('/')));
         if !lists.remove(&own) {
             keep_lists::write(&*bucket, &own, inherited_objects(view).await?).await?;
         }
@@ -127,8 +127,11 @@ impl BucketJob {
             roster.complete(&*bucket, view).await?;
         }
         let lists = lists.into_iter().filter(|name| name.starts_with(keep_lists::CLUSTER_PREFIX)).collect();
-        self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
+        self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url.clone(), own))));
         self.has_queued.notify_one();
+        // This comes last, so that the sweep can make room for the mark in a full bucket.
+        let mark = if view.is_bucket_on() { self.find_mark(view, &landmarks).await? } else { None };
+        let mark = mark.map(|name| format!("{}/{name}", url.trim_end_matches('/')));
         match (mark, sighting.is_missing.contains(&true)) {
             (Some(mark), lacks_objects) => Err(RunError::UnconfirmedBucket { mark, lacks_objects }),
             (None, true) => Err(RunError::ObjectsMissing),

@@ -2,61 +2,66 @@
 //! again, so only the operator can tell. See `docs/design/bucket.md#one-bucket`.
 
 use bytes::Bytes;
+use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
-use flotilla_runtime::BucketError;
+use flotilla_runtime::{Bucket, BucketError};
 use flotilla_state::{ObjectId, View};
-use flotilla_transfer::{Landmarks, Sighting};
+use flotilla_transfer::{Landmarks, Sighting, keep_lists};
 
 use super::BucketJob;
 use crate::run_error::RunError;
 
 const TEXT: &[u8] = b"This bucket lacked the objects of a Flotilla cluster. Delete this file if it is the right one.\n";
+/// Maximum size of a node's bookmark.
+const MAX_BOOKMARK_BYTES: u64 = 64;
 
-/// This process's doubt about the bucket, until the bucket's mark takes its place.
+/// What this process knows about the bucket's past.
 #[derive(Clone, Copy, Default)]
-pub(super) enum Doubt {
-    #[default]
-    None,
-    /// This object was missing at the first look.
-    Missed(Digest, ObjectId),
-    /// The bucket needs the mark, but has refused it so far, as a full one does.
-    Unwritten,
+pub(super) struct Evidence {
+    /// The newest object, if it was missing when this process first saw the bucket.
+    first_missed: Option<(Digest, ObjectId)>,
+    /// The time that this process last wrote into its bookmark.
+    bookmark: Option<Timestamp>,
 }
 
 impl BucketJob {
-    /// Takes a sighting in a bucket to which this process has not written yet. A bucket with the cluster's keep list
-    /// can only be an outdated copy, which the newest object shows.
-    pub(super) fn note_first_sighting(&self, landmarks: &Landmarks, sighting: Sighting, has_keep_list: bool) {
-        let (digest, id) = match (landmarks.objects, sighting.is_missing) {
-            (Some([_, newest]), [_, true]) => newest,
-            (Some([oldest, _]), [true, _]) if !has_keep_list => oldest,
-            _ => return,
-        };
-        let doubt = &mut self.state.lock().doubt;
-        if !matches!(doubt, Doubt::Unwritten) {
-            *doubt = Doubt::Missed(digest, id);
+    /// Takes a sighting in a bucket to which this process has not written yet.
+    pub(super) fn note_first_sighting(&self, landmarks: &Landmarks, sighting: Sighting) {
+        if let (Some([_, newest]), [_, true]) = (landmarks.objects, sighting.is_missing) {
+            self.state.lock().evidence.first_missed = Some(newest);
         }
     }
 
-    /// Returns the name of the bucket's mark, if it has or needs one. Call it before anything records a loss.
-    pub(super) async fn find_mark(&self, view: &View, entry: &str) -> Result<Option<String>, RunError> {
-        let (bucket, doubt) = (self.replicas.transfer.bucket()?, self.state.lock().doubt);
-        let name = format!("unconfirmed/{}", view.meta.cluster.unwrap_or_default());
-        let needs_mark = match doubt {
-            Doubt::None => false,
-            Doubt::Missed(digest, id) => self.is_still_missed(digest, id, entry).await?,
-            Doubt::Unwritten => true,
-        };
-        let is_unwritten = needs_mark && bucket.put_bytes(&name, Bytes::from_static(TEXT)).await.is_err();
-        self.state.lock().doubt = if is_unwritten { Doubt::Unwritten } else { Doubt::None };
-        if needs_mark {
-            return Ok(Some(name));
+    /// Marks the bucket if it is older than this node knows it, and returns the mark's name if it has one.
+    ///
+    /// # Errors
+    /// Fails if the mark is needed but cannot be written. No loss may be recorded then, because that would take the
+    /// evidence from the next process.
+    pub(super) async fn find_mark(&self, view: &View, landmarks: &Landmarks) -> Result<Option<String>, RunError> {
+        let (bucket, evidence) = (self.replicas.transfer.bucket()?, self.state.lock().evidence);
+        let cluster = view.meta.cluster.unwrap_or_default();
+        let (mark, bookmark) = (format!("unconfirmed/{cluster}"), format!("seen/{cluster}-{}", self.replicas.node));
+        let mut is_older = false;
+        if let Some((digest, id)) = evidence.first_missed {
+            is_older |= self.is_still_missed(digest, id, &landmarks.entry).await?;
         }
-        match bucket.get(&name, 0).await.map(drop) {
-            Ok(()) => Ok(Some(name)),
-            Err(BucketError::NotFound(_)) => Ok(None),
-            Err(error) => Err(error.into()),
+        if let Some(written) = evidence.bookmark {
+            let found = read_if_present(&*bucket, &bookmark, MAX_BOOKMARK_BYTES).await?;
+            is_older |= found.and_then(|text| text.trim().parse().ok()) < Some(written.0);
         }
+        if is_older {
+            bucket.put_bytes(&mark, Bytes::from_static(TEXT)).await?;
+        }
+        let (mut written, newest) =
+            (evidence.bookmark.filter(|_| !is_older), landmarks.objects.map(|[_, (_, newest)]| newest.began_at));
+        // A full bucket refuses this, and the earlier bookmark must do.
+        if let Some(time) = newest.filter(|_| newest > written)
+            && bucket.put_bytes(&bookmark, format!("{}\n", time.0).into()).await.is_ok()
+        {
+            written = Some(time);
+        }
+        self.state.lock().evidence = Evidence { first_missed: None, bookmark: written };
+        Ok(read_if_present(&*bucket, &mark, 0).await?.map(|_| mark))
     }
 
     async fn is_still_missed(&self, digest: Digest, id: ObjectId, entry: &str) -> Result<bool, RunError> {
@@ -68,5 +73,13 @@ impl BucketJob {
         let is_recorded = record.is_some_and(|record| record.intact_object().is_some_and(|object| object.id == id));
         let landmarks = Landmarks { objects: Some([(digest, id); 2]), entry: entry.to_owned() };
         Ok(is_recorded && self.replicas.transfer.find_landmarks(&landmarks).await?.is_missing[0])
+    }
+}
+
+/// Returns `None` if the file does not exist, and no text if it has more than `max_bytes`.
+async fn read_if_present(bucket: &dyn Bucket, name: &str, max_bytes: u64) -> Result<Option<String>, BucketError> {
+    match keep_lists::read_text(bucket, name, max_bytes).await {
+        Err(BucketError::NotFound(_)) => Ok(None),
+        text => Ok(Some(text?.unwrap_or_default())),
     }
 }

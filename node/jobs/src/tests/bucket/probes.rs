@@ -263,3 +263,22 @@ async fn a_node_without_the_url_tries_the_bucket_while_its_only_user_is_silent()
     fleet.kill(N1);
     assert_eq!(fleet.read(N2, &blobs[0]).await, Ok(blobs[0]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_outdated_copy_is_noticed_without_a_restart_unlike_a_deleted_object() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let (mut blobs, mut copies) = (Vec::new(), Vec::new());
+    for _ in 0..2 {
+        fleet.advance_clock(Duration::from_secs(1));
+        blobs.extend(fleet.add_durable_blobs(N1, 1).await);
+        fleet.until_uploaded(&blobs).await;
+        sleep(Duration::from_secs(130)).await;
+        copies.push(fleet.bucket.objects().clone());
+    }
+    let newest = fleet.object_name(&blobs[1]);
+    fleet.bucket.objects().remove(&newest);
+    sleep(Duration::from_secs(130)).await;
+    assert_eq!(fleet.error(N1), "");
+    *fleet.bucket.objects() = copies.remove(0);
+    fleet.wait_until("the copy is reported", || fleet.error(N1).contains("unconfirmed/")).await;
+}

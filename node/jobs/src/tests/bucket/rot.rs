@@ -12,8 +12,8 @@ use super::*;
 struct Rotten {
     bucket: MemoryBucket,
     offsets: BTreeMap<String, u64>,
-    /// The blobs whose uploads it refuses, as a proxy does with large ones.
-    refused: Vec<Digest>,
+    /// The starts of the names that it refuses to write.
+    refused: Vec<String>,
 }
 
 impl Bucket for Rotten {
@@ -33,7 +33,7 @@ impl Bucket for Rotten {
     }
 
     fn put<'a>(&'a self, name: &'a str, len: u64, body: ByteStream) -> BoxFuture<'a, Result<(), BucketError>> {
-        if self.refused.iter().any(|digest| name.starts_with(&ObjectId::folder(digest))) {
+        if self.refused.iter().any(|start| name.starts_with(start)) {
             return Box::pin(std::future::ready(Err(BucketError::Unavailable("too large".into()))));
         }
         self.bucket.put(name, len, body)
@@ -120,6 +120,7 @@ async fn uploads_that_keep_failing_hold_up_no_others_and_leave_few_objects() {
     let mut refused = fleet.add_durable_blobs(N1, 12).await;
     refused.sort_unstable();
     let accepted = refused.split_off(10);
+    let refused = refused.iter().map(ObjectId::folder).collect();
     fleet.server = Some(Arc::new(Rotten { bucket: fleet.bucket.clone(), offsets: BTreeMap::new(), refused }));
     fleet.node(N1).host.tasks.begin_drain();
     fleet.restart(N1).await;
@@ -136,4 +137,21 @@ async fn uploads_that_keep_failing_hold_up_no_others_and_leave_few_objects() {
     assert_eq!(fleet.object_names().len(), 1, "a node without a majority must not upload again and again");
     fleet.set_quorum(true);
     fleet.until_uploaded(&blobs).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_loss_is_recorded_while_an_unknown_bucket_refuses_its_mark() {
+    let mut fleet = Fleet::with_bucket(&[]).await;
+    let blobs = fleet.add_durable_blobs(N1, 1).await;
+    fleet.until_uploaded(&blobs).await;
+    let name = fleet.object_name(&blobs[0]);
+    for refused in [vec![String::new()], Vec::new()] {
+        let (is_writable, bucket) = (refused.is_empty(), fleet.bucket.clone());
+        fleet.server = Some(Arc::new(Rotten { bucket, offsets: BTreeMap::new(), refused }));
+        fleet.node(N1).host.tasks.begin_drain();
+        fleet.bucket.objects().remove(&name);
+        fleet.restart(N1).await;
+        sleep(Duration::from_secs(130)).await;
+        assert_eq!(fleet.bucket.objects().keys().any(|name| name.starts_with("unconfirmed/")), is_writable);
+    }
 }
