@@ -129,7 +129,7 @@ pub(super) struct RestoreReport {
     /// The newest good backup, if the restored one is not good.
     #[serde(skip_serializing_if = "Option::is_none")]
     good_entry: Option<String>,
-    /// Another backup, which has changes that the cluster had lost in a rollback.
+    /// Another backup, which has changes that the cluster had lost in a rollback or a promotion.
     #[serde(skip_serializing_if = "Option::is_none")]
     rolled_back_entry: Option<String>,
     pub(super) seconds: f64,
@@ -269,8 +269,8 @@ pub(super) async fn restore(
         keep_list_error,
         good_entry: good.map(|good| EntryName::of(good, backup.set.backups()).to_string()),
         rolled_back_entry: rollback::spared(backup.set)
-            .filter(|spared| spared.folder() != entry.folder())
-            .map(|spared| EntryName::of(spared, backup.set.backups()).to_string()),
+            .filter(|(spared, _)| spared.folder() != entry.folder())
+            .map(|(_, name)| name.to_string()),
         seconds: seconds(host.clock.now().since(started)),
     })
 }

@@ -479,3 +479,15 @@ async fn an_outdated_or_lost_index_hides_no_newer_backup() {
     fixture.server.memory.objects().retain(|name, _| !(name.starts_with("saved/cluster-") && name.ends_with(INDEX)));
     assert!(matches!(fixture.set(URL).await, Err(BackupError::LostIndex { .. })));
 }
+
+#[tokio::test]
+async fn a_backup_with_changes_that_a_promotion_has_lost_stays() {
+    let (fixture, _) = start().await;
+    fixture.back_up(1).await;
+    let of_lost_side =
+        |backups: &mut Vec<BackupEntry>| (backups[0].cluster_epoch, backups[0].log_index) = (Some(0), 999);
+    let index = changed_index(&fixture, of_lost_side).await;
+    fixture.server.memory.objects().extend([index]);
+    assert!(fixture.back_up(1).await["warning"].to_string().contains("--at 999-1"));
+    assert_eq!(fixture.count_complete().await, 2);
+}
