@@ -94,7 +94,7 @@ pub(super) fn warning(set: &BackupSet) -> Option<String> {
 fn advice(set: &BackupSet, earlier: &str) -> String {
     format!(
         "the newest backup does not have the passphrase of {earlier}. Use one passphrase everywhere, and then confirm \
-         it: `flotilla backup --to {} --passphrase-file FILE --replace-passphrase`",
+         it as the node's user: `flotilla backup --to {} --passphrase-file FILE --replace-passphrase`",
         set.storage.location
     )
 }

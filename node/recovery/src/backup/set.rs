@@ -9,7 +9,7 @@ use flotilla_aws::flotilla::CreateBackupOutput;
 use flotilla_storage::{ExportedKeys, Passphrase};
 use flotilla_transfer::keep_lists;
 use flotilla_upstream::JOB_PATIENCE;
-use futures_util::TryStreamExt;
+use futures_util::{TryStreamExt, future::join};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -38,8 +38,9 @@ impl BackupSet {
     /// # Errors
     /// Fails if the index cannot be read or parsed, or has a newer format than this program knows.
     pub(super) async fn read(storage: &Storage) -> Result<Option<Self>, BackupError> {
-        let Some(mut plain) = Self::read_index(storage, INDEX).await? else {
-            return match Self::read_newest_run(storage).await? {
+        let (plain, runs) = Box::pin(join(Self::read_index(storage, INDEX), Self::read_newest_run(storage))).await;
+        let Some(mut plain) = plain? else {
+            return match runs? {
                 None => Box::pin(rebuild::without_index(storage)).await,
                 set => Ok(set),
             };
@@ -47,7 +48,7 @@ impl BackupSet {
         rebuild::add_unlisted(&mut plain)?;
         // The operator may have copied a bucket's backups and a folder's to the same place.
         let age = |set: &Self| set.backups().last().map(|newest| (newest.cluster_epoch, newest.taken_at_ms));
-        let runs = match Self::read_newest_run(storage).await {
+        let runs = match runs {
             // The operator may keep another folder of that name beside the backups.
             Err(BackupError::Io { operation: "list" | "examine", .. }) => None,
             runs => runs?,
