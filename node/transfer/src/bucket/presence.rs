@@ -51,8 +51,8 @@ impl Transfer {
     /// Like [`Transfer::are_objects_present`], for a caller that is about to give up the blobs' disk copies.
     pub async fn can_objects_replace_copies(&self, digests: &[Digest], patience: Duration) -> Vec<bool> {
         match self.bucket_standing() {
-            BucketStanding::Unconfirmed => vec![false; digests.len()],
-            _ => self.are_objects_present(digests, patience).await,
+            BucketStanding::Trusted | BucketStanding::Incomplete => self.are_objects_present(digests, patience).await,
+            _ => vec![false; digests.len()],
         }
     }
 
