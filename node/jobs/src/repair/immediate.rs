@@ -201,12 +201,21 @@ impl Replicas {
                 self.wake_cross_region.notify_one();
                 None
             }
+            // The scrub of an object may run in a region that need not keep its blob.
+            RepairAction::Nowhere if is_damaged && self.needs_damaged_object(&digest)? => {
+                (failures > 0).then_some(CopyState::Unrecoverable)
+            }
             RepairAction::Nowhere => Some(CopyState::Discarded),
             // Declare a blob unrecoverable only on a retry. The first attempt may have missed a copy that was in
             // transit or briefly unavailable.
             RepairAction::Lost if failures > 0 => Some(CopyState::Unrecoverable),
             RepairAction::Lost | RepairAction::HoldersUnreachable => None,
         })
+    }
+
+    fn needs_damaged_object(&self, digest: &Digest) -> Result<bool, RunError> {
+        let record = self.view.load().tables().blob(digest)?.filter(|it| it.is_durable() && it.is_referenced());
+        Ok(record.is_some_and(|record| record.object().is_some_and(|object| object.is_damaged)))
     }
 
     /// Returns whether the replication job may yet copy the blob to this region. A region can also become a blob's home
