@@ -154,8 +154,9 @@ fn void_rotations_lock_no_blob_and_a_void_backup_is_not_the_newest() {
     let index: serde_json::Value =
         serde_json::from_slice(&fs::read(folder.path().join("backup.json")).unwrap()).unwrap();
     let kept = index["backups"].as_array().unwrap();
-    assert!(kept.len() == 1 && kept[0]["clusterEpoch"] == 2, "the promoted cluster's backup must be kept: {index}");
-    let of_twin = index.to_string().replace(kept[0]["promotedNode"].as_str().unwrap(), "another");
+    assert!(kept.len() == 2 && kept[1]["clusterEpoch"] == 2, "the promoted cluster's backup must be kept: {index}");
+    assert_eq!(kept[0]["hasLostChanges"], true, "the void changes may have no other copy");
+    let of_twin = index.to_string().replace(kept[1]["promotedNode"].as_str().unwrap(), "another");
     fs::write(folder.path().join("backup.json"), of_twin).unwrap();
     assert!(run_on_node(&cluster, SURVIVOR, &back_up).unwrap_err().contains("promoted separately"));
     cluster.aws(SURVIVOR).flotilla("RotateClusterKey", &json!({}));

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_base::{ByteLen, causes, codec};
+use flotilla_base::{ByteLen, LogIndex, causes, codec};
 use flotilla_runtime::{Disk, read_file, write_file};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
@@ -59,28 +59,32 @@ impl HistoryPoint {
 }
 
 /// A copy of a history, with which a backup can tell whether the cluster's log continues that of an earlier one.
-#[derive(Default)]
-pub struct LogSummary(Vec<HistoryPoint>);
+#[derive(Default, Serialize, Deserialize)]
+pub struct LogSummary {
+    points: Vec<HistoryPoint>,
+    /// The last entry that the latest promotion has kept. The points of a node that joined later begin after it.
+    pub last_before_promotion: Option<LogIndex>,
+}
 
 impl LogSummary {
     /// Returns an empty summary, which contradicts no other, if the bytes cannot be read.
     pub fn decode(bytes: &[u8]) -> Self {
-        Self(codec::decode_version(FORMAT, LIMIT, bytes).unwrap_or_default())
+        codec::decode_version(FORMAT, LIMIT, bytes).unwrap_or_default()
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(FORMAT, &self.0).unwrap_or_default()
+        codec::encode(FORMAT, self).unwrap_or_default()
     }
 
-    /// Returns the newest points, which suffice for a comparison with a later, whole summary.
+    /// Keeps the newest points, which suffice for a comparison with a later, whole summary.
     #[must_use]
     pub fn newest(&self) -> Self {
-        Self(self.0[self.0.len().saturating_sub(SENT_POINTS + 1)..].to_vec())
+        Self { points: self.points[self.points.len().saturating_sub(SENT_POINTS + 1)..].to_vec(), ..*self }
     }
 
     /// Returns whether the two logs have forked.
     pub fn contradicts(&self, other: &Self) -> bool {
-        self.0.iter().any(|own| other.0.iter().any(|other| own.contradicts(other)))
+        self.points.iter().any(|own| other.points.iter().any(|other| own.contradicts(other)))
     }
 }
 
@@ -135,9 +139,10 @@ impl LogHistory {
         kept.chain(points.last_applied.filter(|last| points.is_new(last))).collect()
     }
 
-    pub(crate) fn summary(&self) -> LogSummary {
+    pub(crate) fn summary(&self, last_before_promotion: Option<LogIndex>) -> LogSummary {
         let points = self.points.lock();
-        LogSummary(points.kept.iter().copied().chain(points.last_applied.filter(|last| points.is_new(last))).collect())
+        let last = points.last_applied.filter(|last| points.is_new(last));
+        LogSummary { points: points.kept.iter().copied().chain(last).collect(), last_before_promotion }
     }
 
     /// Returns whether a log with the entries `others` cannot have this history.

@@ -35,8 +35,8 @@ impl Consensus {
 
 impl StateMachineInner {
     fn export(&self) -> Result<ExportedState, SnapshotError> {
-        let log = self.history.summary();
         let frozen = self.applied().generation.freeze()?;
+        let log = self.history.summary(Tables::of(&*frozen).promotion()?.map(|promotion| promotion.last));
         let record = AppliedRecord::load(&*frozen)?;
         let file = self.snapshots.export(&record.snapshot_meta(), &self.until_stopped(&*frozen))?.0;
         let len = file.len().map_err(|source| snapshot::write_error("measure", source))?;

@@ -287,7 +287,7 @@ async fn write(
     (entry.is_incomplete, entry.lost_before) = (!report.is_good(), report.blobs_lost_before);
     // The operator may just have forgotten the file, unless the backup can do without keys.
     entry.confirms_passphrase = options.replaces_passphrase && (entry.has_keys || report.is_good());
-    rollback::note(&mut writer.set().index.backups, &mut entry, new.log_summary.as_ref());
+    rollback::note(&mut writer.set().index, &mut entry, new.log_summary.as_ref());
     writer.prepare(&mut entry, &state, holdings, new.keys.as_ref().map(|keys| &keys.0[..])).await?;
     if let Some(ancestry) = &options.ancestry {
         report.warning = passphrases::compare_with_ancestor(writer.set(), ancestry, passphrase.as_ref()).await;

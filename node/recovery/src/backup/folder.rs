@@ -170,6 +170,7 @@ impl FolderWriter {
         };
         backup.rank = Some(self.set.index.next_rank(backup.taken_at_ms));
         self.state = Some(file);
+        self.forget_backups_without_state();
         Ok(())
     }
 
@@ -303,7 +304,6 @@ impl Writer for FolderWriter {
     async fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
         let backups = &mut self.set.index.backups;
         backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
-        self.forget_backups_without_state();
         self.set.index.backups.push(backup);
         self.write_index()?;
         // This backup may have changed what the list says about earlier ones. The next one tries again.

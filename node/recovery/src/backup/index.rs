@@ -193,28 +193,31 @@ impl Index {
         all.into_iter().take(MAX_PASSPHRASES).collect()
     }
 
-    /// Removes all but the newest `keep` backups from the list, and returns them.
-    ///
-    /// Only a backup that restores as much pushes out another. So the newest, the newest good one and the newest with
-    /// blobs stay, both among all backups and among those of each passphrase.
-    pub(super) fn drop_older(&mut self, keep: u32) -> Vec<BackupEntry> {
-        let count = self.backups.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
-        let mut kept = BTreeSet::from_iter(count..self.backups.len());
+    /// Returns the positions of the backups that restore something which no later one does: the newest, the newest good
+    /// one and the newest with blobs, both among all backups and among those of each passphrase.
+    pub(super) fn irreplaceable(&self) -> BTreeSet<usize> {
+        let mut positions = BTreeSet::new();
         for passphrase in self.passphrases().into_iter().map(Some).chain([None]) {
             let fits = |backup: &BackupEntry| passphrase.is_none() || backup.passphrase() == passphrase;
-            for is_useful in BackupEntry::USES {
-                kept.extend(self.backups.iter().rposition(|backup| fits(backup) && is_useful(backup)));
+            for is_useful in [BackupEntry::is_good, BackupEntry::has_blobs, |_: &BackupEntry| true] {
+                positions.extend(self.backups.iter().rposition(|backup| fits(backup) && is_useful(backup)));
             }
         }
+        positions
+    }
+
+    /// Removes all but the newest `keep` backups from the list, and returns them. Only a backup that restores as much
+    /// pushes out another.
+    pub(super) fn drop_older(&mut self, keep: u32) -> Vec<BackupEntry> {
+        let count = self.backups.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
+        let mut kept = self.irreplaceable();
+        kept.extend(count..self.backups.len());
         let mut is_dropped = (0..self.backups.len()).map(|position| !kept.contains(&position));
         self.backups.extract_if(.., |backup| is_dropped.next() == Some(true) && !backup.has_lost_changes).collect()
     }
 }
 
 impl BackupEntry {
-    /// The conditions under which the newest backup that meets them restores something that no later one does.
-    pub(super) const USES: [fn(&Self) -> bool; 3] = [Self::is_good, Self::has_blobs, |_| true];
-
     pub(super) fn has_blobs(&self) -> bool {
         self.blobs != BlobChoice::None
     }

@@ -80,10 +80,14 @@ pub(super) fn add_unlisted(set: &mut BackupSet) -> Result<(), BackupError> {
     let unlisted = names_in(root)?.into_iter().filter(is_unlisted).filter_map(|name| own_entry(root, name));
     let mut newer = Vec::from_iter(unlisted.filter(|it| it.rank > listed_rank && root.join(it.state()).exists()));
     newer.sort_by_key(BackupEntry::rank);
+    for listed in backups.iter_mut().filter(|_| !newer.is_empty()) {
+        let own = own_entry(root, EntryName { log_index: listed.log_index, number: listed.number });
+        listed.has_lost_changes |= own.is_some_and(|own| own.has_lost_changes);
+    }
     for mut backup in newer {
         let log = backup.log_summary.clone();
-        rollback::note(backups, &mut backup, log.as_ref());
-        backups.push(backup);
+        rollback::note(&mut set.index, &mut backup, log.as_ref());
+        set.index.backups.push(backup);
     }
     Ok(())
 }

@@ -4,18 +4,22 @@
 use flotilla_aws::flotilla::Base64;
 use flotilla_consensus::LogSummary;
 
-use super::{index::BackupEntry, order::EntryName, set::BackupSet};
+use super::{
+    index::{BackupEntry, Index},
+    order::EntryName,
+    set::BackupSet,
+};
 
 /// Marks the backups that must stay if `new` does not continue the newest one. `log` is the summary from its node.
-pub(super) fn note(backups: &mut [BackupEntry], new: &mut BackupEntry, log: Option<&Base64>) {
+pub(super) fn note(index: &mut Index, new: &mut BackupEntry, log: Option<&Base64>) {
     let decode = |log: Option<&Base64>| log.map(|bytes| LogSummary::decode(&bytes.0)).unwrap_or_default();
     let summary = decode(log);
     new.log_summary = log.map(|_| Base64(summary.newest().encode()));
-    let Some(newest) = backups.last() else { return };
-    if new.log_index < newest.log_index || summary.contradicts(&decode(newest.log_summary.as_ref())) {
-        for is_useful in BackupEntry::USES {
-            backups.iter_mut().rfind(|backup| is_useful(backup)).into_iter().for_each(|it| it.has_lost_changes = true);
-        }
+    let Some(newest) = index.backups.last() else { return };
+    let promoted_at = summary.last_before_promotion.filter(|_| new.cluster_epoch > newest.cluster_epoch);
+    let last_shared = promoted_at.map_or(new.log_index, |last| last.0);
+    if last_shared < newest.log_index || summary.contradicts(&decode(newest.log_summary.as_ref())) {
+        index.irreplaceable().into_iter().for_each(|position| index.backups[position].has_lost_changes = true);
     }
 }
 
@@ -30,7 +34,7 @@ pub(super) fn warning(set: &BackupSet) -> Option<String> {
     let (backup, entry) = spared(set)?;
     let state = set.storage.location.join(&backup.state());
     Some(format!(
-        "an earlier backup has changes that the cluster has lost in a rollback or a promotion, so it stays. Restore \
+        "an earlier backup stays, because it may have changes that a rollback or a promotion has undone. Restore \
          it with `--at {entry}`, or else delete the file {state} and make another backup"
     ))
 }
