@@ -75,12 +75,14 @@ pub(super) async fn choose(storage: &Storage, at: Option<EntryName>) -> Result<B
     })
 }
 
-/// Returns a subfolder in a bucket's layout that has a state, but is not among `sets`.
+/// Returns a subfolder in a bucket's layout that is not among `sets`, but has a state that is newer than theirs.
 async fn without_index(storage: &Storage, sets: &[BackupSet]) -> Result<Option<Location>, BackupError> {
+    let listed_time = sets.iter().filter_map(|set| Some(set.backups().last()?.taken_at_ms.0)).max();
     for name in subfolders(storage).await? {
         let location = storage.location.join(&name);
         if sets.iter().all(|set| set.storage.location != location)
-            && newest_run_with(&storage.machine.open(location.clone())?, "state").await?.is_some()
+            && newest_run_with(&storage.machine.open(location.clone())?, "state").await?.map(|run| run.number)
+                > listed_time
         {
             return Ok(Some(location));
         }

@@ -63,7 +63,7 @@ pub(crate) enum BackupError {
     TwoLayouts(Location),
     #[error(
         "{at} has a backup's state but no backup.json, and may be newer than the other backups. Bring that file \
-         back, or name one of these locations:{choices}"
+         back, or choose one of these with `restore --at`:{choices}"
     )]
     LostIndex { at: Location, choices: String },
     #[error(

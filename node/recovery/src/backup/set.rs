@@ -64,6 +64,13 @@ impl BackupSet {
 
     /// Reads an earlier index of a bucket that lists the backup `at`, if that was deleted and has been brought back.
     pub(super) async fn earlier(&self, at: EntryName) -> Result<Option<Self>, BackupError> {
+        if self.index.has_bucket_format()
+            && let Some(plain) = Self::read_index(&self.storage, INDEX).await?
+            && self.find(Some(at)).is_err()
+            && plain.find(Some(at)).is_ok()
+        {
+            return Ok(Some(plain));
+        }
         let files: BTreeSet<String> = self.storage.list(RUNS).map_ok(|file| file.name).try_collect().await?;
         // An index that began before this one may have another backup of the same name.
         let end = if self.find(Some(at)).is_ok() { self.index.first_run.unwrap_or(0) } else { u64::MAX };
