@@ -74,8 +74,8 @@ pub(super) struct BucketWriter {
     earlier_copies: Vec<u64>,
     /// The ids of the copies that this backup needs.
     own_copies: RefCell<Vec<u64>>,
-    /// The blobs that the node did not deliver. Any copy of them may be the last one.
-    lacked: RefCell<BTreeSet<u64>>,
+    /// The blobs that the node did not deliver, or that a spared backup has. Any copy of them may be the last one.
+    staying_blobs: RefCell<BTreeSet<u64>>,
     dropped: u64,
 }
 
@@ -121,7 +121,7 @@ impl BucketWriter {
             kept_copies: None,
             earlier_copies: Vec::new(),
             own_copies: RefCell::default(),
-            lacked: RefCell::default(),
+            staying_blobs: RefCell::default(),
             dropped: 0,
         })
     }
@@ -216,9 +216,15 @@ impl BucketWriter {
         if self.earlier_copies.iter().all(is_needed) {
             return Ok(());
         }
+        // A spared backup outlives the one that has replaced its damaged copy, so its list alone must not do.
+        for spared in self.set.backups().iter().rev().skip(self.keep as usize) {
+            for blob in self.set.state(spared).await?.blobs()? {
+                self.staying_blobs.borrow_mut().insert(short(&blob?.digest));
+            }
+        }
         let unneeded = CopyName::list(&self.set).try_filter_map(|(copy, _)| {
             let is_earlier = (self.deletes_from..self.run.number).contains(&copy.run);
-            let may_be_last = self.lacked.borrow().contains(&short(&copy.digest));
+            let may_be_last = self.staying_blobs.borrow().contains(&short(&copy.digest));
             std::future::ready(Ok((is_earlier && !may_be_last && !is_needed(&copy.id())).then(|| copy.file())))
         });
         delete(&self.set.storage, unneeded).await
@@ -270,7 +276,7 @@ impl Writer for BucketWriter {
         if matches!(outcome, FetchOutcome::Copied(_)) {
             self.own_copies.borrow_mut().push(copy.id());
         } else {
-            self.lacked.borrow_mut().insert(short(&blob.digest));
+            self.staying_blobs.borrow_mut().insert(short(&blob.digest));
         }
         Ok(outcome)
     }

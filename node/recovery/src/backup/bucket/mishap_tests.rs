@@ -491,3 +491,14 @@ async fn a_backup_with_changes_that_a_promotion_has_lost_stays() {
     assert!(fixture.back_up(1).await["warning"].to_string().contains("--at 999-1"));
     assert_eq!(fixture.count_complete().await, 2);
 }
+
+#[tokio::test]
+async fn the_replacement_of_a_copy_stays_as_long_as_a_spared_backup() {
+    let (fixture, _) = start().await;
+    fixture.back_up_with(URL, &with_passphrase(KEPT, 1)).await.unwrap();
+    fixture.server.memory.objects().retain(|name, _| !name.contains(&digest(0).hex()));
+    fixture.back_up(1).await;
+    fixture.delete(0).await;
+    fixture.back_up(1).await;
+    assert_eq!(fixture.count_complete().await, 2);
+}
