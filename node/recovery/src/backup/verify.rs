@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::ready,
 };
 
@@ -276,9 +276,16 @@ async fn examine(
             files.add(&id.name(&blob.digest), blob.form.is_encrypted(), blob.form.file_len(len));
         }
     }
-    match objects.storage.read(&named.keep_list).await? {
-        Some(_) => set.check_owns_keep_list(entry).map(|()| summary),
-        None => Err(BackupError::Unprotected(objects.storage.location.join(&named.keep_list))),
+    let at = objects.storage.location.join(&named.keep_list);
+    let Some(list) = objects.storage.read_small(&named.keep_list).await? else {
+        return Err(BackupError::Unprotected(at));
+    };
+    set.check_owns_keep_list(entry)?;
+    let text = flotilla_base::text::decode(&list).unwrap_or_default();
+    let listed = BTreeSet::from_iter(text.lines().filter_map(|line| u64::from_str_radix(line.trim(), 16).ok()));
+    match state.object_nonces()?.iter().all(|nonce| listed.contains(nonce)) {
+        true => Ok(summary),
+        false => Err(BackupError::Damaged(at)),
     }
 }
 

@@ -502,3 +502,13 @@ async fn the_replacement_of_a_copy_stays_as_long_as_a_spared_backup() {
     fixture.back_up(1).await;
     assert_eq!(fixture.count_complete().await, 2);
 }
+
+#[tokio::test]
+async fn verify_reports_a_keep_list_that_omits_an_object() {
+    let (fixture, _) = start().await;
+    fixture.use_bucket([None, None]).await;
+    fixture.back_up(1).await;
+    let list = fixture.server.names("registry/keep/backup-").remove(0);
+    fixture.server.memory.objects().insert(list, "flotilla keep list 1\n64\nend\n".into());
+    assert_eq!(fixture.verify(URL).await.1.unwrap(), "1 file is damaged");
+}
