@@ -30,6 +30,8 @@ pub(crate) enum RunError {
     UnconfirmedLoss(String),
     #[error("the bucket has lost objects, so the disks keep their copies until all objects have been checked")]
     ObjectsMissing,
+    #[error("this node cannot judge the object until its probe of the bucket succeeds")]
+    UnjudgedObject,
     #[error(
         "it lacked the cluster's objects and may be another one, so the disks keep their copies; correct the \
          endpoint, or else delete the file {mark} to accept it"

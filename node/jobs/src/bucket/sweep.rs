@@ -157,7 +157,7 @@ impl BucketJob {
             }
         })
         .await?;
-        let check = |digest: Digest| async move { self.replicas.check_object(&digest, None).await };
+        let check = |digest: Digest| async move { self.replicas.check_object(&digest, None).await.map(drop) };
         stream::iter(absent).map(check).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
     }
 }

@@ -58,26 +58,29 @@ impl Replicas {
         self.transfer.uploader(view, digest, copies) == Some(self.node)
     }
 
-    /// Reads the blob's object, if it has one, and records whether it is damaged.
-    pub(crate) async fn check_object(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<(), RunError> {
+    /// Reads the blob's object, if it has one, and records whether it is damaged. Returns `false` if this node cannot
+    /// judge it, because it may not reach the cluster's bucket.
+    pub(crate) async fn check_object(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<bool, RunError> {
         let record = self.view.load().tables().blob(digest)?.filter(|record| !record.condemned);
         let Some((len, object)) = record.and_then(|record| record.size.zip(record.object().copied())) else {
-            return Ok(());
+            return Ok(true);
         };
         if !self.view.load().talks_to_bucket(self.node) {
             self.transfer.forward_doubt(digest).await;
-            return Ok(());
+            return Ok(false);
         }
         let is_damaged = !self.is_object_intact(digest, len, &object, throttle).await?;
-        if is_damaged != object.is_damaged
-            && self.transfer.bucket_standing().has_access()
-            && self.change_object(digest, Some(&object), Some(BucketObject { is_damaged, ..object })).await?
-            && is_damaged
-        {
+        if is_damaged == object.is_damaged {
+            return Ok(true);
+        }
+        if !self.transfer.bucket_standing().has_access() {
+            return Ok(false);
+        }
+        if self.change_object(digest, Some(&object), Some(BucketObject { is_damaged, ..object })).await? && is_damaged {
             self.metrics.damaged.inc();
             tracing::warn!(object = object.id.name(digest), "an object in the bucket is missing or damaged");
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Reads a whole object. One that keeps failing while the bucket works is no copy either, whether it is rotten,
@@ -175,7 +178,7 @@ impl BucketJob {
                 digest = transfer.next_doubted_object(), if may_check => {
                     if checking.insert(digest) {
                         let replicas = self.replicas.clone();
-                        let check = async move { Box::pin(replicas.check_object(&digest, None)).await };
+                        let check = async move { Box::pin(replicas.check_object(&digest, None)).await.map(drop) };
                         running.spawn(async move { (digest, Work::Check, check.await) });
                     }
                 }

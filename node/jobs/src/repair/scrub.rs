@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::Replicas;
+use crate::{Replicas, run_error::RunError};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
@@ -225,9 +225,16 @@ impl Scrub {
                 Ok(page) => page,
                 Err(error) => return pass.skip("the records of the objects", &error),
             };
+            let has_left_its_share = !view.talks_to_bucket(replicas.node)
+                && replicas.transfer.bucket_report().is_some_and(|report| report.is_on && report.error.is_some());
             for (digest, record) in &page {
+                // The others may have ended their scrubs before they took over this node's share.
+                if record.object().is_some() && has_left_its_share {
+                    return pass.skip("its share of the objects", &RunError::UnjudgedObject);
+                }
                 if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
-                    match replicas.check_object(digest, Some(throttle)).await {
+                    let checked = replicas.check_object(digest, Some(throttle)).await;
+                    match checked.and_then(|is_judged| is_judged.then_some(()).ok_or(RunError::UnjudgedObject)) {
                         Ok(()) => {
                             (failures, pass.is_at_gap) = (0, false);
                             self.report_if_only_copy_is_damaged(digest).await;

@@ -155,3 +155,29 @@ async fn no_loss_is_recorded_while_an_unknown_bucket_refuses_its_mark() {
         assert_eq!(fleet.bucket.objects().keys().any(|name| name.starts_with("unconfirmed/")), is_writable);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_vouches_for_no_object_while_its_node_cannot_use_the_bucket() {
+    // The last user of the bucket keeps its share, and any other leaves it.
+    for others in [&[][..], &[N2]] {
+        let mut fleet = Fleet::with_bucket(others).await;
+        let blobs = fleet.add_durable_blobs(N1, 1).await;
+        fleet.until_uploaded(&blobs).await;
+        let name = fleet.object_name(&blobs[0]);
+        let mut copy = fleet.bucket.objects().clone();
+        copy.insert(name.clone(), content(999));
+        fleet.bucket = MemoryBucket::default();
+        fleet.bucket.objects().extend(copy);
+        fleet.bucket.deny_reads(Some("nodes/"));
+        fleet.node(N1).host.tasks.begin_drain();
+        fleet.restart(N1).await;
+        sleep(Duration::from_secs(60)).await;
+        let scrub = Scrub::start(fleet.node(N1).job.clone(), "/scrub.json".into()).await;
+        sleep(Duration::from_secs(200)).await;
+        assert_eq!((scrub.report().skipped, scrub.report().verified_at), (1, None));
+        if others.is_empty() {
+            fleet.bucket.deny_reads(None);
+            fleet.wait_until("the object is replaced", || fleet.object_name(&blobs[0]) != name).await;
+        }
+    }
+}
