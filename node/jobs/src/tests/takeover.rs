@@ -20,10 +20,20 @@ async fn a_lost_node_of_a_larger_region_leaves_room_for_pushes_elsewhere() {
         fleet.set_state(N2, NodeState::Lost);
         tokio::time::sleep(Duration::from_secs(120)).await;
         let is_full = |node: &&NodeId| fleet.node(**node).job.progress().load().phase.lacks_room();
-        fleet.report_full(&Vec::from_iter(FAR[..far].iter().filter(is_full).copied()));
+        // A single look at the phases might fall into a run, which hides the lack of room.
+        let keep_reporting = async || {
+            loop {
+                fleet.report_full(&Vec::from_iter(FAR[..far].iter().filter(is_full).copied()));
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
         for node in &FAR[..far] {
             assert!((8..=9).contains(&fleet.node(*node).blobs.usage().blobs), "{bandwidth:?}");
-            assert!(!fleet.node(*node).waits_for_copies().await, "{bandwidth:?}");
+            tokio::select! {
+                biased;
+                () = keep_reporting() => {}
+                waits = fleet.node(*node).waits_for_copies() => assert!(!waits, "{bandwidth:?}"),
+            }
         }
     }
 }
