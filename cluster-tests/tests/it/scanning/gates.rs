@@ -44,8 +44,13 @@ fn a_gate_on_a_prefix_refuses_the_first_pull_serves_a_clean_image_and_lets_the_f
 
     let host = fixture.cluster.node(1).host().to_owned();
     for name in [APP, SHORT_NAME, &format!("{APP}@{}", vulnerable.digest())] {
-        let output = docker.command(&["pull", &format!("{host}/{name}")]).output().unwrap();
-        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(REFUSAL), "{output:?}");
+        // On a busy machine the scan outlasts the gate's wait, and docker does not try again by itself.
+        wait_for("the gate's verdict", WAIT_TIMEOUT, || {
+            let output = docker.command(&["pull", &format!("{host}/{name}")]).output().unwrap();
+            let says = |text| String::from_utf8_lossy(&output.stderr).contains(text);
+            assert!(!output.status.success() && (says(REFUSAL) || says("The scan has not ended yet")), "{output:?}");
+            says(REFUSAL)
+        });
     }
     for name in ["app", "library/app"] {
         assert_pull(&fixture, name, "latest?ns=docker.io", 403, "(gate 'docker-hub/')");
