@@ -15,7 +15,7 @@ const TEXT: &[u8] = b"This bucket lacked the objects of a Flotilla cluster. Dele
 /// Maximum size of a node's bookmark.
 const MAX_BOOKMARK_BYTES: u64 = 64;
 
-/// What this process knows about the bucket's past.
+/// The facts by which this process tells an outdated or different bucket from the cluster's.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Evidence {
     /// The newest object, if it was missing when this process first saw the bucket.
